@@ -7,8 +7,10 @@
 use std::future::pending;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -34,6 +36,19 @@ use crate::telemetry::stages::{self, Stage};
 
 /// A response's records and their encoded form together take at most this multiple of the records' size.
 const ENCODING_FACTOR: usize = 2;
+
+/// A request with its head in a box, because each `async fn` on its path stores a copy of its arguments.
+pub(super) struct CallRequest {
+    pub(super) head: Box<Parts>,
+    body: Body,
+}
+
+impl From<Request> for CallRequest {
+    fn from(request: Request) -> Self {
+        let (head, body) = request.into_parts();
+        Self { head: Box::new(head), body }
+    }
+}
 
 /// The response of a call.
 pub(super) enum Reply {
@@ -82,12 +97,12 @@ impl Dispatcher {
         &self,
         method: &'static Method,
         protocol: Protocol,
-        request: Request,
+        request: CallRequest,
         ip: IpAddr,
     ) -> impl Future<Output = Result<Reply, Error>> {
         let started = clock::now();
         stages::scope(Stage::Admission, started, async move {
-            let timer = self.start_timer(method, &request, ip, started);
+            let timer = self.start_timer(method, &request.head, ip, started);
             let result = self.run(method, protocol, request, ip, started).await;
             if let Some(timer) = timer {
                 let (code, http_status) = result
@@ -100,20 +115,14 @@ impl Dispatcher {
     }
 
     /// Starts to time a call for data, unless it is a stream or waits for other clients.
-    fn start_timer(
-        &self,
-        method: &Method,
-        request: &Request,
-        ip: IpAddr,
-        started: Instant,
-    ) -> Option<RequestTimer<'_>> {
+    fn start_timer(&self, method: &Method, head: &Parts, ip: IpAddr, started: Instant) -> Option<RequestTimer<'_>> {
         (method.kind == RequestKind::Data && !method.can_stay_open()).then(|| {
             self.service().timers.time_request(TimedRequest {
                 protocol: node::Protocol::Grpc,
                 method: method.name(),
                 route: None,
                 client: Some(ip),
-                traceparent: metadata::traceparent(request.headers()),
+                traceparent: metadata::traceparent(&head.headers),
                 started,
             })
         })
@@ -123,17 +132,22 @@ impl Dispatcher {
         &self,
         method: &'static Method,
         protocol: Protocol,
-        request: Request,
+        request: CallRequest,
         ip: IpAddr,
         started: Instant,
     ) -> Result<Reply, Error> {
         let (head, options, reader) =
             self.open(method, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
         let credentials = self.credentials(&head, protocol);
-        let (mut record, caller) = CallRecord::begin(&self.0, method, ip, &credentials, started);
+        let (mut record, mut caller) = CallRecord::begin(&self.0, method, ip, &credentials, started);
         let deadline = options.deadline;
-        let handling = AssertUnwindSafe(self.handle(&mut record, caller, (head, credentials), options, reader));
-        match handling.catch_unwind().await.unwrap_or(Err(Error::PANICKED)) {
+        let result = {
+            // Pinned first, so that the wrappers do not copy the future.
+            let handling = pin!(self.handle(&mut record, &mut caller, (head, credentials), &options, reader));
+            AssertUnwindSafe(handling).catch_unwind().await
+        };
+        drop(caller);
+        match result.unwrap_or(Err(Error::PANICKED)) {
             Ok(HandlerReply::Stream(messages, interruption)) => {
                 Ok(Reply::Stream(Box::pin(OpenStream::new(record, messages, interruption)).await.boxed()))
             }
@@ -161,10 +175,9 @@ impl Dispatcher {
         &self,
         method: &Method,
         protocol: Protocol,
-        request: Request,
+        CallRequest { head, body }: CallRequest,
         now: Instant,
     ) -> Result<(Box<Parts>, CallOptions, MessageReader), Error> {
-        let (head, body) = request.into_parts();
         let FrontEndState { service, settings, .. } = &*self.0;
         if method.kind == RequestKind::Data && service.monitoring.is_removed() {
             return Err(outage::REMOVED);
@@ -177,7 +190,7 @@ impl Dispatcher {
             false => LeaderWait::none(now),
         };
         let reader = MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body, settings.body_timeout);
-        Ok((Box::new(head), CallOptions { protocol, deadline, requires_leader, leader_wait }, reader))
+        Ok((head, CallOptions { protocol, deadline, requires_leader, leader_wait }, reader))
     }
 
     fn credentials(&self, head: &Parts, protocol: Protocol) -> Credentials {
@@ -221,9 +234,9 @@ impl Dispatcher {
     async fn handle(
         &self,
         record: &mut CallRecord,
-        mut caller: Caller,
+        caller: &mut Caller,
         head: (Box<Parts>, Credentials),
-        options: CallOptions,
+        options: &CallOptions,
         mut reader: MessageReader,
     ) -> Result<HandlerReply, Error> {
         let (FrontEndState { service, settings, .. }, method) = (&*self.0, record.method);
@@ -233,13 +246,13 @@ impl Dispatcher {
             Box::pin(reader.read_ahead()).await?;
         }
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
-        let permit = self.admit(method.kind, &mut caller, head, &options).await?;
+        let permit = self.admit(method.kind, caller, head, options).await?;
         let budget = service.admission().response_budget(ENCODING_FACTOR);
         let call = || {
             Arc::new(Call {
                 service: Arc::clone(service),
                 caller: caller.clone(),
-                deadline: self.deadline(&options),
+                deadline: self.deadline(options),
                 has_client_deadline: options.deadline.is_some(),
                 leader_wait: options.leader_wait,
                 path: method.path,
@@ -271,7 +284,7 @@ impl Dispatcher {
             return Err(Error::DEADLINE_EXCEEDED);
         }
         if !method.is_waiting {
-            return self.unary(method, &**handler, &call, request, &options).await.map(HandlerReply::Unary);
+            return self.unary(method, &**handler, &call, request, options).await.map(HandlerReply::Unary);
         }
         // It cannot run again once it has queued, so it waits out an outage first.
         if !service.monitoring.has_leader() {

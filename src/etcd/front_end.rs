@@ -61,8 +61,8 @@ impl FrontEnd {
     }
 
     /// Serves a gRPC call from `ip`.
-    pub(crate) async fn serve_grpc(self, request: Request, ip: IpAddr) -> Response {
-        grpc::serve(&self.0, request, ip).await
+    pub(crate) fn serve_grpc(self, request: Request, ip: IpAddr) -> impl Future<Output = Response> {
+        grpc::serve(self.0, request.into(), ip)
     }
 
     /// Serves a request to the gateway from `ip`.

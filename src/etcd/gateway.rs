@@ -78,7 +78,7 @@ async fn call(
 ) -> Result<Response, Error> {
     load_descriptors().await;
     let output = json::descriptor(method.path)?.output();
-    let body = match dispatcher.call(method, Protocol::Gateway, request, ip).await? {
+    let body = match dispatcher.call(method, Protocol::Gateway, request.into(), ip).await? {
         Reply::Unary(message) => parts(JsonWriter::new(&output, message)?)?,
         Reply::Stream(messages) => lines(dispatcher.clone(), output, messages),
     };

@@ -9,7 +9,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
-use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -19,7 +18,7 @@ use http_body::Frame;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tonic::Code;
 
-use super::dispatch::{Dispatcher, Reply};
+use super::dispatch::{CallRequest, Dispatcher, Reply};
 use super::error::Error;
 use super::framing::PREFIX_BYTES;
 use super::methods::Messages;
@@ -39,9 +38,9 @@ const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encodin
 /// The ASCII characters that `grpc-message` escapes. All non-ASCII bytes are escaped too.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr) -> Response {
-    let Some(method) = table::find(request.uri().path()) else {
-        return error_response(&dispatcher.reject(None, unknown_method(request.uri().path())));
+pub(super) async fn serve(dispatcher: Dispatcher, request: CallRequest, ip: IpAddr) -> Response {
+    let Some(method) = table::find(request.head.uri.path()) else {
+        return error_response(&dispatcher.reject(None, unknown_method(request.head.uri.path())));
     };
     let body = match dispatcher.call(method, Protocol::Grpc, request, ip).await {
         Ok(Reply::Unary(message)) => ResponseBody { next: Some(message), ..ResponseBody::default() },

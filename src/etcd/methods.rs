@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{self, BoxFuture};
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use prost::Message;
 
 use super::call::Call;
 use super::error::Error;
-use super::when_woken::WhenWoken;
 use crate::host;
+use crate::net::WhenWoken;
 use crate::service::{RequestKind, ServiceError};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -55,18 +55,20 @@ impl Method {
         path: &'static str,
         gateway: &'static [&'static str],
         kind: RequestKind,
-        handler: fn(Arc<Call>, Q) -> F,
+        handler: impl Fn(Arc<Call>, Q) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
         Q: Message + Default + 'static,
         R: Message + 'static,
         F: Future<Output = Result<R, Error>> + Send + 'static,
     {
-        let handler = Handler::Unary(Box::new(move |call, request| match decode(request) {
-            Ok(request) => {
-                handler(Arc::clone(&call), request).and_then(|response| encode_response(call, response)).boxed()
-            }
-            Err(error) => future::err(error).boxed(),
+        let handler = Handler::Unary(Box::new(move |call, request| {
+            // The handler's future is created inside the box, so that it is not copied there.
+            Box::pin(async move {
+                let request = decode(request)?;
+                let response = handler(Arc::clone(&call), request).await?;
+                encode_response(call, response).await
+            })
         }));
         Self { path, gateway, kind, handler, is_waiting: false, index: 0 }
     }

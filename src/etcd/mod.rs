@@ -33,7 +33,6 @@ mod reader;
 mod reflection;
 mod table;
 mod watch;
-mod when_woken;
 
 pub(crate) use context::Settings;
 pub(crate) use front_end::FrontEnd;

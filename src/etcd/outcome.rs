@@ -20,10 +20,9 @@ use super::error::Error;
 use super::json;
 use super::methods::{Messages, Method};
 use super::metrics::code_name;
-use super::when_woken::WhenWoken;
 use crate::audit::Record;
 use crate::clock::{self, Instant};
-use crate::net::GaugeGuard;
+use crate::net::{GaugeGuard, WhenWoken};
 use crate::service::{AuditEvent, Caller, Credentials, PendingAuditWrite, RequestKind, RequestOutcome, ServiceError};
 
 /// A longer request is recorded without its fields.

@@ -11,6 +11,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -34,6 +35,7 @@ use crate::api::{
 use crate::etcd;
 use crate::net::{
     self, Accepted, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Listeners, Sweeper, TrackedConnection,
+    WhenWoken,
 };
 use crate::tls::{NodeTls, Stream};
 
@@ -254,6 +256,15 @@ where
             tokio::time::sleep(service.config.header_timeout).await;
         }
     };
+    let interrupted = pin!(async {
+        tokio::select! {
+            biased;
+            () = overdue => CloseReason::Overdue,
+            () = activity.stalled.cancelled() => CloseReason::Closed,
+            () = slot_expired(slot) => CloseReason::Overdue,
+            () = ended.cancelled() => CloseReason::DrainTimeout,
+        }
+    });
     tokio::select! {
         biased;
         // hyper has already responded to a client error, and network errors are routine, so neither is a warning.
@@ -263,10 +274,7 @@ where
             }
             if activity.overdue.is_cancelled() { CloseReason::Overdue } else { CloseReason::Closed }
         }
-        () = overdue => CloseReason::Overdue,
-        () = activity.stalled.cancelled() => CloseReason::Closed,
-        () = slot_expired(slot) => CloseReason::Overdue,
-        () = ended.cancelled() => CloseReason::DrainTimeout,
+        reason = WhenWoken::new(interrupted) => reason,
     }
 }
 

@@ -9,30 +9,32 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::OptionFuture;
+use http::header::{DATE, HeaderValue};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioTimer;
 use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::accept::LAST_REQUEST_TIME;
 use super::authority::AuthorityFilter;
 use super::connection::{BatchingStream, MonitoredStream, TrackedBody};
 use super::read_ahead::{ReadAhead, SharedMemory};
 use super::slots::{RequestSlot, SharedSlots, SlotKind, SlotPool};
+use super::streams::{StreamExecutor, Streams};
 use crate::api::HEAD_BYTES_HARD_MAX;
-use crate::etcd;
-use crate::net::{ActiveRequest, Activity};
+use crate::net::{ActiveRequest, Activity, WhenWoken};
 use crate::tls::Stream;
+use crate::{clock, etcd};
 
 /// The connection preface that every HTTP/2 client sends first.
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -57,11 +59,6 @@ const OPENING_BYTES_MAX: usize = 4 * 1024;
 
 /// The type of the frame that begins a request.
 const HEADERS_FRAME: u8 = 1;
-
-tokio::task_local! {
-    /// Ends the task of the stream that is being served, which resets the stream.
-    static RESET: CancellationToken;
-}
 
 /// Reads enough of a connection to detect HTTP/2. Returns the bytes read, and whether it is HTTP/2.
 pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> std::io::Result<(Bytes, bool)> {
@@ -133,7 +130,8 @@ where
     let bodies = ReadAhead::new(Arc::clone(body_memory));
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let (active, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
-        let is_call = etcd::FrontEnd::is_grpc(&request) || etcd::FrontEnd::is_long_gateway_call(&request);
+        let is_grpc = etcd::FrontEnd::is_grpc(&request);
+        let is_call = is_grpc || etcd::FrontEnd::is_long_gateway_call(&request);
         let (taken, slot) = if is_call && connection_slot == SlotKind::Regular {
             kept_alive.get_or_init(|| ActiveRequest::begin(&activity));
             shared_slots.take(slots, ip)
@@ -144,16 +142,59 @@ where
         let taken = OpenRequest { _slot: taken, _counted: Arc::clone(&open) };
         let (head, body) = request.into_parts();
         let body = bodies.body(body, || etcd::FrontEnd::needs_no_credentials(head.uri.path()));
-        handler(Request::from_parts(head, body), slot).map(move |response| {
+        handler(Request::from_parts(head, body), slot).map(move |mut response| {
             drop(active);
-            let reset = RESET.try_with(CancellationToken::clone).ok();
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::http2(body, activity, reset, taken)))
+            if !is_grpc {
+                add_date(&mut response);
+            }
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::http2(body, activity, taken)))
         })
     });
-    let end = CancellationToken::new();
-    let _ends_with_the_connection = end.clone().drop_guard();
+    let (streams, open_requests) = (Streams::new(slots.tasks.clone()), || Arc::strong_count(&open) - 1);
     let io = BatchingStream::new(io);
-    let http = http2::Builder::new(Streams { tasks: slots.tasks.clone(), end })
+    let http = builder(streams.executor(), idle_timeout).serve_connection(AuthorityFilter::new(io.clone()), service);
+    tokio::pin!(http);
+    let closing = pin!(async {
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => {}
+            Some(()) = OptionFuture::from(removal.map(CancellationToken::cancelled)) => {}
+            () = activity.overdue.cancelled() => {}
+        }
+    });
+    tokio::select! {
+        biased;
+        result = streams.drive(bodies.drive(io.drive(http.as_mut(), open_requests)), open_requests) => return Ok(result??),
+        () = WhenWoken::new(closing) => {}
+    }
+    http.as_mut().graceful_shutdown();
+    // A client may not be reading an idle connection, so the server does not wait for it to acknowledge the GOAWAY.
+    let unused = async {
+        loop {
+            tokio::time::sleep(LAST_REQUEST_TIME).await;
+            if open_requests() == 0 && io.is_flushed() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = streams.drive(bodies.drive(io.drive(http, open_requests)), open_requests) => Ok(result??),
+        () = unused => Ok(()),
+    }
+}
+
+/// Adds the `Date` header that HTTP requires. As in etcd, gRPC responses have none.
+fn add_date(response: &mut Response) {
+    let now = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(clock::wall().get()));
+    if let Ok(date) = HeaderValue::try_from(now) {
+        response.headers_mut().entry(DATE).or_insert(date);
+    }
+}
+
+fn builder(executor: StreamExecutor, idle_timeout: Duration) -> http2::Builder<StreamExecutor> {
+    let mut builder = http2::Builder::new(executor);
+    builder
         .max_concurrent_streams(STREAMS_MAX)
         // A client may cancel all its requests at once, for example when they time out during a stall of this node.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
@@ -164,42 +205,6 @@ where
         .timer(TokioTimer::new())
         .keep_alive_interval(idle_timeout * 2 / 5)
         .keep_alive_timeout(idle_timeout)
-        .serve_connection(AuthorityFilter::new(io.clone()), service);
-    tokio::pin!(http);
-    tokio::select! {
-        biased;
-        result = bodies.drive(io.drive(http.as_mut())) => return Ok(result??),
-        () = shutdown.cancelled() => {}
-        Some(()) = OptionFuture::from(removal.map(CancellationToken::cancelled)) => {}
-        () = activity.overdue.cancelled() => {}
-    }
-    http.as_mut().graceful_shutdown();
-    // A client may not be reading an idle connection, so the server does not wait for it to acknowledge the GOAWAY.
-    let unused = async {
-        loop {
-            tokio::time::sleep(LAST_REQUEST_TIME).await;
-            if Arc::strong_count(&open) == 1 && io.is_flushed() {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        biased;
-        result = bodies.drive(io.drive(http)) => Ok(result??),
-        () = unused => Ok(()),
-    }
-}
-
-/// Runs the requests of one connection concurrently, and cancels them when the connection ends.
-#[derive(Clone)]
-struct Streams {
-    tasks: TaskTracker,
-    end: CancellationToken,
-}
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
-    fn execute(&self, stream: F) {
-        let reset = self.end.child_token();
-        drop(self.tasks.spawn(RESET.scope(reset.clone(), reset.run_until_cancelled_owned(stream))));
-    }
+        .auto_date_header(false);
+    builder
 }

@@ -9,6 +9,7 @@ mod http2;
 mod probes;
 mod read_ahead;
 mod slots;
+mod streams;
 mod unread;
 
 use std::net::IpAddr;

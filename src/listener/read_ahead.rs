@@ -94,9 +94,13 @@ impl ReadAhead {
             return Body::empty();
         }
         let (size, first) = (incoming.size_hint(), incoming.frame().now_or_never());
-        // Most requests arrive in one frame, together with their head.
+        let has_more = matches!(first, Some(Some(Ok(_)))) && !incoming.is_end_stream();
+        let second = has_more.then(|| incoming.frame().now_or_never()).flatten();
+        let is_empty = |frame: &Option<hyper::Result<_>>| matches!(frame, Some(Ok(frame)) if Frame::data_ref(frame).is_some_and(Bytes::is_empty));
+        // Most requests arrive in one frame, together with their head. Some clients end them with an empty frame.
         if let Some(Some(Ok(frame))) = &first
             && let Some(data) = frame.data_ref()
+            && second.as_ref().is_none_or(is_empty)
             && incoming.is_end_stream()
         {
             return Body::from(data.clone());
@@ -105,12 +109,8 @@ impl ReadAhead {
         let buffer = Buffer::new(self.own.clone(), shared);
         let filled = Arc::clone(&buffer);
         let (transfer, abort) = abortable(async move {
-            let mut frame = match first {
-                Some(frame) => frame,
-                None => incoming.frame().await,
-            };
-            while receive(&filled, frame) {
-                frame = incoming.frame().await;
+            if first.into_iter().chain(second).all(|frame| receive(&filled, frame)) {
+                while receive(&filled, incoming.frame().await) {}
             }
         });
         self.transfers.lock().push(transfer.map(drop).boxed());

@@ -8,6 +8,7 @@ mod listener;
 mod slots;
 mod stalls;
 mod unix;
+mod when_woken;
 
 pub(crate) use activity::{ActiveRequest, Activity, Sweeper, TrackedConnection};
 pub(crate) use limiter::{Limiter, Permit};
@@ -16,3 +17,4 @@ pub(crate) use listener::{
 };
 pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, GaugeGuard};
 pub(crate) use stalls::Unsent;
+pub(crate) use when_woken::WhenWoken;

@@ -17,6 +17,9 @@ use parking_lot::Mutex;
 /// The most bytes that wait for the socket. The writer waits when the buffer is full.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
+/// The first size of the buffer, which holds a few small responses without growing.
+const BATCH_BYTES_MIN: usize = 4 * 1024;
+
 /// The most reads in one poll of the connection. Request bodies are taken from `h2` between two polls, and other tasks
 /// run. One read can start hundreds of calls, and the requests of other connections wait behind those.
 const READS_PER_POLL_MAX: usize = 2;
@@ -31,9 +34,15 @@ struct Batch<S> {
     is_dirty: bool,
     /// The reads of the current poll.
     reads: usize,
+    /// Whether a read of the current poll was pending. `h2` tries again after each request that it accepts.
+    is_drained: bool,
 }
 
 impl<S: Write + Unpin> Batch<S> {
+    const fn begin_poll(&mut self) {
+        (self.reads, self.is_drained) = (0, false);
+    }
+
     fn poll_send_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let sent = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.unsent))?;
         self.unsent.advance(sent);
@@ -54,7 +63,13 @@ impl<S: Write + Unpin> Batch<S> {
 
 impl<S: Write + Unpin> BatchingStream<S> {
     pub(in crate::listener) fn new(stream: S) -> Self {
-        Self(Arc::new(Mutex::new(Batch { stream, unsent: BytesMut::new(), is_dirty: false, reads: 0 })))
+        Self(Arc::new(Mutex::new(Batch {
+            stream,
+            unsent: BytesMut::new(),
+            is_dirty: false,
+            reads: 0,
+            is_drained: false,
+        })))
     }
 
     /// Whether the socket has taken all that was written.
@@ -63,15 +78,19 @@ impl<S: Write + Unpin> BatchingStream<S> {
     }
 
     /// Runs the connection that writes to this stream, and sends what it has written.
-    pub(in crate::listener) async fn drive<F: Future>(&self, mut connection: Pin<&mut F>) -> io::Result<F::Output> {
+    pub(in crate::listener) async fn drive<F: Future>(
+        &self,
+        mut connection: Pin<&mut F>,
+        open_requests: impl Fn() -> usize,
+    ) -> io::Result<F::Output> {
         let mut has_yielded = false;
         poll_fn(|cx| {
-            self.0.lock().reads = 0;
+            self.0.lock().begin_poll();
             if let Poll::Ready(output) = connection.as_mut().poll(cx) {
                 return Poll::Ready(Ok(output));
             }
             let mut batch = self.0.lock();
-            if batch.is_dirty && !has_yielded {
+            if batch.is_dirty && !has_yielded && open_requests() > 0 {
                 // Tasks that are ready to run add their responses first.
                 has_yielded = true;
                 cx.waker().wake_by_ref();
@@ -94,13 +113,17 @@ impl<S> Clone for BatchingStream<S> {
 impl<S: Read + Unpin> Read for BatchingStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
         let mut batch = self.0.lock();
+        if batch.is_drained {
+            return Poll::Pending;
+        }
         if batch.reads == READS_PER_POLL_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        ready!(Pin::new(&mut batch.stream).poll_read(cx, buffer))?;
+        let read = Pin::new(&mut batch.stream).poll_read(cx, buffer);
+        batch.is_drained = read.is_pending();
         batch.reads += 1;
-        Poll::Ready(Ok(()))
+        read
     }
 }
 
@@ -111,6 +134,9 @@ impl<S: Write + Unpin> Write for BatchingStream<S> {
             ready!(batch.poll_send_some(cx))?;
         }
         let fits = bytes.len().min(BATCH_BYTES_MAX - batch.unsent.len());
+        if batch.unsent.capacity() == 0 {
+            batch.unsent.reserve(fits.max(BATCH_BYTES_MIN));
+        }
         batch.unsent.extend_from_slice(&bytes[..fits]);
         batch.is_dirty = true;
         Poll::Ready(Ok(fits))
@@ -165,7 +191,7 @@ mod tests {
             }
             std::future::pending::<()>().await;
         });
-        let mut driving = pin!(stream.drive(connection));
+        let mut driving = pin!(stream.drive(connection, || 1));
         assert!(futures::poll!(&mut driving).is_pending() && futures::poll!(&mut driving).is_pending());
         assert_eq!(stream.0.lock().stream.0, [BATCH_BYTES_MAX, 1_024]);
     }

@@ -10,9 +10,9 @@ use axum::body::Body;
 use bytes::{Buf, Bytes};
 use http_body::{Frame, SizeHint};
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
 
 use crate::listener::http2::OpenRequest;
+use crate::listener::streams;
 use crate::net::{ActiveRequest, Activity, Unsent};
 
 /// Smaller frames do not count against the memory for responses, so dropping them would free none.
@@ -21,8 +21,6 @@ const UNTRACKED_BYTES_MAX: usize = 16 * 1024;
 pub(in crate::listener) struct TrackedBody {
     body: Body,
     activity: Arc<Activity>,
-    /// On HTTP/2, resets the stream of this response.
-    reset: Option<CancellationToken>,
     /// On HTTP/2, completes once the last large frame is sent. Until then the body must not end: a stream whose task
     /// has ended can't be reset.
     sending: Option<oneshot::Receiver<()>>,
@@ -35,25 +33,21 @@ pub(in crate::listener) struct TrackedBody {
 
 impl TrackedBody {
     pub(in crate::listener) fn http1(body: Body, activity: Arc<Activity>, is_long_call: bool) -> Self {
-        Self { body, activity, reset: None, sending: None, slot: None, is_long_call, waiting: None }
+        Self { body, activity, sending: None, slot: None, is_long_call, waiting: None }
     }
 
-    pub(in crate::listener) fn http2(
-        body: Body,
-        activity: Arc<Activity>,
-        reset: Option<CancellationToken>,
-        slot: OpenRequest,
-    ) -> Self {
-        Self { reset, slot: Some(Arc::new(slot)), ..Self::http1(body, activity, false) }
+    pub(in crate::listener) fn http2(body: Body, activity: Arc<Activity>, slot: OpenRequest) -> Self {
+        Self { slot: Some(Arc::new(slot)), ..Self::http1(body, activity, false) }
     }
 
     fn track(&mut self, data: Bytes) -> TrackedData {
         if data.len() <= UNTRACKED_BYTES_MAX {
             return TrackedData { data, unsent: None, _sending: None, _slot: self.slot.clone() };
         }
-        let (sender, receiver) = self.reset.is_some().then(oneshot::channel).unzip();
+        let reset = streams::reset_token();
+        let (sender, receiver) = reset.is_some().then(oneshot::channel).unzip();
         self.sending = receiver;
-        let unsent = Some(self.activity.track(self.reset.clone()));
+        let unsent = Some(self.activity.track(reset));
         TrackedData { data, unsent, _sending: sender, _slot: self.slot.clone() }
     }
 }

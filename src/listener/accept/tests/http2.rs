@@ -297,3 +297,36 @@ async fn unread_request_bodies_over_the_memory_limit_fail_oldest_first() {
         server.stop().await;
     }
 }
+
+#[tokio::test]
+async fn a_short_body_is_complete_however_it_is_framed() {
+    let server = start_reading_late(ApiConfig::default()).await;
+    let mut client = RawClient::connect(&server).await;
+    let framings: [&[&str]; 6] =
+        [&["abc"], &["abc", ""], &["", "abc"], &["a", "bc"], &["a", "", "bc"], &["a", "b", "c"]];
+    for (stream, parts) in (1..).step_by(2).zip(framings) {
+        let mut frames = RawClient::frame(HEADERS, 4, stream, b"\x83\x86\x04\x04/now");
+        for (number, part) in (1..).zip(parts) {
+            let flags = if number == parts.len() { END_STREAM } else { 0 };
+            frames.extend(RawClient::frame(DATA, flags, stream, part.as_bytes()));
+        }
+        client.stream.write_all(&frames).await.unwrap();
+        assert_eq!(client.receive(DATA, stream).await, b"3", "{parts:?}");
+    }
+    drop(client);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn responses_have_a_date_except_those_of_grpc() {
+    let server = start(ApiConfig::default()).await;
+    let (mut sender, _connection) = client(&server).await;
+    let mut request = request("POST", "/", String::new());
+    let response = sender.send_request(request.clone()).await.unwrap();
+    let date = httpdate::parse_http_date(response.headers()["date"].to_str().unwrap()).unwrap();
+    assert!(date.elapsed().unwrap() < Duration::from_secs(3_600));
+    request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
+    assert_eq!(sender.send_request(request).await.unwrap().headers().get("date"), None);
+    drop((response, sender));
+    server.stop().await;
+}

@@ -1,7 +1,8 @@
 //! [`WhenWoken`]: polls a future or a stream only after its own waker was called.
 //!
 //! The task of a watch stream wakes for every event. Each time it would also poll its request stream, its timers and
-//! the shutdown signal. With 1,000 watchers that took about a tenth of the node's CPU time.
+//! the shutdown signal. With 1,000 watchers that took about a tenth of the node's CPU time. The task of a connection
+//! has several such signals too.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures::Stream;
 
 /// A future or a stream that is seldom ready, in a task that is often woken.
-pub(super) struct WhenWoken<T> {
+pub(crate) struct WhenWoken<T> {
     inner: T,
     signal: Option<Arc<Signal>>,
     is_pending: bool,
@@ -31,7 +32,7 @@ impl Wake for Signal {
 }
 
 impl<T: Unpin> WhenWoken<T> {
-    pub(super) const fn new(inner: T) -> Self {
+    pub(crate) const fn new(inner: T) -> Self {
         Self { inner, signal: None, is_pending: false }
     }
 

@@ -3,6 +3,7 @@
 //! A batch uses the oldest format that can hold it, so that older binaries can read everything they can apply. Decoding
 //! distinguishes an unknown format from corruption.
 
+use std::borrow::Borrow;
 use std::fmt;
 
 use bytes::Bytes;
@@ -115,9 +116,9 @@ impl Batch {
 
     /// Like [`Self::new`], with a buffer of `expected_bytes`. The buffer grows if necessary, at the cost of copies.
     #[must_use]
-    pub(crate) fn with_capacity(commands: &[Command], expected_bytes: usize) -> Self {
+    pub(crate) fn with_capacity(commands: &[impl Borrow<Command> + Serialize], expected_bytes: usize) -> Self {
         let mut out = Vec::with_capacity(expected_bytes + 64);
-        let formats = commands.iter().map(Command::oldest_format);
+        let formats = commands.iter().map(Borrow::borrow).map(Command::oldest_format);
         let format = formats.max().unwrap_or(BATCH_OF_TXNS);
         out.push(format);
         let encoded =
@@ -215,8 +216,9 @@ impl Batch {
     }
 }
 
-fn encode_kinds(commands: &[Command], out: Vec<u8>) -> postcard::Result<Vec<u8>> {
+fn encode_kinds(commands: &[impl Borrow<Command>], out: Vec<u8>) -> postcard::Result<Vec<u8>> {
     commands.iter().try_fold(postcard::to_io(&commands.len(), out)?, |out, command| {
+        let command: &Command = command.borrow();
         let head = (command.kind(), postcard::experimental::serialized_size(command)?);
         postcard::to_io(command, postcard::to_io(&head, out)?)
     })

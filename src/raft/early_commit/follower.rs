@@ -55,7 +55,7 @@ impl ReceivedNotices {
 
 impl EarlyCommit {
     /// A ticket for commands that this node is about to forward; `None` if they must wait for the leader's response.
-    pub(in crate::raft) fn ticket(&self, commands: &[Command]) -> Option<Ticket> {
+    pub(in crate::raft) fn ticket(&self, commands: &[&Command]) -> Option<Ticket> {
         // After an admin command is acknowledged, the leader's own state is expected to show it.
         let are_txns = || commands.iter().all(|command| matches!(command.operation, Operation::Txn(_)));
         (self.0.timers.far() && self.is_level_reached() && are_txns())

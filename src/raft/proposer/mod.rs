@@ -25,7 +25,7 @@ pub(super) use self::rounds::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
 use self::rounds::{ProposerLoop, Queue};
 use self::sender::RoundSender;
 use self::sizes::{payload_bytes, reply_weight};
-use super::batching::ServingRuntime;
+use super::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
 use super::early_commit::Origin;
 use super::leader_probe::LeaderProbe;
 use super::leadership::{Leader, Leadership};
@@ -48,6 +48,9 @@ const WAITING_MAX: usize = 16_384;
 
 /// The most bytes in the queue. A group that would exceed it is rejected at once, unless the queue is empty.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Commands of this size can fill a round by their bytes before they fill it by their number.
+const LARGE_COMMAND_BYTES: usize = 16 * 1024;
 
 /// Why a command has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -172,6 +175,7 @@ pub(super) struct Proposer {
     queue: mpsc::Sender<ProposalGroup>,
     /// How many commands are in the queue.
     queued: Arc<AtomicUsize>,
+    arrivals: Arc<Arrivals>,
     waiting_bytes: Arc<AtomicUsize>,
     leadership: Leadership,
     log: Arc<LogProgress>,
@@ -192,6 +196,8 @@ impl Proposer {
         let queued = Arc::new(AtomicUsize::new(0));
         let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
         let (timing, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
+        let arrivals = Arrivals::new(serving.clone());
+        let filler = BatchFiller::new(Arc::clone(&arrivals), timers.far());
         let sender = RoundSender {
             raft,
             peers,
@@ -202,8 +208,8 @@ impl Proposer {
             serving,
         };
         let queue_end = Queue::new(waiting, queued.clone());
-        let driver = ProposerLoop::new(sender, leadership.clone(), timing, queue_end, shutdown);
-        (Self { queue, queued, waiting_bytes: Arc::default(), leadership, log, metrics }, driver)
+        let driver = ProposerLoop::new(sender, leadership.clone(), timing, queue_end, filler, shutdown);
+        (Self { queue, queued, arrivals, waiting_bytes: Arc::default(), leadership, log, metrics }, driver)
     }
 
     /// Proposes commands, and waits until `deadline` for one outcome per command.
@@ -249,6 +255,12 @@ impl Proposer {
                 mpsc::error::TrySendError::Closed(_) => ProposeError::Stopping,
             }
         })?;
+        let arrival = match may_forward {
+            _ if bytes >= count * LARGE_COMMAND_BYTES => Arrival::Large,
+            true => Arrival::Local,
+            false => Arrival::Forwarded,
+        };
+        let _outstanding = self.arrivals.record(count, arrival);
         let _report = RoundReport { stage: &stage, log: &self.log };
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(Ok(result)) => result,

@@ -175,11 +175,16 @@ impl InFlight {
         }
     }
 
+    /// The commands that a round needs to start without a pause.
+    fn size_min(&self) -> usize {
+        if self.current == 0 { 0 } else { self.last.max(self.limits().1) }
+    }
+
     /// Whether another round may start with `waiting` commands.
     fn has_capacity(&self, waiting: usize) -> bool {
-        let (limits, least) = self.limits();
+        let limits = self.limits().0;
         let orphaned = self.rounds.len() - self.current;
-        let full = self.current == 0 || waiting >= self.last.max(least);
+        let full = waiting >= self.size_min();
         let pause_is_over = || limits.pause.is_some_and(|pause| clock::now() >= self.last_began + pause);
         self.current < limits.rounds_max && orphaned <= self.limit_table.orphaned_max && (full || pause_is_over())
     }
@@ -247,6 +252,27 @@ impl Queue {
         true
     }
 
+    /// Waits until the next round may have its `expected` size, or the `size_min` that the rounds in flight require.
+    /// Returns `false` if the channel is closed.
+    async fn fill(&mut self, filler: &mut BatchFiller, expected: usize, size_min: usize) -> bool {
+        match self.weight() {
+            weight if expected > 0 && weight < size_min => filler.arrivals(size_min, || self.weight()).await,
+            weight if expected > 0 && weight > 0 => filler.fill(expected, || self.weight()).await,
+            _ => return self.more().await,
+        }
+        true
+    }
+
+    /// Receives the groups of up to one entry, so that [`Self::weight`] includes their bytes.
+    fn receive(&mut self) {
+        while self.first.len() < ENTRY_COMMANDS_MAX
+            && let Ok(group) = self.submitted.try_recv()
+        {
+            self.count.fetch_sub(group.commands.len(), Ordering::Relaxed);
+            self.first.push_back(group);
+        }
+    }
+
     fn pop(&mut self) -> Option<ProposalGroup> {
         self.first.pop_front().or_else(|| {
             let group = self.submitted.try_recv().ok()?;
@@ -282,7 +308,7 @@ impl Queue {
 
 /// The single task that starts rounds.
 pub(in crate::raft) struct ProposerLoop {
-    sender: RoundSender,
+    sender: Arc<RoundSender>,
     leadership: Leadership,
     /// No command is forwarded to a leader that has been silent for longer, because the outcome would likely be
     /// unknown.
@@ -301,12 +327,12 @@ impl ProposerLoop {
         leadership: Leadership,
         in_flight: (Timers, FlushTime),
         queue: Queue,
+        filler: BatchFiller,
         shutdown: CancellationToken,
     ) -> Self {
         let silence = in_flight.0.leader_silence();
         let in_flight = InFlight::new(in_flight.0, in_flight.1);
-        let filler = BatchFiller::new(sender.serving.clone());
-        Self { sender, leadership, silence, queue, in_flight, filler, pause: None, shutdown }
+        Self { sender: Arc::new(sender), leadership, silence, queue, in_flight, filler, pause: None, shutdown }
     }
 
     pub(in crate::raft) async fn run(mut self) {
@@ -336,31 +362,37 @@ impl ProposerLoop {
                 heard => Destination::of(heard),
             };
             destination.into_iter().for_each(|to| self.in_flight.set_destination(to));
-            if self.pause.is_none() && self.in_flight.has_capacity(self.queue.weight()) {
+            let may_begin = self.pause.is_none() && self.in_flight.awaits_more();
+            if may_begin {
+                self.queue.receive();
+            }
+            let (weight, expected) = (self.queue.weight(), if is_rejecting { 0 } else { self.filler.expected() });
+            if may_begin && weight >= expected && self.in_flight.has_capacity(weight) {
                 let groups = self.queue.take();
                 if !groups.is_empty() {
+                    self.filler.round_begins();
                     self.begin(leader, groups);
                     continue;
                 }
             }
-            let paused = self.pause.is_some();
+            let (paused, size_min) = (self.pause.is_some(), self.in_flight.size_min());
             let next_round_at = self.in_flight.paused_until().filter(|_| !paused && self.queue.commands() > 0);
             tokio::select! {
                 biased;
                 unproposed = self.in_flight.end() => {
                     self.try_again(unproposed);
-                    self.filler.fill(self.in_flight.last).await;
+                    self.filler.round_ended();
                 }
                 () = changes.changed() => self.pause = None,
                 () = pause_end(self.pause), if paused => self.pause = None,
                 () = pause_end(next_round_at), if next_round_at.is_some() => {}
                 Ok(()) = outages.changed() => {}
-                more = self.queue.more(), if is_rejecting || (!paused && self.in_flight.awaits_more()) => {
+                more = self.queue.fill(&mut self.filler, expected, size_min), if is_rejecting || may_begin => {
                     if !more {
                         return;
                     }
                     // Under load, more commands are about to arrive.
-                    if self.in_flight.last > 1 && !is_rejecting {
+                    if self.in_flight.last > 1 && expected == 0 && !is_rejecting {
                         tokio::task::yield_now().await;
                     }
                 }

@@ -33,7 +33,6 @@ const RETURN_TIME_DIVISOR: u32 = 8;
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Sends one round.
-#[derive(Clone)]
 pub(super) struct RoundSender {
     pub(super) raft: openraft::Raft<TypeConfig, StateStore>,
     pub(super) peers: Peers,
@@ -46,16 +45,14 @@ pub(super) struct RoundSender {
 
 impl RoundSender {
     /// Proposes the groups as one entry. Returns those that were certainly not proposed.
-    pub(super) async fn propose(self, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
+    pub(super) async fn propose(self: Arc<Self>, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
         let mut groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let stamp = self.peers.clocks.stamp();
         let (mut commands, mut forwarded) = (Vec::with_capacity(groups.len()), Vec::new());
-        for group in &mut groups {
-            for command in &mut group.commands {
-                command.proposed_at = stamp;
-            }
+        groups.iter_mut().flat_map(|group| &mut group.commands).for_each(|command| command.proposed_at = stamp);
+        for group in &groups {
             forwarded.extend(group.origin.map(|origin| ForwardedCommands { origin, offset: commands.len() }));
-            commands.extend_from_slice(&group.commands);
+            commands.extend(&group.commands);
         }
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
         let started = clock::now();
@@ -96,14 +93,14 @@ impl RoundSender {
 
     /// Forwards the groups to the leader. Returns those that were certainly not proposed there.
     pub(super) async fn forward(
-        self,
+        self: Arc<Self>,
         leader: NodeId,
         member: Member,
         groups: Vec<ProposalGroup>,
     ) -> Vec<ProposalGroup> {
         let groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
-        let commands: Vec<Command> = groups.iter().flat_map(|group| group.commands.iter().cloned()).collect();
+        let commands: Vec<&Command> = groups.iter().flat_map(|group| &group.commands).collect();
         let timeout = deadline.saturating_duration_since(clock::now());
         let leaders_time = timeout - (timeout / RETURN_TIME_DIVISOR).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);

@@ -29,7 +29,7 @@ use super::confirmation::Witnesses;
 use super::lease::ReadLease;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::batching::{BatchFiller, ServingRuntime};
+use crate::raft::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
 use crate::raft::config::Timers;
 use crate::raft::early_commit::EarlyCommit;
 use crate::raft::leadership::{Leader, Leadership};
@@ -108,6 +108,7 @@ impl Freshness {
 #[derive(Clone)]
 pub(in crate::raft) struct ReadBarrier {
     queue: mpsc::Sender<oneshot::Sender<Round>>,
+    arrivals: Arc<Arrivals>,
     applied: latest_value::Receiver<AppliedTo>,
     leadership: Leadership,
     freshness: Freshness,
@@ -125,8 +126,9 @@ impl ReadBarrier {
     ) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let (leadership, silence) = (source.leadership.clone(), source.timers.election_min);
-        let driver = BarrierLoop { source, waiting, serving, shutdown };
-        (Self { queue, applied, leadership, freshness: Freshness::new(), silence }, driver)
+        let arrivals = Arrivals::new(serving.clone());
+        let driver = BarrierLoop { source, waiting, arrivals: Arc::clone(&arrivals), serving, shutdown };
+        (Self { queue, arrivals, applied, leadership, freshness: Freshness::new(), silence }, driver)
     }
 
     pub(in crate::raft) fn freshness(&self) -> &Freshness {
@@ -191,6 +193,7 @@ impl ReadBarrier {
             mpsc::error::TrySendError::Full(_) => BarrierError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => BarrierError::Stopping,
         })?;
+        let _outstanding = self.arrivals.record(1, Arrival::Local);
         answer.await.unwrap_or(Err(BarrierError::Stopping))
     }
 
@@ -287,6 +290,7 @@ impl ReadIndexSource {
 pub(in crate::raft) struct BarrierLoop {
     source: ReadIndexSource,
     waiting: mpsc::Receiver<oneshot::Sender<Round>>,
+    arrivals: Arc<Arrivals>,
     serving: ServingRuntime,
     shutdown: CancellationToken,
 }
@@ -298,22 +302,23 @@ impl BarrierLoop {
             let far = self.source.timers.far();
             let (rounds_max, pause) =
                 if far { (FAR_ROUNDS as usize, self.source.timers.rtt / FAR_ROUNDS) } else { (1, Duration::ZERO) };
-            let (mut rounds, mut filler) = (FuturesUnordered::new(), BatchFiller::new(self.serving.clone()));
-            let (mut next_at, mut served) = (clock::now(), 0);
+            let (mut rounds, mut filler) = (FuturesUnordered::new(), BatchFiller::new(self.arrivals, far));
+            let mut next_at = clock::now();
             loop {
                 let is_paused = !rounds.is_empty() && clock::now() < next_at;
                 tokio::select! {
                     biased;
-                    Some(()) = rounds.next() => {}
+                    Some(()) = rounds.next() => filler.round_ended(),
                     () = tokio::time::sleep_until(next_at), if is_paused => {}
                     first = self.waiting.recv(), if !is_paused && rounds.len() < rounds_max => {
                         let Some(first) = first else { return };
-                        filler.fill(served).await;
+                        filler.fill(filler.expected(), || 1 + self.waiting.len()).await;
+                        filler.round_begins();
                         let mut readers = vec![first];
                         while let Ok(reader) = self.waiting.try_recv() {
                             readers.push(reader);
                         }
-                        (next_at, served) = (clock::now() + pause, readers.len());
+                        next_at = clock::now() + pause;
                         rounds.push(round(&self.source, &self.serving, readers));
                     }
                 }

@@ -186,14 +186,15 @@ def restore(trial: Trial) -> None:
         file.unlink()
         launcher.launch("n1")
         launcher.wait_ready("n1")
-        cluster.build_snapshot("n1")
         cluster.settle()
         os.sync()
         launcher.add("n2")
         launcher.launch("n2", "--join", leader.peer, "--learner")
-        cluster.wait_until("the transfer starts", lambda: cluster.metric("n1", "quorate_catchup_begun_total"))
+        # The leader may first have to build a snapshot, or compute its hash.
+        delay = cluster.wait_until("the transfer starts", lambda: cluster.metric("n1", "quorate_catchup_begun_total"))
         seconds = cluster.wait_until("the transfer ends", lambda: cluster.metric("n1", "quorate_catchup_finished_total"))
         launcher.wait_ready("n2")
         # Fails unless both members have the objects.
         cluster.objects(keys).run_for(1, "get", CLIENTS)
-        trial.record(f"{subject}: catch-up, MB/s", megabytes / seconds)
+        trial.record(f"{subject}: catch-up, MB/s", megabytes / (delay + seconds))
+        trial.record(f"{subject}: part of that before the transfer, s", delay)

@@ -188,7 +188,8 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
     let lease = id(call, "")?;
     call.note_idempotency_key(b"")?;
     let (request, keeps_level) = (call.request(api, lease)?, call.prefers("keep-level"));
-    let revoked = api.service().leases.revoke(request, call.idempotency_key.clone(), keeps_level).await;
+    let has_deadline = call.timeout()?.is_some();
+    let revoked = api.service().leases.revoke(request, call.idempotency_key.clone(), keeps_level, has_deadline).await;
     if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {
         call.revision = Some(*revision);
     }

@@ -404,7 +404,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
             connections_max: tuning.connections_max,
             connections_per_ip_max: tuning.connections_per_ip_max,
             in_flight_bytes_max: tuning.in_flight_bytes_max,
-            answer_bytes_max: tuning.in_flight_bytes_max,
+            answer_bytes_max: usize::try_from(config.response_memory.0).unwrap_or(usize::MAX),
             write_time_target: tuning.write_time_target,
             ..ApiConfig::default()
         },

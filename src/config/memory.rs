@@ -1,6 +1,6 @@
 //! The memory budget (`--memory`), and its division among the caches and buffers.
 //!
-//! The shares add up to about three quarters of the budget. The rest is for the program, the allocator's overhead,
+//! The shares add up to at most four fifths of the budget. The rest is for the program, the allocator's overhead,
 //! connections, and maintenance such as loading a snapshot.
 
 use super::error::{ConfigError, invalid};
@@ -16,8 +16,10 @@ const BUDGET_MIN: Size = Size::mib(256);
 /// The largest default for a node that has no limit of its own, and so may share its memory with other programs.
 const SHARED_DEFAULT_MAX: u64 = 4_096 * MIB;
 
-/// The state cache and the value cache get their shares of what exceeds this, because the program does not shrink.
-const FIXED_BYTES: u64 = 128 * MIB;
+/// The program and its maintenance do not shrink with the budget. Below this, a backup after a heavy load can exceed it.
+const RECOMMENDED_MIN: Size = Size::mib(512);
+
+const STATE_CACHE_BYTES_MIN: u64 = 24 * MIB;
 
 /// The least memory for in-flight requests. The largest request must fit.
 pub(super) const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
@@ -37,6 +39,8 @@ pub(super) struct MemoryShares {
     pub(super) write_buffer: Size,
     pub(super) log_cache: Size,
     pub(super) in_flight: Size,
+    /// Half of the memory for responses. `--in-flight-bytes-max` sets it too.
+    pub(super) responses: Size,
 }
 
 fn whole_mib(bytes: u64) -> Size {
@@ -50,6 +54,7 @@ impl MemoryBudget {
         let process = match given {
             Some(given) if given < least => {
                 let each = if nodes > 1 { format!(", which is {BUDGET_MIN} for each node") } else { String::new() };
+                let given = if given.0 < MIB { given } else { whole_mib(given.0) };
                 return invalid(format!("--memory is {given}; it must be at least {least}{each}"));
             }
             Some(given) => given.0,
@@ -64,27 +69,31 @@ impl MemoryBudget {
     /// The defaults of the separate settings. A larger write buffer would only lengthen the replay after a crash.
     pub(super) fn shares(&self) -> MemoryShares {
         let total = self.total.0;
+        // Below 1 GiB, the caches give way to the memory that does not shrink.
+        let state_cache = (total / 10 * 3).min((total - BUDGET_MIN.0) / 5 * 2).max(STATE_CACHE_BYTES_MIN);
         MemoryShares {
-            state_cache: whole_mib((total - FIXED_BYTES) / 3),
-            value_cache: whole_mib((total - FIXED_BYTES) / 9),
+            state_cache: whole_mib(state_cache),
+            value_cache: whole_mib(state_cache / 3),
             write_buffer: whole_mib(total / 8).min(Size::mib(256)),
             log_cache: whole_mib(total / 16).min(Size::mib(64)),
-            in_flight: whole_mib(total / 32).clamp(IN_FLIGHT_BYTES_MIN, Size::mib(512)),
+            // A body over its limit is rejected, while a response only waits.
+            in_flight: whole_mib(total / 16).clamp(IN_FLIGHT_BYTES_MIN, Size::mib(128)),
+            responses: whole_mib(total / 32).clamp(IN_FLIGHT_BYTES_MIN, Size::mib(128)),
         }
     }
 
     /// The size of the cache of changes for watches, in bytes.
     pub(crate) fn watch_cache_bytes(&self) -> usize {
-        whole_mib(self.total.0 / 25).min(Size::mib(160)).0 as usize
+        whole_mib(self.total.0 / 32).min(Size::mib(160)).0 as usize
     }
 
     /// The memory of the caches and buffers when all of them are full.
     fn sum(&self, shares: MemoryShares) -> Size {
-        let MemoryShares { state_cache, value_cache, write_buffer, log_cache, in_flight } = shares;
+        let MemoryShares { state_cache, value_cache, write_buffer, log_cache, in_flight, responses } = shares;
         // The value cache has an overflow table, and a second cache for internal records.
         let values = (value_cache.0 / 4).saturating_mul(5);
-        // Responses and unread HTTP/2 data have limits that follow from the one for request bodies.
-        let requests = (in_flight.0 / 2).saturating_mul(7);
+        // Unread HTTP/2 data can add half of the limit for request bodies.
+        let requests = (in_flight.0 / 2).saturating_mul(3).saturating_add(responses.0.saturating_mul(2));
         let parts = [state_cache.0, values, write_buffer.0, log_cache.0, requests, self.watch_cache_bytes() as u64];
         whole_mib(parts.into_iter().fold(0, u64::saturating_add))
     }
@@ -95,6 +104,9 @@ impl MemoryBudget {
         if let Some(limit) = self.limits.lowest().map(whole_mib).filter(|limit| *limit < total) {
             let advice = if limit < BUDGET_MIN { "give the node more memory" } else { "lower --memory" };
             warnings.push(format!("--memory is {total}, but this machine or container has only {limit}; {advice}"));
+        }
+        if total < RECOMMENDED_MIN {
+            warnings.push(format!("--memory is {total}; with heavy writes or backups, a node needs {RECOMMENDED_MIN}"));
         }
         if sum > total {
             warnings.push(format!(
@@ -137,8 +149,8 @@ mod tests {
     fn the_shares_leave_a_fifth_of_every_budget_free() {
         for total in (256..20_000).step_by(37).map(Size::mib).chain([Size(u64::MAX)]) {
             let budget = MemoryBudget::new(Some(total), 1, MemoryLimits::default()).unwrap();
-            assert!(budget.sum(budget.shares()).0 <= total.0 / 5 * 4, "{total}");
-            assert!(budget.warnings(budget.shares()).is_empty(), "{total}");
+            assert!(budget.sum(budget.shares()).0 <= total.0 - total.0 / 5, "{total}");
+            assert_eq!(budget.warnings(budget.shares()).len(), usize::from(total < RECOMMENDED_MIN), "{total}");
         }
     }
 
@@ -149,7 +161,7 @@ mod tests {
             budget.warnings(budget.shares()).concat()
         };
         assert!(warnings(Some(Size::mib(2_048)), 1_024).ends_with("has only 1GiB; lower --memory"));
-        assert!(warnings(None, 100).ends_with("has only 100MiB; give the node more memory"));
+        assert!(warnings(None, 100).contains("has only 100MiB; give the node more memory"));
         assert_eq!(warnings(None, 1_024), "");
     }
 }

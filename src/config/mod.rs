@@ -126,7 +126,7 @@ pub(crate) struct ResourceLimits {
     pub connections_max: usize,
     /// The most client connections from one IP address.
     pub connections_per_ip_max: usize,
-    /// Memory for in-flight request bodies, in bytes. It also sets the separate limit for responses.
+    /// Memory for in-flight request bodies, in bytes.
     pub in_flight_bytes_max: usize,
     /// The target write latency. Above it, backpressure admits fewer concurrent writes.
     pub write_time_target: Duration,
@@ -231,6 +231,8 @@ pub(crate) struct ResolvedConfig {
     pub tuning: ResourceLimits,
     /// The memory budget, from which `tuning` has its defaults.
     pub memory: MemoryBudget,
+    /// Half of the memory for responses.
+    pub response_memory: Size,
     /// The backup targets, and the rule for off-site writes.
     pub archive: ArchiveConfig,
     /// Replica verification.
@@ -296,6 +298,7 @@ impl ResolvedConfig {
             bootstrap_delay: bootstrap_delay(&settings)?,
             tuning: tuning(&settings, rtt, memory.shares())?,
             memory,
+            response_memory: settings.in_flight_bytes_max.unwrap_or(memory.shares().responses),
             archive: archive::archive(&settings)?,
             verify: verify::resolve(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
@@ -324,6 +327,7 @@ impl ResolvedConfig {
             write_buffer: Size(self.tuning.write_buffer_bytes),
             log_cache: Size(self.tuning.log_cache_bytes.max(self.log_chunk_bytes())),
             in_flight: Size(self.tuning.in_flight_bytes_max as u64),
+            responses: self.response_memory,
         })
     }
 

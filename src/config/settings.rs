@@ -405,8 +405,9 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub client_rate_max: Option<u32>,
-    /// Memory limit for in-flight request bodies; responses have a second limit of twice this size [default: 1/32 of
-    /// --memory, 16MiB to 512MiB]
+    /// Memory limit for in-flight request bodies [default: 1/16 of --memory, at most 128MiB]
+///
+/// If it is set, responses have a second limit of twice this size
     #[arg(
         long,
         env = "QUORATE_IN_FLIGHT_BYTES_MAX",

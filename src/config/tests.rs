@@ -525,12 +525,12 @@ fn memory_sizes_the_caches_and_a_separate_setting_overrides_only_its_share() {
         let (log, bodies) = (config.log_chunk_bytes(), config.tuning.in_flight_bytes_max as u64);
         [state_cache_bytes, value_cache_bytes, write_buffer_bytes, log, bodies].map(|bytes| bytes >> 20)
     };
-    assert_eq!(mib("memory = '256MiB'"), [42, 14, 32, 16, 16]);
-    assert_eq!(mib("memory = '1GiB'"), [298, 99, 128, 64, 32]);
-    assert_eq!(mib("memory = '1GiB'\nvalue_cache_bytes = '7MiB'"), [298, 7, 128, 64, 32]);
+    assert_eq!(mib("memory = '256MiB'"), [24, 8, 32, 16, 16]);
+    assert_eq!(mib("memory = '1GiB'"), [307, 102, 128, 64, 64]);
+    assert_eq!(mib("memory = '1GiB'\nvalue_cache_bytes = '7MiB'"), [307, 7, 128, 64, 64]);
     assert!(refusal("memory = 1024").contains("--memory is 1KiB; it must be at least 256MiB"));
     let warnings = resolve("memory = '256MiB'\nstate_cache_bytes = '640MiB'").unwrap().memory_warnings();
-    assert!(warnings.concat().contains("can take 771MiB, but --memory is 256MiB"), "{warnings:?}");
+    assert!(warnings.concat().contains("can take 762MiB, but --memory is 256MiB"), "{warnings:?}");
 }
 
 #[test]

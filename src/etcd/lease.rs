@@ -81,7 +81,8 @@ pub(super) async fn grant(call: Arc<Call>, request: LeaseGrantRequest) -> Result
 
 async fn revoke(call: Arc<Call>, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Error> {
     call.ensure_ready(None).await?;
-    let revoked = call.service.leases.revoke(call.request(LeaseId::from_signed(request.id)), None, false).await?;
+    let request = call.request(LeaseId::from_signed(request.id));
+    let revoked = call.service.leases.revoke(request, None, false, call.has_client_deadline).await?;
     Ok(LeaseRevokeResponse { header: call.header(revoked.revision) })
 }
 

@@ -19,6 +19,7 @@
 //! The cache never exceeds its configured weight. It does not cache the absence of a key.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use quick_cache::sync::Cache;
@@ -38,6 +39,9 @@ const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// The entry size for which the table is first allocated, in bytes.
 const ENTRY_EXPECTED_BYTES: usize = 1024;
+
+/// A cache with fewer lookups than this between two checks is not worth its memory.
+const LOOKUPS_MIN: u32 = 1_000;
 
 /// The newest version of a key.
 #[derive(Debug, Clone)]
@@ -88,6 +92,8 @@ pub(super) struct LatestCache {
     // The hasher is randomly seeded. That is safe for determinism, because nothing iterates over the table.
     cache: Cache<Bytes, CachedRecord, ByteWeighter, DefaultHashBuilder, SpillOnEviction>,
     spill: Option<Arc<Spill>>,
+    /// The lookups since [`Self::clear_if_unused`], counted up to [`LOOKUPS_MIN`].
+    lookups: AtomicU32,
 }
 
 impl LatestCache {
@@ -102,11 +108,14 @@ impl LatestCache {
             DefaultHashBuilder::default(),
             SpillOnEviction(spill.clone()),
         );
-        Self { cache, spill }
+        Self { cache, spill, lookups: AtomicU32::new(0) }
     }
 
     /// The newest version that the engine holds, if it is known. May block on the disk.
     pub(super) fn get(&self, key: &[u8]) -> Option<CachedRecord> {
+        if self.lookups.load(Ordering::Relaxed) < LOOKUPS_MIN {
+            self.lookups.fetch_add(1, Ordering::Relaxed);
+        }
         self.cache.get(key).or_else(|| {
             let entry = self.spill.as_ref()?.get(key)?;
             let ((create_revision, mod_revision, version, lease), value) = postcard::take_from_bytes(&entry).ok()?;
@@ -131,6 +140,13 @@ impl LatestCache {
         self.with_spill(Spill::write);
     }
 
+    /// Frees the entries in memory, if there were few lookups since the last call.
+    pub(super) fn clear_if_unused(&self) {
+        if self.lookups.swap(0, Ordering::Relaxed) < LOOKUPS_MIN {
+            self.cache.clear();
+        }
+    }
+
     /// See [`Spill::maintain`].
     pub(super) fn maintain(&self) {
         self.with_spill(Spill::maintain);
@@ -146,6 +162,19 @@ impl LatestCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_cache_with_few_lookups_is_cleared() {
+        let (cache, revision) = (LatestCache::new(1 << 20, |_| None), crate::types::Revision::new(1));
+        let meta =
+            RecordMeta { create_revision: revision, mod_revision: revision, version: 1, lease: Default::default() };
+        cache.set(Bytes::from("a"), CachedRecord { meta, value: Bytes::new() });
+        assert!((0..LOOKUPS_MIN).all(|_| cache.get(b"a").is_some()));
+        cache.clear_if_unused();
+        assert!(cache.get(b"a").is_some());
+        cache.clear_if_unused();
+        assert!(cache.get(b"a").is_none());
+    }
 
     #[test]
     fn spilled_entries_stay_readable_and_current_during_concurrent_evictions() {

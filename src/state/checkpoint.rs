@@ -187,7 +187,7 @@ impl Checkpointer {
             *durable = Arc::clone(applied);
             self.store.checkpointed.store(Arc::clone(applied));
             self.store.mark_durable(&durable);
-            self.store.compaction.lock().note_written(records);
+            self.store.compaction.lock().note_written(frozen.each_ref().map(|frozen| frozen.layer.len()));
         }
         for (space, frozen) in self.store.spaces().into_iter().zip(&frozen) {
             space.release(frozen);

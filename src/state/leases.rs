@@ -35,7 +35,7 @@ pub(super) const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
 
 /// From [`Level::SMALL_REVOCATIONS`] on, each command deletes only this many keys of a lease that had more than
 /// [`KEYS_AT_ONCE`]. That revocation is not atomic anyway, and other writes wait for each command.
-const PART_KEYS: usize = if cfg!(test) { 8 } else { 2_000 };
+const PART_KEYS: usize = if cfg!(test) { 8 } else { 1_000 };
 
 /// A lease in the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -82,6 +82,11 @@ impl StateReader {
         self.store.overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
     }
 
+    /// Empties the value caches that had few lookups since the last call. May take long.
+    pub(crate) fn clear_unused_caches(&self) {
+        self.store.spaces().iter().for_each(|space| space.clear_unused_cache());
+    }
+
     /// The engine's size on disk. Of files shared with the log, only the values count.
     ///
     /// # Errors

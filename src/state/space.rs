@@ -174,6 +174,10 @@ impl RecordSpace {
         self.layers.write()
     }
 
+    pub(super) fn clear_unused_cache(&self) {
+        self.cache.clear_if_unused();
+    }
+
     pub(super) fn note_rows_read(&self, rows: usize) {
         self.rows_read.fetch_add(rows as u64, Ordering::Relaxed);
     }

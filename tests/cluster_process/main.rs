@@ -40,6 +40,7 @@ mod load;
 mod local_reads;
 mod long_values;
 mod membership;
+mod memory;
 mod moving;
 mod old_data;
 mod old_data_11088eb;

@@ -23,8 +23,9 @@ const OVERHEAD_BYTES: u64 = 64 * 1024 * 1024;
 /// A drill started by a node leaves at least `disk size / DISK_RESERVE_DIVISOR` free.
 const DISK_RESERVE_DIVISOR: u64 = 10;
 
-/// A drill started by a node needs this many bytes of available memory: more than twice the size of its caches.
-const MEMORY_NEEDED: u64 = 512 * 1024 * 1024;
+/// A drill started by a node needs this many bytes of available memory: about 150 MiB for itself, a margin, and
+/// [`MEMORY_RESERVE`].
+const MEMORY_NEEDED: u64 = 320 * 1024 * 1024;
 
 /// A drill beside a node exits once less memory than this is left, in bytes.
 const MEMORY_RESERVE: u64 = 128 * 1024 * 1024;

@@ -41,6 +41,7 @@ use crate::state::{
     Applied, Batch, INLINE_COST_MAX, Level, Mirrors, Outcome, Quotas, StateConfig, StateMachine, StateReader, Targets,
     Users, WriteBacklog,
 };
+use crate::storage::Engine;
 use crate::types::{InternalRevision, LogPosition, Revision};
 
 /// The entries that a replay applies together.
@@ -234,7 +235,7 @@ impl StateStore {
         self.metrics.commands_per_entry.observe(commands.len() as f64);
         self.metrics.commands.inc_by(commands.len() as u64);
         let cost: usize = commands.iter().map(Command::cost).sum();
-        if cost > INLINE_COST_MAX {
+        if cost > INLINE_COST_MAX || self.generation.may_stall() {
             *spent = 0;
             let machine = Arc::clone(&self.machine);
             let applying = host::blocking(move || {
@@ -326,7 +327,7 @@ impl StateStore {
         self.notify_subscribers(&applied);
         // Only the leader has replies to send.
         if !replies.is_empty() {
-            self.throttle.charge(backlog, self.reader.load().write_backlog());
+            self.throttle.charge(backlog, self.reader.load().write_backlog(), started.elapsed());
         }
         for (responder, reply) in replies {
             responder.send(reply);
@@ -440,7 +441,7 @@ impl StateStore {
 
     #[cfg(test)]
     pub(in crate::raft) fn size_on_disk(&self) -> u64 {
-        crate::storage::Engine::size_on_disk(&*self.generation).unwrap()
+        self.generation.size_on_disk().unwrap()
     }
 
     /// Releases the engine, so that it can be opened again.

@@ -14,8 +14,11 @@ use crate::state::WriteBacklog;
 /// With a nearly full buffer, writes are admitted at the rate at which its free part would last this long.
 const HORIZON: Duration = Duration::from_secs(2);
 
-/// The longest pause. A write can wait for three: there are two rounds in flight before its own.
-const PAUSE_MAX: Duration = Duration::from_millis(60);
+/// The longest pause. Only large batches or a nearly full buffer reach it.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// The longest pause for compaction. A write can wait for three: there are two rounds in flight before its own.
+const LAG_PAUSE_MAX: Duration = Duration::from_millis(60);
 
 /// The pause for each record, for each percent by which compaction exceeds its allowed lag, up to [`EXCESS_LAG_MAX`].
 const LAG_PAUSE: Duration = Duration::from_nanos(200);
@@ -32,7 +35,7 @@ const BULK_PAUSE_MIN: Duration = Duration::from_millis(10);
 
 /// Bulk work pauses for [`BULK_PAUSE_STEP`] more for each percent of the write buffer that is in use above this.
 const BULK_PERCENT: usize = 35;
-const BULK_PAUSE_STEP: Duration = Duration::from_millis(10);
+const BULK_PAUSE_STEP: Duration = Duration::from_millis(5);
 
 /// The pause that the leader owes before it applies more writes.
 #[derive(Debug, Default)]
@@ -48,28 +51,30 @@ fn is_high(backlog: WriteBacklog) -> bool {
     backlog.bytes > backlog.bytes_max / 2 || excess_lag(backlog) > 0
 }
 
-/// The pause for the writes that took the backlog from `before` to `after`.
-fn pause(before: WriteBacklog, after: WriteBacklog) -> Duration {
+/// The pause for the writes that took the backlog from `before` to `after`. The time that they `took` counts toward it.
+fn pause(before: WriteBacklog, after: WriteBacklog, took: Duration) -> Duration {
     let (half, free) = (after.bytes_max / 2, after.bytes_max.saturating_sub(after.bytes));
     let ramp = after.bytes.saturating_sub(half) as f64 / half.max(1) as f64;
     let share = after.bytes.saturating_sub(before.bytes) as f64 / free.max(1) as f64;
     let records = u32::try_from(after.records.saturating_sub(before.records)).unwrap_or(u32::MAX);
-    HORIZON.mul_f64((ramp * share).min(1.0)).max(LAG_PAUSE * excess_lag(after) * records).min(PAUSE_MAX)
+    let for_buffer = HORIZON.mul_f64((ramp * share).min(1.0)).saturating_sub(took);
+    let for_compaction = (LAG_PAUSE * excess_lag(after) * records).saturating_sub(took);
+    for_buffer.min(PAUSE_MAX).max(for_compaction.min(LAG_PAUSE_MAX))
 }
 
 /// The pause between two parts of bulk work, such as the revocation of a large lease.
 pub(crate) fn bulk_pause(backlog: WriteBacklog) -> Duration {
     let percent = (backlog.bytes.saturating_mul(100) / backlog.bytes_max.max(1)).min(100);
-    let steps = percent.saturating_sub(BULK_PERCENT) as u32 + excess_lag(backlog) / 20;
+    let steps = percent.saturating_sub(BULK_PERCENT) as u32 + excess_lag(backlog) / 10;
     BULK_PAUSE_MIN + BULK_PAUSE_STEP * steps
 }
 
 impl WriteThrottle {
     /// Counts the writes that took the backlog from `before` to `after`.
-    pub(super) fn charge(&mut self, before: WriteBacklog, after: WriteBacklog) {
+    pub(super) fn charge(&mut self, before: WriteBacklog, after: WriteBacklog, took: Duration) {
         self.resume_at = is_high(after).then(|| {
             let now = clock::now();
-            self.resume_at.map_or(now, |at| at.max(now)) + pause(before, after)
+            self.resume_at.map_or(now, |at| at.max(now)) + pause(before, after, took)
         });
     }
 
@@ -109,7 +114,7 @@ mod tests {
             while started.elapsed() < Duration::from_secs(5) {
                 let waited = throttle.wait(|| filled(bytes)).await;
                 assert!(waited <= PAUSE_MAX + 2 * PAUSE_MIN && (bytes > 64 * MIB || waited.is_zero()), "{waited:?}");
-                throttle.charge(filled(bytes), filled(bytes + round_bytes));
+                throttle.charge(filled(bytes), filled(bytes + round_bytes), Duration::ZERO);
                 bytes += round_bytes;
                 assert!(bytes < 128 * MIB, "the buffer is full after {:?}", started.elapsed());
             }
@@ -120,7 +125,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pause_ends_with_the_checkpoint() {
         let (mut throttle, started) = (WriteThrottle::default(), clock::now());
-        throttle.charge(filled(0), filled(200 * MIB));
+        throttle.charge(filled(0), filled(200 * MIB), Duration::ZERO);
         let backlog = || filled(if started.elapsed() < 2 * CHECK_INTERVAL { 200 * MIB } else { 0 });
         assert_eq!(throttle.wait(backlog).await, 2 * CHECK_INTERVAL);
     }
@@ -128,11 +133,14 @@ mod tests {
     #[test]
     fn writes_slow_down_in_proportion_to_the_excess_lag_of_compaction() {
         let after = |compaction_lag_percent| WriteBacklog { records: 100, compaction_lag_percent, ..filled(MIB) };
-        assert_eq!([100, 200, 300, u32::MAX].map(|lag| pause(filled(0), after(lag)).as_millis()), [0, 2, 4, 20]);
+        assert_eq!(
+            [100, 200, 300, u32::MAX].map(|lag| pause(filled(0), after(lag), Duration::from_millis(1)).as_millis()),
+            [0, 1, 3, 19]
+        );
     }
 
     #[test]
     fn bulk_work_slows_down_before_clients_do_and_never_stops() {
-        assert_eq!([0, 32, 64, 999].map(|mib| bulk_pause(filled(mib * MIB)).as_millis()), [10, 10, 160, 660]);
+        assert_eq!([0, 32, 64, 999].map(|mib| bulk_pause(filled(mib * MIB)).as_millis()), [10, 10, 85, 335]);
     }
 }

@@ -6,7 +6,7 @@
 use super::LeaseService;
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
-use crate::service::{Caller, Freshness, Request, ServiceError, Write};
+use crate::service::{Caller, Freshness, Request, ServiceError, TIMEOUT_MAX, Write};
 use crate::state::{Compare, CompareOperator, CompareTarget, OpReply, RequestId, StateView, Txn, TxnOp, TxnReply};
 use crate::types::{LeaseId, Revision};
 
@@ -41,20 +41,23 @@ fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
 
 impl LeaseService {
     /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` and `keeps_level` are those of a
-    /// [`Write`].
+    /// [`Write`]. Unless the client set the deadline, each part has the default timeout, up to [`TIMEOUT_MAX`] in all.
     pub(crate) async fn revoke(
         &self,
         request: Request<LeaseId>,
         idempotency_key: Option<RequestId>,
         keeps_level: bool,
+        has_client_deadline: bool,
     ) -> Result<Revocation, ServiceError> {
         let Request { caller, deadline, operation: lease } = request;
         let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone(), keeps_level };
         let mut reply = self.keys.write(Request { caller: caller.clone(), deadline, operation }).await?;
         let (mut revocation, mut part) = (Revocation::default(), 0_u64);
+        let latest = self.context.deadline(Some(TIMEOUT_MAX));
         while revocation.add(&reply) {
             part += 1;
+            let deadline = if has_client_deadline { deadline } else { self.context.deadline(None).min(latest) };
             tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
             // Each part has its own idempotency key, so that a retry reports the same count. The line feed keeps it
             // distinct from any key that a client can send.

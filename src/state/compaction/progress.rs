@@ -20,8 +20,8 @@ use crate::types::Revision;
 /// The format byte of the progress row.
 const PROGRESS_FORMAT: u8 = 1;
 
-/// While there is something to remove, each record that a checkpoint writes adds this many to the backlog of records to
-/// examine. This keeps a store from growing under maximum write load.
+/// While there are user records to remove, each one that a checkpoint writes adds this many to the backlog of records
+/// to examine. This keeps a store from growing under maximum write load.
 const BACKLOG_PER_RECORD: usize = 2;
 
 /// The larger the backlog, the less compaction pauses. From this size on it never pauses, and writes slow down.
@@ -167,9 +167,11 @@ impl CompactionState {
         self.due().is_some() || self.flushes > 0 || self.files.has_work()
     }
 
-    /// Adds to the backlog for the records that a checkpoint wrote.
-    pub(in crate::state) fn note_written(&mut self, records: usize) {
-        let backlog = self.backlog.saturating_add(records.saturating_mul(BACKLOG_PER_RECORD));
+    /// Adds to the backlog for the records that a checkpoint wrote to each space. An internal record is due at once,
+    /// so it counts only for itself.
+    pub(in crate::state) fn note_written(&mut self, [users, internal]: [usize; 2]) {
+        let users = if self.has_user_versions_to_remove() { users.saturating_mul(BACKLOG_PER_RECORD) } else { 0 };
+        let backlog = self.backlog.saturating_add(users).saturating_add(internal);
         self.backlog = if self.is_behind() { backlog } else { 0 };
     }
 

@@ -105,3 +105,13 @@ fn only_a_lease_that_is_too_large_for_one_revision_is_revoked_in_small_parts() {
     assert_eq!(parts(Level::SMALL_REVOCATIONS, 17), [8, 8, 1]);
     assert_eq!(parts(Level::CHECKED_APPLY, 33), [16, 16, 1], "an old log replays as it was applied");
 }
+
+#[test]
+fn user_records_add_no_lag_while_only_internal_records_are_compacted() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::NEWEST)));
+    harness.done(declare("main", "internal record"));
+    (0..10).for_each(|_| harness.done(put("a", "1")));
+    harness.checkpoint().unwrap();
+    assert!((1..100).contains(&harness.machine.checkpointer().compaction_lag_percent()));
+}

@@ -32,16 +32,17 @@ def snapshot_ends(samples: list[Sample]) -> list[Sample]:
     return [after for before, after in itertools.pairwise(samples) if after.snapshots > before.snapshots]
 
 
-def measure_updates(trial: Trial, cluster: Cluster, objects: Generator) -> Figures:
+def measure_updates(trial: Trial, cluster: Cluster, objects: Generator, kind: str = "cas") -> Figures:
     """`cycles` is the fewest whole cycles of any member. With none, the figures are those of the whole run."""
     options, is_etcd = trial.options, trial.system.is_etcd
     samples: dict[str, list[Sample]] = {name: [] for name in cluster.members}
-    seconds = updates = longest = compactions = 0.0
-    with objects.start("cas", CLIENTS, "--compact-every", f"{round(options.compact_seconds * 1000)}ms") as load:
+    seconds = updates = longest = compactions = retries = 0.0
+    with objects.start(kind, CLIENTS, "--compact-every", f"{round(options.compact_seconds * 1000)}ms") as load:
         for number in itertools.count(1):
             lap = load.lap()
             seconds, updates = seconds + lap["seconds"], updates + lap["items"]
             longest, compactions = max(longest, lap["max_ms"]), compactions + lap["compactions"]
+            retries += lap["retries"]
             for name, own in samples.items():
                 usage = cluster.processes.cpu_seconds([name]), cluster.proc_field(name, "io", "write_bytes")
                 snapshots = 0 if is_etcd else cluster.metric(name, "quorate_snapshot_build_seconds_count")
@@ -52,7 +53,7 @@ def measure_updates(trial: Trial, cluster: Cluster, objects: Generator) -> Figur
             if seconds >= options.update_seconds and (is_etcd or cycles >= options.cycles or seconds >= options.cycle_seconds):
                 break
             if number % PROGRESS_SAMPLES == 0:
-                say(f"      {seconds:.0f} s: {updates:,.0f} updates, longest {longest:,.0f} ms, snapshots {[*map(len, ends)]}")
+                say(f"      {seconds:.0f} s: {updates:,.0f} requests, longest {longest:,.0f} ms, snapshots {[*map(len, ends)]}")
             time.sleep(SAMPLE_SECONDS)
         longest = max(longest, load.stop()["max_ms"])
     if not is_etcd and not cycles:
@@ -63,6 +64,7 @@ def measure_updates(trial: Trial, cluster: Cluster, objects: Generator) -> Figur
         "cpu": sum((last.cpu_seconds - first.cpu_seconds) * 1e6 / count for first, last, count in windows),
         "written": statistics.mean((last.written_bytes - first.written_bytes) / count for first, last, count in windows) / objects.value_bytes,
         "max_ms": longest,
+        "retries": retries,
         "cycles": cycles,
         "compactions": compactions,
         "turnover": updates / objects.keys,

@@ -29,6 +29,7 @@ def load(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> No
     figures = cluster.fill(objects)
     trial.record(f"{subject}: load, s", figures["seconds"])
     trial.record(f"{subject}: longest transaction of the load, ms", figures["max_ms"])
+    trial.record(f"{subject}: load retries", figures["retries"])
 
 
 def updates(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
@@ -37,6 +38,7 @@ def updates(trial: Trial, cluster: Cluster, objects: Generator, subject: str) ->
     trial.record(f"{subject}: CPU per update, µs", figures["cpu"])
     trial.record(f"{subject}: bytes written per byte updated", figures["written"])
     trial.record(f"{subject}: longest write among the updates, ms", figures["max_ms"])
+    trial.record(f"{subject}: update retries", figures["retries"])
     trial.record(f"{subject}: updates per object", figures["turnover"])
     trial.record(f"{subject}: compactions", figures["compactions"])
     if not trial.system.is_etcd:
@@ -49,6 +51,14 @@ def reads(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> N
     figures = objects.run_for(trial.options.seconds, "get", CLIENTS)
     trial.record(f"{subject}: reads/s", figures["rate"])
     trial.record(f"{subject}: CPU per read, µs", figures["cpu"])
+
+
+def mixed(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
+    figures = measure_updates(trial, cluster, objects, "mixed")
+    trial.record(f"{subject}: mixed requests/s", figures["rate"])
+    trial.record(f"{subject}: CPU per mixed request, µs", figures["cpu"])
+    if not trial.system.is_etcd:
+        trial.record(f"{subject}: mixed load's whole snapshot cycles", figures["cycles"])
 
 
 def paged_list(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
@@ -73,7 +83,7 @@ def snapshot(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -
 
 
 # The sections that share a loaded cluster, in their order.
-STEPS = {"list": paged_list, "updates": updates, "reads": reads, "snapshot": snapshot}
+STEPS = {"list": paged_list, "updates": updates, "reads": reads, "mixed": mixed, "snapshot": snapshot}
 
 
 def sized(trial: Trial, keys: int) -> None:

@@ -9,6 +9,13 @@ import report
 # The values of the rounds, by the row's title and the system's name.
 Results = dict[str, dict[str, list[float]]]
 
+# A goal that matches the pattern gets the remark if the figure is below the number.
+CAVEATS = (
+    ("update|peak disk", "whole snapshot cycles", 1, "no whole snapshot cycle"),
+    ("mixed", "mixed load's whole snapshot cycles", 1, "no whole snapshot cycle"),
+    ("bytes written|peak disk", "updates per object", 1.5, "too few updates for a steady state"),
+)
+
 
 def summary(results: Results, title: str, system: str) -> float | None:
     """The median of the rounds. For extremes and cycles, the worst round."""
@@ -22,7 +29,7 @@ def summary(results: Results, title: str, system: str) -> float | None:
 
 
 def cell(title: str, value: float | None) -> str:
-    is_count = title.endswith(("cycles", "compactions", "failed trials"))
+    is_count = title.endswith(("cycles", "compactions", "retries", "failed trials"))
     return f"{value:.0f}" if is_count and value is not None else str(report.figure(value))
 
 
@@ -47,13 +54,16 @@ def goals(results: Results, sizes: list[int], older: str) -> Iterator[list[str]]
             return
         value = values[0] / values[1] if values[1:] else values[0]
         verdict = "met" if (value >= bound if is_least else value <= bound) else "**missed**"
-        cycles = (summary(results, f"{title.partition(': ')[0]}: whole snapshot cycles", name) for title, name in terms)
-        if re.search("update|peak disk", text) and 0 in cycles:
-            verdict += "; no whole snapshot cycle"
+        for pattern, figure, least, remark in CAVEATS:
+            found = (summary(results, f"{title.partition(': ')[0]}: {figure}", name) for title, name in terms)
+            if re.search(pattern, text) and any(one is not None and one < least for one in found):
+                verdict += f"; {remark}"
+        if "objects: CPU per read" in text:
+            verdict += "; without writes"
         yield [text, f"at {'least' if is_least else 'most'} {bound:g}", report.figure(value), verdict]
 
     linear = 1.2 * max(sizes) / min(sizes)
-    growth = {"CPU per update, µs": 1.5, "CPU per read, µs": 1.5, "load, s": linear, "paged list, s": linear}
+    growth = {"CPU per update, µs": 1.5, "CPU per read, µs": 1.5, "CPU per mixed request, µs": 1.5, "load, s": linear, "paged list, s": linear}
     for figure, bound in growth.items() if small != large else ():
         terms = (f"{large}: {figure}", "quorate"), (f"{small}: {figure}", "quorate")
         yield from row(f"{large}: {figure.partition(',')[0]}, times that of {small}", bound, False, *terms)
@@ -62,7 +72,7 @@ def goals(results: Results, sizes: list[int], older: str) -> Iterator[list[str]]
             yield from row(f"{title.removesuffix(', µs')}, times {older}", bound, is_least, (title, "quorate"), (title, "beside"))
     for pattern, bound, is_least in (
         ("objects: bytes written", 3, False),
-        ("(objects|keys): longest write", 250, False),
+        (": longest write", 250, False),
         (": restart", 5, False),
         ("MiB: peak disk", 3, False),
         ("MB/s", 200, True),

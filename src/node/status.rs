@@ -21,7 +21,7 @@ use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::{BarrierError, Leader, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
-use crate::state::{Quota, snapshot};
+use crate::state::Quota;
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
 /// The current role of a member.
@@ -191,7 +191,7 @@ impl SnapshotFile {
 
     /// Opens the file for reading its plaintext. Blocks on the disk.
     pub(crate) fn reader(&self) -> io::Result<Box<dyn io::Read + Send>> {
-        snapshot::export(&self.path)
+        self.held.export()
     }
 
     /// Makes the file at the path self-contained. A shared snapshot is exported to a temporary file beside it.

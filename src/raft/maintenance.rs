@@ -109,14 +109,21 @@ struct DiskCheck {
     added: u64,
 }
 
+fn pressure_of(disk: Option<&DiskCheck>, is_short: bool, snapshot_age: Duration) -> Pressure {
+    match disk.is_some_and(|disk| disk.usage.is_tight()) {
+        true if is_short && snapshot_age >= retention::NEEDED_WHILE_SHORT => Pressure::Overdue,
+        true => Pressure::Tight,
+        false => Pressure::None,
+    }
+}
+
 impl LogKeeper {
     /// Triggers a snapshot whenever the log since the last one is large enough, and purges entries that are not
     /// retained.
     async fn run(self) {
         let mut ticks = tokio::time::interval(SIZE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The log found at startup counts as not covered by a snapshot. At worst, a snapshot is taken too early.
-        let mut covered = 0;
+        let mut covered = self.covered_at_startup();
         let mut position = self.state.snapshots.newest().map(|file| file.meta().position);
         let (mut written_at_trigger, mut state_checked_at) = (None, clock::now());
         let found = self.log.size_on_disk();
@@ -128,7 +135,7 @@ impl LogKeeper {
         loop {
             ticks.tick().await;
             let written_before = std::mem::replace(&mut written_at_check, written());
-            let (newest_position, SnapshotSizes { rewrite: newest_bytes, data }) = self.newest();
+            let (newest_position, SnapshotSizes { rewrite: newest_bytes, reserve, data }) = self.newest();
             if newest_position != position {
                 (position, newest_since) = (newest_position, clock::now());
                 covered = written_at_trigger.take().unwrap_or(written_before);
@@ -136,13 +143,9 @@ impl LogKeeper {
             // After a restart, the newest snapshot may already cover the whole log. Taking it again would free nothing.
             let is_current = newest_position == Some(self.state.applied().borrow().position);
             let uncovered = if is_current { 0 } else { written().saturating_sub(covered) };
-            let disk = self.measure_disk(newest_bytes, uncovered).await;
+            let disk = self.measure_disk(reserve, uncovered).await;
             let is_short = self.state.snapshots.disk.report().is_short;
-            let pressure = match disk.as_ref().is_some_and(|disk| disk.usage.is_tight()) {
-                true if is_short && newest_since.elapsed() >= retention::NEEDED_WHILE_SHORT => Pressure::Overdue,
-                true => Pressure::Tight,
-                false => Pressure::None,
-            };
+            let pressure = pressure_of(disk.as_ref(), is_short, newest_since.elapsed());
             let mut due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
             let is_idle = activity.is_idle(clock::now(), written(), self.snapshot_log_bytes);
             let idle_bytes_max = is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, newest_bytes));
@@ -169,6 +172,7 @@ impl LogKeeper {
                 self.state.reader().check_for_purged_chunks();
             }
             let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
+                || self.state.snapshots.corrupt_shared().is_some()
                 || is_short && self.has_compacted_since(is_current);
             let is_check_due = clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL;
             if (is_check_due || is_short) && self.review_snapshots(pressure).await {
@@ -188,6 +192,16 @@ impl LogKeeper {
                 return;
             }
         }
+    }
+
+    /// An estimate of the bytes of log that the newest snapshot covers, if it is shared: a large store must not take a
+    /// snapshot after every restart. Otherwise zero, so that at worst a snapshot is taken too early.
+    fn covered_at_startup(&self) -> u64 {
+        let shared = self.state.snapshots.newest().filter(SnapshotHandle::is_shared);
+        let [purged, covered, last] =
+            [self.log.purged(), shared.and_then(|file| file.meta().position), self.log.last()]
+                .map(|position| position.map_or(0, |position| position.index.get()));
+        self.log.size_on_disk() / last.saturating_sub(purged).max(1) * covered.min(last).saturating_sub(purged)
     }
 
     /// The position and sizes of the newest snapshot. Holding its handle would keep its file from being removed.
@@ -238,9 +252,11 @@ impl LogKeeper {
 
     /// Whether a new snapshot would be much smaller than the newest, and may replace it.
     fn is_outgrown(&self, newest: &SnapshotHandle) -> bool {
-        let state_bytes = || self.state.reader().engine_bytes().unwrap_or(u64::MAX);
+        // On a file system that compresses, the engine can take less space than its values have bytes.
+        let reader = self.state.reader();
+        let state_bytes = || reader.engine_bytes().unwrap_or(u64::MAX).max(reader.shareable_bytes());
         let is_outgrown = |state_bytes| retention::is_outgrown(newest.data_bytes(), state_bytes);
-        is_outgrown(0) && !self.state.reader().is_compacting() && is_outgrown(state_bytes()) && newest.mark_outgrown()
+        is_outgrown(0) && !reader.is_compacting() && is_outgrown(state_bytes()) && newest.mark_outgrown()
     }
 
     /// The index up to which the log should be purged now, if any.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::ops::Bound;
+use std::path::Path;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 
@@ -19,8 +20,8 @@ use super::internal;
 use super::level::Level;
 use super::long_values::{FileTable, UsageDeltas, ValueWriter};
 use super::machine::may_lack_newest_record;
-use super::record::{Change, HashedRecord, VersionedRecord};
-use super::rows::{FILE_VALUE_BYTES_MIN, FileRef, Pointer, encode_pointer};
+use super::record::{Change, VersionedRecord};
+use super::rows::{FILE_VALUE_BYTES_MIN, FileRef, LocatedRecord, Pointer, encode_pointer};
 use super::schema::{Applied, StorageKey, owner};
 use super::snapshot::{SnapshotError, SnapshotReader};
 use super::version_chain::{RecordId, VersionChain};
@@ -123,10 +124,7 @@ pub fn fill<E>(
     applied: &Applied,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<(), LoadError<E>> {
-    let hashed = |record: VersionedRecord| {
-        let hash = record.hash();
-        (record, hash)
-    };
+    let hashed = |record: VersionedRecord| LocatedRecord { hash: record.hash(), record, file_ref: None };
     fill_hashed(engine, applied, records.map(|record| record.map(hashed)))
 }
 
@@ -135,14 +133,26 @@ pub(crate) fn fill_from(
     engine: &dyn Engine,
     reader: &mut SnapshotReader<impl Read>,
 ) -> Result<(), LoadError<SnapshotError>> {
+    fill_linking(engine, reader, None)
+}
+
+/// Like [`fill_from`]. Given the `folder` of a shared snapshot in the engine's own data directory, its value files are
+/// hard-linked instead of copied, if possible. They then need no disk space. Every value is still verified.
+pub(crate) fn fill_linking(
+    engine: &dyn Engine,
+    reader: &mut SnapshotReader<impl Read>,
+    folder: Option<&Path>,
+) -> Result<(), LoadError<SnapshotError>> {
+    let is_linked = folder.zip(engine.values()).is_some_and(|(folder, values)| values.adopt(folder).is_ok());
+    let in_engine = |found: LocatedRecord| LocatedRecord { file_ref: found.file_ref.filter(|_| is_linked), ..found };
     let applied = reader.meta().applied();
-    fill_hashed(engine, &applied, std::iter::from_fn(|| reader.next_hashed()))
+    fill_hashed(engine, &applied, std::iter::from_fn(|| Some(reader.next_hashed()?.map(in_engine))))
 }
 
 fn fill_hashed<E>(
     engine: &dyn Engine,
     applied: &Applied,
-    records: impl Iterator<Item = Result<HashedRecord, E>>,
+    records: impl Iterator<Item = Result<LocatedRecord, E>>,
 ) -> Result<(), LoadError<E>> {
     let all = Scan { start: Bound::Unbounded, end: Bound::Unbounded, order: Order::Ascending, limit: 1, bytes_max: 1 };
     if !engine.scan(all)?.is_empty() {
@@ -151,7 +161,7 @@ fn fill_hashed<E>(
     let section = Section::new(engine, internal::SECTION);
     let mut records = records.peekable();
     let mut next = |is_internal| {
-        records.next_if(|next| next.as_ref().map_or(true, |(record, _)| record.is_internal() == is_internal))
+        records.next_if(|next| next.as_ref().map_or(true, |next| next.record.is_internal() == is_internal))
     };
     let (users, added) = fill_space(engine, applied.level, std::iter::from_fn(|| next(false)))?;
     let mut fault = Revision::ZERO;
@@ -159,14 +169,14 @@ fn fill_hashed<E>(
         Some(first) => {
             let rest = std::iter::from_fn(|| next(true));
             let records = std::iter::once(first).chain(rest).inspect(|record| {
-                fault = record.as_ref().ok().and_then(|(record, _)| record.fault_revision()).unwrap_or(fault);
+                fault = record.as_ref().ok().and_then(|next| next.record.fault_revision()).unwrap_or(fault);
             });
             fill_space(&section, applied.level, records)?.0
         }
         None => SpaceTotals::default(),
     };
     if let Some(record) = records.next() {
-        let key = record.map_err(LoadError::Records)?.0.key;
+        let key = record.map_err(LoadError::Records)?.record.key;
         return Err(LoadError::OutOfOrder(format!("{key} comes after the internal records")));
     }
     let hash = applied.removed_hash().wrapping_add(users.hash).wrapping_add(internal.hash);
@@ -205,7 +215,7 @@ struct SpaceTotals {
 fn fill_space<E>(
     engine: &dyn Engine,
     level: Level,
-    records: impl Iterator<Item = Result<HashedRecord, E>>,
+    records: impl Iterator<Item = Result<LocatedRecord, E>>,
 ) -> Result<(SpaceTotals, UsageDeltas), LoadError<E>> {
     thread::scope(|scope| {
         let (ready, waiting) = mpsc::sync_channel(CHUNKS_WAITING);
@@ -229,26 +239,20 @@ fn joined<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// A record on its way to the engine.
-struct LoadedRecord {
-    record: VersionedRecord,
-    hash: u128,
-    /// The location of its value, once that was written to a file.
-    file_ref: Option<FileRef>,
-}
-
 /// Records in the order in which they were read.
-type Chunk = Vec<LoadedRecord>;
+type Chunk = Vec<LocatedRecord>;
 
-impl LoadedRecord {
+impl LocatedRecord {
     fn id(&self) -> RecordId {
         RecordId { revision: self.record.revision, sub: self.record.sub }
     }
 
-    /// Its value, if that is long enough for a file.
+    /// Its value, if that is long enough for a file and not in one yet.
     fn long_value(&self) -> Option<&Bytes> {
         match &self.record.change {
-            Change::Put { value, .. } => (value.len() >= FILE_VALUE_BYTES_MIN).then_some(value),
+            Change::Put { value, .. } => {
+                (value.len() >= FILE_VALUE_BYTES_MIN && self.file_ref.is_none()).then_some(value)
+            }
             Change::Delete => None,
         }
     }
@@ -256,16 +260,16 @@ impl LoadedRecord {
 
 /// Groups records into chunks and sends them on, until the records end or the receiver is gone.
 fn read<E>(
-    records: impl Iterator<Item = Result<HashedRecord, E>>,
+    records: impl Iterator<Item = Result<LocatedRecord, E>>,
     ready: &SyncSender<Chunk>,
 ) -> Result<SpaceTotals, LoadError<E>> {
     let (mut chunk, mut bytes, mut sum) = (Chunk::new(), 0, SpaceTotals::default());
     for record in records {
-        let (record, hash) = record.map_err(LoadError::Records)?;
+        let LocatedRecord { record, hash, file_ref } = record.map_err(LoadError::Records)?;
         sum.hash = sum.hash.wrapping_add(hash);
         sum.newest = sum.newest.max(record.revision);
         bytes += record.payload_len() + RECORD_EXTRA_BYTES;
-        chunk.push(LoadedRecord { record, hash, file_ref: None });
+        chunk.push(LocatedRecord { record, hash, file_ref });
         if bytes >= CHUNK_BYTES {
             let next = Chunk::with_capacity(chunk.len());
             if ready.send(std::mem::replace(&mut chunk, next)).is_err() {
@@ -286,6 +290,7 @@ fn write_long_values(
     ready: &SyncSender<Chunk>,
 ) -> Result<UsageDeltas, Error> {
     for mut chunk in chunks {
+        chunk.iter().filter_map(|loaded| loaded.file_ref).for_each(|linked| value_writer.changes.add(&linked.location));
         let long = chunk.iter().filter_map(|loaded| Some((owner(loaded.id()), loaded.long_value()?.clone())));
         let locations = value_writer.append(&long.collect::<Vec<_>>())?;
         for (location, loaded) in locations.into_iter().zip(chunk.iter_mut().filter(|one| one.long_value().is_some())) {
@@ -371,7 +376,7 @@ impl KeyFilter {
 
 impl PendingPointers<'_> {
     /// Makes a record the newest version of its key, and returns its row.
-    fn add<'r>(&mut self, loaded: &'r LoadedRecord, level: Level) -> Result<RecordRow<'r>, LayerError> {
+    fn add<'r>(&mut self, loaded: &'r LocatedRecord, level: Level) -> Result<RecordRow<'r>, LayerError> {
         let (key, change) = (loaded.record.key.as_bytes(), &loaded.record.change);
         let is_new = self.seen.insert(xxh3_64(key));
         let buffered = if is_new { None } else { self.buffered.get_mut(&key[..]) };

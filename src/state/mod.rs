@@ -42,6 +42,7 @@ mod permissions;
 mod pinned;
 mod query;
 mod quotas;
+mod read_ahead;
 mod read_only;
 mod reader;
 mod record;
@@ -92,8 +93,8 @@ pub use internal_keys::{InternalKey, InternalMark};
 pub(crate) use key_history::{HistoryRead, KeyHistory, KeyVersion, OlderVersions};
 pub use leases::Lease;
 pub use level::Level;
-pub(crate) use load::fill_from;
 pub use load::{LoadError, fill, load};
+pub(crate) use load::{fill_from, fill_linking};
 pub use log_entry::{LogContent, LogEntry};
 pub use machine::StateMachine;
 pub use mirrors::{

@@ -54,9 +54,6 @@ pub struct VersionedRecord {
     pub change: Change,
 }
 
-/// A record with its [`VersionedRecord::hash`].
-pub(super) type HashedRecord = (VersionedRecord, u128);
-
 /// A put or a delete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {

@@ -51,6 +51,13 @@ pub(super) struct FileRef {
     pub(super) hash: u128,
 }
 
+/// A complete record with its hash, and the location of its value if a file has that too.
+pub(super) struct LocatedRecord {
+    pub(super) record: VersionedRecord,
+    pub(super) hash: u128,
+    pub(super) file_ref: Option<FileRef>,
+}
+
 /// A record, and the reference to its value if that was left in its file. The record's own value is then empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ShallowRecord {

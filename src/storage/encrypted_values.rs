@@ -41,8 +41,16 @@ impl Values for EncryptedValues {
         Ok(Some(self.keyring.decrypt(&value_context(owner), &stored).map_err(corrupt)?.into()))
     }
 
+    fn read_ahead(&self, at: Location) -> bool {
+        self.files.read_ahead(at)
+    }
+
     fn share(&self, file: u64, folder: &Path) -> io::Result<()> {
         self.files.share(file, folder)
+    }
+
+    fn adopt(&self, folder: &Path) -> io::Result<()> {
+        self.files.adopt(folder)
     }
 
     fn overhead_bytes(&self) -> u32 {

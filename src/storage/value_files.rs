@@ -326,6 +326,29 @@ impl Values for ValueFiles {
         read_value(&self.directory, owner, at, |into| file.read(into, at.offset)).map(Some)
     }
 
+    fn read_ahead(&self, at: Location) -> bool {
+        let Ok(Some(open)) = self.opened(at.file) else { return false };
+        if let Some(heads) = &open.heads {
+            let slot = linked::slot(at.offset + HEAD_BYTES);
+            page_cache::read_ahead(heads, slot..slot + HEAD_BYTES);
+        }
+        page_cache::read_ahead(&open.file, at.offset..at.end())
+    }
+
+    fn adopt(&self, folder: &Path) -> io::Result<()> {
+        let mut writing = self.writing.lock();
+        self.create_directory()?;
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            let Some(number) = entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok()) else { continue };
+            writing.next = writing.next.max(number.saturating_add(1));
+            shared::link(&entry.path(), &self.path(number))?;
+        }
+        // The link count is in the inode, so each file must be synced too.
+        fs::read_dir(&self.directory)?.try_for_each(|entry| File::open(entry?.path())?.sync_all())?;
+        File::open(&self.directory)?.sync_all()
+    }
+
     fn share(&self, file: u64, folder: &Path) -> io::Result<()> {
         shared::link(&self.path(file), &folder.join(file.to_string()))
     }

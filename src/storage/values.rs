@@ -149,11 +149,25 @@ pub trait Values: Send + Sync {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// The reverse of [`Self::share`], for an empty engine: durably hard-links all files of a snapshot's folder under
+    /// their own numbers. They must be encrypted with this engine's keys, if any.
+    ///
+    /// # Errors
+    /// A file can't be linked. The engine stays usable.
+    fn adopt(&self, _folder: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// The value at a location; `None` if its file was removed.
     ///
     /// # Errors
     /// [`Error`], local and fatal: [`Error::Damaged`] if the value is corrupt or belongs to another owner.
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error>;
+
+    /// A hint that a value will be read soon. Returns whether that has started a read of the disk.
+    fn read_ahead(&self, _at: Location) -> bool {
+        false
+    }
 
     /// The bytes that the length in a [`Location`] includes in addition to the value.
     fn overhead_bytes(&self) -> u32 {

@@ -366,7 +366,8 @@ async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt
         fs::write(snapshot, bytes).unwrap();
     }
     fs::write(node.dir.join("state/1.condemned"), "for the test").unwrap();
-    let used: u64 = files(&node.dir).iter().map(|file| file.metadata().unwrap().len()).sum();
+    let used: u64 =
+        files(&node.dir).iter().map(|file| file.metadata().unwrap()).map(|file| file.len() / file.nlink()).sum();
     let other = (DISK_BYTES as u64).saturating_sub(used + 2 * 1024 * 1024);
     fs::File::create(node.dir.join("other")).unwrap().set_len(other).unwrap();
 

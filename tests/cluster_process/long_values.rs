@@ -15,11 +15,14 @@ fn value(number: usize) -> String {
     format!("{number:09} ").repeat(30_000)
 }
 
-/// The state store's value files from the log that have `names` hard links: two before the log is purged, one after.
+/// The state store's value files from the log that have `names` hard links outside snapshots: two before the log is
+/// purged, one after.
 fn linked(node: &Member, names: u64) -> Vec<PathBuf> {
+    let inode = |file: &PathBuf| file.metadata().ok().map(|file| file.ino());
+    let log: Vec<u64> = files(&node.dir.join("log")).iter().filter_map(inode).collect();
     let heads = files(&node.dir.join("state")).into_iter().filter(|file| file.extension() == Some("heads".as_ref()));
     let chunks = heads.map(|heads| heads.with_extension(""));
-    chunks.filter(|chunk| chunk.metadata().is_ok_and(|chunk| chunk.nlink() == names)).collect()
+    chunks.filter(|chunk| inode(chunk).is_some_and(|chunk| 1 + u64::from(log.contains(&chunk)) == names)).collect()
 }
 
 async fn put_until(cluster: &Cluster, written: &mut usize, done: impl Fn(&Member) -> bool) {

@@ -265,6 +265,13 @@ int mkdir(const char *path, mode_t mode) {
     return result;
 }
 
+int linkat(int from_folder, const char *from, int to_folder, const char *to, int flags) {
+    long long start = now();
+    int result = REAL(linkat)(from_folder, from, to_folder, to, flags);
+    if (result == 0 && noted(to)) note(start, "create", 0, 0, to, "");
+    return result;
+}
+
 int unlink(const char *path) {
     long long start = now();
     int result = REAL(unlink)(path);

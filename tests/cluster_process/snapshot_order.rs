@@ -38,6 +38,7 @@ fn check(name: &str, trace: &Trace) -> (usize, usize) {
         let synced = trace.sync_after(written.inode, written.end).is_some_and(|sync| sync.end <= snapshot.start);
         assert!(synced, "{name}: {} got its name before it was synced", snapshot.to.display());
     }
+    snapshots.iter().for_each(|snapshot| check_links(name, trace, snapshot));
     for removed in removals(trace) {
         let before: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.end < removed.start).collect();
         let stay: Vec<_> = before.iter().map(|new| trace.name_survives(&new.to, new.end, removed.start)).collect();
@@ -45,6 +46,27 @@ fn check(name: &str, trace: &Trace) -> (usize, usize) {
         assert!(stay.iter().any(Result::is_ok), "{name}: {lost} was removed before a snapshot was durable: {stay:?}");
     }
     (removals(trace).count(), snapshots.len())
+}
+
+/// The hard links that were made for a shared snapshot.
+fn links<'a>(trace: &'a Trace, snapshot: &'a Event) -> impl Iterator<Item = &'a Event> {
+    let index = snapshot.to.file_stem().unwrap().to_str().unwrap().split_once('-').unwrap().1;
+    let folder = snapshot.to.with_file_name(format!("{index}-1.values"));
+    let is_link = move |event: &&Event| event.done == Done::Create && event.path.parent() == Some(&folder);
+    trace.events.iter().filter(is_link).filter(|link| link.end < snapshot.start)
+}
+
+/// Checks that the value files of a shared snapshot, and their names, are durable before the snapshot is named.
+fn check_links(name: &str, trace: &Trace, snapshot: &Event) {
+    for link in links(trace, snapshot) {
+        let syncs = |event: &Event| event.done == Done::Sync && event.path == link.path && event.end <= snapshot.start;
+        assert!(trace.events.iter().any(syncs), "{name}: {} was not synced", link.path.display());
+        assert_eq!(trace.name_survives(&link.path, snapshot.start, snapshot.start), Ok(()), "{name}");
+    }
+}
+
+fn has_shared_snapshot(trace: &Trace) -> bool {
+    trace.events.iter().filter(is_snapshot).any(|snapshot| links(trace, snapshot).next().is_some())
 }
 
 /// Writes through a node until a condition holds.
@@ -76,6 +98,7 @@ async fn the_log_is_purged_only_after_a_snapshot_is_durable() {
     cluster.nodes[away].start();
     cluster.ready().await;
     fill(&cluster, leader, || disks.iter().all(|disk| removals(&disk.trace()).count() >= 2)).await;
+    fill(&cluster, leader, || has_shared_snapshot(&disks[leader].trace())).await;
     cluster.converged().await;
     for (disk, node) in disks.iter().zip(&cluster.nodes) {
         let (removed, named) = check(&node.name, &disk.trace());

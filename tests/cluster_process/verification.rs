@@ -3,6 +3,7 @@
 mod archives;
 mod mirrors;
 mod no_majority;
+mod shared_snapshots;
 
 use std::fs;
 use std::ops::Bound::Unbounded;

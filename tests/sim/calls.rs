@@ -109,7 +109,7 @@ impl World {
             client.last = (self.now, floor);
             self.ops += 1;
             let what = match client.habit {
-                Habit::Random => clients::draw(&mut self.random, self.ops, self.plan.keys, floor, self.checks.lease()),
+                Habit::Random => clients::draw(&mut self.random, self.ops, &self.plan, floor, self.checks.lease()),
                 Habit::Writer(_) => clients::put(self.ops, self.plan.writer_operations),
                 Habit::Reader(_) => clients::get(self.plan.reader_consistency),
             };

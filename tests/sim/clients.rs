@@ -21,6 +21,7 @@ use rand::rngs::SmallRng;
 
 use crate::machine::Machine;
 use crate::network::MachineIndex;
+use crate::plan::Plan;
 use crate::world::Planted;
 
 /// An operation and all that is known of it.
@@ -148,11 +149,12 @@ pub(crate) fn get(consistency: Consistency) -> OpKind {
 }
 
 /// Generates a random operation.
-pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision, lease: Option<LeaseId>) -> OpKind {
+pub(crate) fn draw(random: &mut SmallRng, id: u64, plan: &Plan, floor: Revision, lease: Option<LeaseId>) -> OpKind {
+    let (keys, padding) = (plan.keys, if plan.long_values { "xxxxxxx" } else { "x" });
     let one = key(random.random_range(0..keys));
     let put = |key: &Key, random: &mut SmallRng| TxnOp::Put {
         key: key.clone(),
-        value: Bytes::from(format!("{id} {}", "x".repeat(random.random_range(0..300)))),
+        value: Bytes::from(format!("{id} {}", padding.repeat(random.random_range(0..300)))),
         lease: LeaseId::ZERO,
     };
     match random.random_range(0..121) {

@@ -468,6 +468,13 @@ impl Machine {
         true
     }
 
+    /// Whether its newest snapshot refers to value files.
+    pub(crate) fn has_shared_snapshot(&self) -> bool {
+        let index = |file: PathBuf| Some(file.file_stem()?.to_str()?.split_once('-')?.1.to_owned());
+        let newest = self.snapshots().pop().and_then(index);
+        newest.is_some_and(|index| self.folder.join(format!("snapshots/{index}-1.values")).exists())
+    }
+
     /// Its snapshot files, the newest last.
     fn snapshots(&self) -> Vec<PathBuf> {
         let Ok(folder) = std::fs::read_dir(self.folder.join("snapshots")) else { return Vec::new() };

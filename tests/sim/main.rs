@@ -195,6 +195,23 @@ fn history_is_compacted_while_members_crash() {
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
 }
 
+#[test]
+fn shared_snapshots_rebuild_a_state_and_catch_up_a_member_while_members_crash_and_compact() {
+    let rounds = (0..5).flat_map(|round| {
+        let (at, place) = (2_500 + 700 * round, round as usize % 3);
+        let crash = match round {
+            4 => Fault::Damage { place, what: machine::Damage::NoState, back_after: 150 },
+            _ => Fault::PowerCut { place, kept: 500, back_after: 150 },
+        };
+        [(at, Fault::Compact { place, kept: 60 }), (at + 15, Fault::Snapshot { place }), (at + 20 * round, crash)]
+    });
+    let plan =
+        staged(7_500, rounds.chain([(1_500, Fault::Compact { place: 0, kept: 1 }), (6_000, Fault::Join { place: 3 })]));
+    let report = run_through(&Plan { long_values: true, ..plan });
+    let shared = report.measures.crashes_with_shared_snapshot;
+    assert!(shared >= 3 && report.coverage.installations > 0, "{shared} crashes with a shared snapshot: {report}");
+}
+
 /// The invariant holds in every run. This one shows that it is put to the test.
 #[test]
 fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshots() {

@@ -58,6 +58,8 @@ pub(crate) struct Measures {
     pub(crate) elections: Vec<(u64, MachineIndex)>,
     /// The step of each committed membership change, and the number of voters after it.
     pub(crate) voters: Vec<(u64, usize)>,
+    /// Crashes of a machine whose newest snapshot referred to value files.
+    pub(crate) crashes_with_shared_snapshot: u64,
 }
 
 impl Measures {

@@ -212,6 +212,8 @@ pub(crate) struct Plan {
     pub(crate) reader_consistency: Consistency,
     /// The number of operations in each transaction of the `writers`.
     pub(crate) writer_operations: usize,
+    /// Whether most random values are long enough for value files, which snapshots then share.
+    pub(crate) long_values: bool,
     /// The step at which the clients begin.
     pub(crate) clients_from: u64,
     pub(crate) keys: usize,
@@ -325,6 +327,7 @@ impl Plan {
             readers,
             reader_consistency: Consistency::Linearizable,
             writer_operations: 1,
+            long_values: seed % 4 == 1,
             clients_from,
             keys,
             kinds,

@@ -70,6 +70,7 @@ impl World {
     pub(crate) fn crash(&mut self, place: MachineIndex, how: Crash, back_at: Option<u64>) -> Result<(), Violation> {
         if self.machines[place].runs() {
             self.crashes += 1;
+            self.measures.crashes_with_shared_snapshot += u64::from(self.machines[place].has_shared_snapshot());
             self.measures.fast_paths += self.machines[place].fast_paths();
             self.machines[place].crash(how);
             self.check_log(place)?;

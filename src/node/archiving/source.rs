@@ -11,8 +11,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
 use crate::backup::segment::StateMark;
 use crate::clock;
+use crate::host;
 use crate::node::verify::{Confirmation, Verifier};
-use crate::raft::{CommittedError, RaftNode};
+use crate::raft::{CommittedError, RaftNode, SnapshotHandle};
 use crate::state::LogEntry;
 use crate::types::{LogIndex, LogPosition};
 
@@ -106,6 +107,11 @@ impl LogSource for RaftSource {
             self.check_not_quarantined()?;
             let made = self.raft.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
             let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
+            if let Some(shared) = Some(held.clone()).filter(SnapshotHandle::is_shared) {
+                // A corrupt value would only fail each upload. Found here, it starts a repair.
+                let checked = host::blocking(move || shared.export_digest().map_err(|error| error.to_string())).await;
+                checked.map_err(|error| error.to_string()).flatten().map_err(SourceError::Failed)?;
+            }
             self.confirm_present_state().await?;
             if self.raft.integrity().status().replacements == replacements {
                 let (path, meta) = (held.path().to_owned(), held.meta().clone());

@@ -26,7 +26,7 @@ use crate::raft::store::startup::load_from;
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
 use crate::state::snapshot::{self, Draft, SnapshotMeta, SnapshotReader, SnapshotSummary};
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
-use crate::storage;
+use crate::storage::{self, Values as _};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision};
 
@@ -217,13 +217,14 @@ async fn load_initial_state(source: &OpenSource, into: &Path) -> Result<(StateMa
     let snapshot = source.snapshot.clone();
     let loaded = blocking(move || {
         let config = StateConfig::default();
+        let generation = generations.open_fresh()?;
+        generation.begin_bulk_load();
         let Some(snapshot) = snapshot else {
-            let generation = generations.open_fresh()?;
             return Ok((StateMachine::open(generation, config)?, draft));
         };
         let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
         reader.copy_to(draft);
-        let machine = load_from(&generations, &mut reader, &config)?.machine;
+        let machine = load_from(generation, &mut reader, None, &config)?.machine;
         draft = reader.into_draft().expect("the loaded snapshot was read to its end");
         Ok((machine, draft))
     });

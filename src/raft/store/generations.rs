@@ -386,6 +386,10 @@ impl Engine for Generation {
         self.engine().drop_caches().inspect_err(|error| self.mark_corrupt(error))
     }
 
+    fn may_stall(&self) -> bool {
+        self.engine().may_stall()
+    }
+
     fn values(&self) -> Option<&dyn Values> {
         self.engine().values().map(|_| self as &dyn Values)
     }
@@ -407,6 +411,10 @@ impl Values for Generation {
         self.with_values(|files| files.append(values))
     }
 
+    fn begin_bulk_load(&self) {
+        self.engine().values().into_iter().for_each(Values::begin_bulk_load);
+    }
+
     fn link(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, storage::Error> {
         self.with_values(|files| files.link(chunk, values))
     }
@@ -419,8 +427,16 @@ impl Values for Generation {
         self.with_values(|files| files.read(owner, at))
     }
 
+    fn read_ahead(&self, at: Location) -> bool {
+        self.engine().values().is_some_and(|values| values.read_ahead(at))
+    }
+
     fn share(&self, file: u64, folder: &Path) -> io::Result<()> {
         self.engine().values().ok_or(io::ErrorKind::Unsupported)?.share(file, folder)
+    }
+
+    fn adopt(&self, folder: &Path) -> io::Result<()> {
+        self.engine().values().ok_or(io::ErrorKind::Unsupported)?.adopt(folder)
     }
 
     fn overhead_bytes(&self) -> u32 {

@@ -162,7 +162,7 @@ impl SnapshotHandle {
         let sha256 = sha256.map_or_else(OnceLock::new, OnceLock::from);
         let (corrupt, outgrown) = (AtomicBool::new(false), AtomicBool::new(false));
         let preloaded = Mutex::default();
-        let folder = folder.map(|folder| LinkedFolder::new(folder.path(&path, &meta), folder.value_bytes));
+        let folder = folder.map(|folder| LinkedFolder::new(folder.path(&path, &meta), folder));
         Ok(Self(Arc::new(SnapshotFile {
             path,
             meta,
@@ -234,7 +234,7 @@ impl SnapshotHandle {
         Arc::strong_count(&self.0) > 1
     }
 
-    fn is_corrupt(&self) -> bool {
+    pub(in crate::raft) fn is_corrupt(&self) -> bool {
         self.0.corrupt.load(Ordering::Acquire)
     }
 

@@ -10,6 +10,7 @@
 //! verified and contains only committed entries, so the log is reset to start after it. Nothing is lost: this node had
 //! not acknowledged the unflushed entries, so a quorum without it holds them.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use openraft::RaftLogReader;
@@ -276,17 +277,18 @@ pub(in crate::raft) fn load_snapshot(
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
-    load_from(generations, &mut reader, config)
+    let (generation, folder) = (generations.open_fresh()?, snapshot.folder().filter(|_| !snapshot.has_copies()));
+    load_from(Arc::clone(&generation), &mut reader, folder, config).inspect_err(|_| generation.retire())
 }
 
-/// As [`load_snapshot`], from a file that is open.
+/// As [`load_snapshot`], from a file that is open, into an empty generation. The files in `folder` are linked.
 pub(in crate::raft) fn load_from(
-    generations: &Generations,
+    generation: Arc<Generation>,
     reader: &mut SnapshotReader,
+    folder: Option<&Path>,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    let generation = generations.open_fresh().map_err(LoadError::Engine)?;
-    state::fill_from(&*generation, reader)?;
+    state::fill_linking(&*generation, reader, folder)?;
     generation.flush()?;
     let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
     Ok(StartedMachine { machine, generation })

@@ -454,7 +454,8 @@ impl StateStore {
     async fn valid_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
         let newest = self.snapshots.newest();
         if newest.is_some() || !self.snapshots.any_corrupt() || self.integrity.is_fenced() {
-            return Ok(newest);
+            // openraft stops if it gets none. A corrupt one is never sent.
+            return Ok(newest.or_else(|| self.snapshots.corrupt_shared()));
         }
         let mut builder = self.get_snapshot_builder().await;
         Ok(Some(builder.build_snapshot().await?.snapshot))

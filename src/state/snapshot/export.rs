@@ -10,6 +10,7 @@ use std::path::Path;
 use super::writer::RecordEncoder;
 use super::{SnapshotError, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
+use crate::state::rows::LocatedRecord;
 
 /// Opens a file if it is a shared snapshot. Any other file is exported as it is, and its recipient verifies it.
 fn open_shared(path: &Path) -> io::Result<Option<SnapshotReader>> {
@@ -38,7 +39,7 @@ pub(crate) fn export_bytes_max(path: &Path) -> io::Result<u64> {
 pub(crate) fn export_summary(path: &Path) -> Result<SnapshotSummary, SnapshotError> {
     let mut reader = SnapshotReader::open(path)?.without_sha256();
     let mut encoder = RecordEncoder::new(io::sink(), reader.meta(), None).map_err(unencodable)?;
-    while let Some((record, hash)) = reader.next_hashed().transpose()? {
+    while let Some(LocatedRecord { record, hash, .. }) = reader.next_hashed().transpose()? {
         encoder.push(&record.into(), hash).map_err(unencodable)?;
     }
     let SnapshotSummary { meta, keys, .. } = reader.finish()?;
@@ -69,7 +70,7 @@ impl ExportStream {
         };
         let Some(mut encoder) = self.encoder.take() else { return keys_of(&self.reader).map(drop) };
         while encoder.out().is_empty() {
-            let Some((record, hash)) = self.reader.next_hashed().transpose()? else {
+            let Some(LocatedRecord { record, hash, .. }) = self.reader.next_hashed().transpose()? else {
                 self.ready = encoder.finish(self.reader.meta(), keys_of(&self.reader)?).map_err(unencodable)?.1;
                 return Ok(());
             };

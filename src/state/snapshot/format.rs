@@ -265,6 +265,13 @@ impl Records {
         self.at == self.body.len()
     }
 
+    /// Skips the next record if it has this encoding. No record's encoding is a prefix of another's.
+    pub(super) fn skip_if(&mut self, encoded: &[u8]) -> bool {
+        let is_next = self.body[self.at..].starts_with(encoded);
+        self.at += if is_next { encoded.len() } else { 0 };
+        is_next
+    }
+
     /// The next record, sharing the memory of the block; `None` if there is no valid one.
     pub(super) fn take(&mut self) -> Option<ShallowRecord> {
         let key = Key::new(self.slice()?).ok()?;

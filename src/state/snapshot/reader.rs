@@ -24,8 +24,7 @@ use crate::codec::framed::{self, FrameError};
 use crate::codec::sha256::Sha256;
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
-use crate::state::record::HashedRecord;
-use crate::state::rows::ShallowRecord;
+use crate::state::rows::{LocatedRecord, ShallowRecord};
 use crate::storage::{self, SharedValues};
 
 /// The size of the read buffer. It is smaller than a block of records, so that most of a block bypasses it, and no
@@ -53,7 +52,7 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     blocks: u64,
     chain: u32,
     /// The newest record; held back until it is known whether it is the last.
-    held_back: Option<HashedRecord>,
+    held_back: Option<LocatedRecord>,
     /// The new file that receives the blocks of records once they are verified.
     draft: Option<Draft>,
     is_finished: bool,
@@ -202,8 +201,8 @@ impl<R: Read> SnapshotReader<R> {
         self.summary.ok_or_else(|| SnapshotError::damaged(at_byte, "reading stopped here at an earlier error"))
     }
 
-    /// Like [`Iterator::next`], with the hash that was computed to verify the record.
-    pub(in crate::state) fn next_hashed(&mut self) -> Option<Result<HashedRecord, SnapshotError>> {
+    /// Like [`Iterator::next`], with the hash that was computed to verify the record, and its reference.
+    pub(in crate::state) fn next_hashed(&mut self) -> Option<Result<LocatedRecord, SnapshotError>> {
         while !self.is_finished {
             match self.read_record() {
                 Ok(Some(record)) => {
@@ -223,16 +222,18 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// The next record of the file, or `None` once the footer has been verified.
-    fn read_record(&mut self) -> Result<Option<HashedRecord>, SnapshotError> {
+    fn read_record(&mut self) -> Result<Option<LocatedRecord>, SnapshotError> {
         let Some((shallow, hash)) = self.read_shallow()? else { return Ok(None) };
-        let Some(file_ref) = shallow.file_ref else { return Ok(Some((shallow.record, hash))) };
+        let Some(file_ref) = shallow.file_ref else {
+            return Ok(Some(LocatedRecord { record: shallow.record, hash, file_ref: None }));
+        };
         let Some(values) = &mut self.values else {
             let why = "its values are in a folder beside it; give it by its path, or use 'quorate snapshot save'";
             return Err(self.source.failed(io::Error::other(why)));
         };
         self.value_bytes_read += file_ref.location.stored_bytes();
         match resolve(values, shallow) {
-            Ok(record) => Ok(Some((record, hash))),
+            Ok(record) => Ok(Some(LocatedRecord { record, hash, file_ref: Some(file_ref) })),
             Err(storage::Error::Io { action, source }) => Err(SnapshotError::Io { action, source }),
             Err(error) => {
                 let what = format!("it needs the folder of value files beside it, which has {error}");
@@ -273,6 +274,14 @@ impl<R: Read> SnapshotReader<R> {
             .add_hashed(record, shallow.hash())
             .map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
         Ok(Some((shallow, hash)))
+    }
+
+    /// Skips the next record of the current block without decoding it, if it has this encoding. It is not counted, so
+    /// the footer will not match.
+    pub(super) fn skip_if(&mut self, encoded: &[u8]) -> bool {
+        let is_next = self.block.left > 0 && self.block.records.skip_if(encoded);
+        self.block.left -= u32::from(is_next);
+        is_next
     }
 
     /// The head of the next block, its bytes, and where it begins.
@@ -406,7 +415,7 @@ impl<R: Read> Iterator for SnapshotReader<R> {
     type Item = Result<VersionedRecord, SnapshotError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.next_hashed().map(|next| next.map(|(record, _)| record))
+        self.next_hashed().map(|next| next.map(|located| located.record))
     }
 }
 

@@ -20,6 +20,8 @@ pub(crate) struct ValueFolder {
     pub(super) number: u32,
     /// An upper bound of the bytes of the referenced values.
     pub(crate) value_bytes: u64,
+    /// Whether the files are copies, which are shared only between snapshots.
+    pub(crate) is_copy: bool,
 }
 
 impl ValueFolder {

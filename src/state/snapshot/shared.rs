@@ -4,6 +4,8 @@
 //! links the same file; or the value is read through the new link, and matches the record's hash. Any other value is
 //! read from the store and written into the snapshot. So the writer needs no lock: garbage collection may move values
 //! and remove files at any time, and records may still be in the overlay.
+//!
+//! The folder may hold copies instead. Each byte is then copied once, and later snapshots link the copy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,19 +13,25 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use super::format::put_shallow;
 use super::references::{ValueFolder, resolve};
 use super::writer::{RecordEncoder, failed, write_verified};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::state::rows::{ExternalValue, ShallowRecord};
 use crate::state::store::Store;
 use crate::state::{Level, PinnedState, StateReader, history};
-use crate::storage::{Error, SharedValues, Values};
+use crate::storage::{Error, Location, SharedValues, Values};
 
 fn shareable_bytes(store: &Store, level: Level) -> u64 {
     if level >= Level::SHARED_SNAPSHOTS { store.compaction.lock().files.live_bytes() } else { 0 }
 }
 
 impl StateReader {
+    /// The total length of the value files, garbage included. Blocks on the disk.
+    pub(crate) fn value_file_bytes(&self) -> Result<u64, Error> {
+        self.store.engine.values().map_or(Ok(0), |values| Ok(values.files()?.values().sum()))
+    }
+
     /// The bytes of values that a snapshot could refer to. May wait for a step of compaction.
     pub(crate) fn shareable_bytes(&self) -> u64 {
         shareable_bytes(&self.store, self.applied().level)
@@ -68,7 +76,7 @@ impl<'a> SharedWriter<'a> {
         previous: Option<&Path>,
     ) -> io::Result<Self> {
         let store_values = pinned.store.engine.values().ok_or(io::ErrorKind::Unsupported)?;
-        let mut folder = ValueFolder { number: 1, value_bytes: pinned.shareable_bytes() };
+        let mut folder = ValueFolder { number: 1, value_bytes: pinned.shareable_bytes(), is_copy: false };
         while let Err(error) = fs::create_dir(folder.path(path, meta)) {
             if error.kind() != io::ErrorKind::AlreadyExists {
                 return Err(error);
@@ -90,8 +98,17 @@ impl<'a> SharedWriter<'a> {
         Ok(writer)
     }
 
+    /// Makes the snapshot independent of the store's files.
+    pub(crate) fn copying(mut self) -> io::Result<Self> {
+        self.folder.is_copy = true;
+        self.previous.take_if(|previous| previous.reader.value_folder().is_some_and(|folder| !folder.is_copy));
+        self.files.clear();
+        fs::read_dir(self.linked_values.folder())?.try_for_each(|link| fs::remove_file(link?.path()))?;
+        Ok(self)
+    }
+
     /// Writes the file and reads it back. On return, its contents and the folder are durable. `before_record` gets the
-    /// size of each record, and may abort.
+    /// size of each record and of each copied part of a file, and may abort.
     pub(crate) fn write(
         mut self,
         mut before_record: impl FnMut(usize) -> Result<(), Error>,
@@ -100,7 +117,17 @@ impl<'a> SharedWriter<'a> {
         let summary = write_verified(self.path, |out| {
             let mut encoder = RecordEncoder::new(out, self.meta, Some(self.folder))?;
             for shallow in records {
-                let shallow = shallow.and_then(|shallow| self.verified(shallow)).map_err(WriteError::Records)?;
+                let mut shallow = shallow.map_err(WriteError::Records)?;
+                if let Some(new) = shallow.file_ref.filter(|file_ref| !self.files.contains_key(&file_ref.location.file))
+                {
+                    self.add_file(new.location.file, &mut before_record).map_err(WriteError::Records)?;
+                }
+                if let Some(file_ref) = shallow.file_ref.filter(|file_ref| !self.verify(&shallow, file_ref.location)) {
+                    // If the value or the row is corrupt, this read or the check of the state hash reports it.
+                    let engine = &*self.pinned.store.engine;
+                    let value = history::external_value(engine, shallow.id(), ExternalValue::File(file_ref));
+                    shallow = shallow.with_value(value.map_err(WriteError::Records)?).into();
+                }
                 let reference_bytes = shallow.file_ref.as_ref().map_or(0, size_of_val);
                 before_record(shallow.record.payload_len() + reference_bytes).map_err(WriteError::Records)?;
                 encoder.push(&shallow, shallow.hash())?;
@@ -113,7 +140,17 @@ impl<'a> SharedWriter<'a> {
         Ok((summary, self.folder))
     }
 
-    fn link(&mut self, file: u64) -> io::Result<LinkStatus> {
+    fn add_file(&mut self, file: u64, before_write: &mut impl FnMut(usize) -> Result<(), Error>) -> Result<(), Error> {
+        if let Some(len) = self.link(file).ok().filter(|_| self.folder.is_copy) {
+            let previous = self.previous.as_ref().map(|previous| &*previous.folder);
+            let is_reused = self.linked_values.detach(file, previous, before_write)?;
+            self.files.insert(file, if is_reused { LinkStatus::Inherited(len) } else { LinkStatus::New });
+        }
+        Ok(())
+    }
+
+    /// Links a file of the store, and returns its length.
+    fn link(&mut self, file: u64) -> io::Result<u64> {
         self.files.insert(file, LinkStatus::Failed);
         self.store_values.share(file, self.linked_values.folder())?;
         let metadata = |folder: &Path| folder.join(file.to_string()).metadata();
@@ -122,23 +159,15 @@ impl<'a> SharedWriter<'a> {
         let is_same = old.is_some_and(|old| (old.dev(), old.ino()) == (new.dev(), new.ino()));
         let status = if is_same { LinkStatus::Inherited(new.len()) } else { LinkStatus::New };
         self.files.insert(file, status);
-        Ok(status)
+        Ok(new.len())
     }
 
-    /// The record with a verified reference, or else with its value.
-    fn verified(&mut self, shallow: ShallowRecord) -> Result<ShallowRecord, Error> {
-        let Some(file_ref) = shallow.file_ref else { return Ok(shallow) };
-        let at = file_ref.location;
-        let known = self.files.get(&at.file).copied();
-        let status = known.unwrap_or_else(|| self.link(at.file).unwrap_or(LinkStatus::Failed));
+    /// Whether a reference is valid in the snapshot's folder.
+    fn verify(&mut self, shallow: &ShallowRecord, at: Location) -> bool {
+        let status = self.files.get(&at.file).copied().unwrap_or(LinkStatus::Failed);
         let is_inherited = matches!(status, LinkStatus::Inherited(len) if at.end() <= len)
-            && self.previous.as_mut().is_some_and(|previous| previous.contains(&shallow));
-        if is_inherited || status != LinkStatus::Failed && resolve(&mut self.linked_values, shallow.clone()).is_ok() {
-            return Ok(shallow);
-        }
-        // If the value or the row is corrupt, this read or the check of the state hash reports it.
-        let value = history::external_value(&*self.pinned.store.engine, shallow.id(), ExternalValue::File(file_ref))?;
-        Ok(shallow.with_value(value).into())
+            && self.previous.as_mut().is_some_and(|previous| previous.contains(shallow));
+        is_inherited || status != LinkStatus::Failed && resolve(&mut self.linked_values, shallow.clone()).is_ok()
     }
 }
 
@@ -163,27 +192,36 @@ fn sync_folder(folder: &Path) -> io::Result<()> {
 struct PreviousSnapshot {
     reader: SnapshotReader,
     folder: PathBuf,
-    /// `None` at its end, or after an error.
-    next: Option<ShallowRecord>,
+    /// The record that was decoded last. It may be ahead of the lookups.
+    ahead: Option<ShallowRecord>,
+    /// Whether the reader is at its end, or has failed.
+    has_ended: bool,
+    /// A reusable buffer for the record that is looked up.
+    encoded: Vec<u8>,
 }
 
 impl PreviousSnapshot {
     fn open(path: &Path) -> Option<Self> {
         let reader = SnapshotReader::open(path).ok()?.without_sha256();
-        let mut previous = Self { folder: reader.value_folder()?.path(path, reader.meta()), reader, next: None };
-        previous.advance();
-        Some(previous)
-    }
-
-    fn advance(&mut self) {
-        self.next = self.reader.read_shallow().ok().flatten().map(|(shallow, _)| shallow);
+        let folder = reader.value_folder()?.path(path, reader.meta());
+        Some(Self { reader, folder, ahead: None, has_ended: false, encoded: Vec::new() })
     }
 
     /// Records must be looked up in order.
     fn contains(&mut self, shallow: &ShallowRecord) -> bool {
-        while self.next.as_ref().is_some_and(|next| next.id() < shallow.id()) {
-            self.advance();
+        self.encoded.clear();
+        put_shallow(&mut self.encoded, &shallow.record, shallow.file_ref);
+        while !self.has_ended {
+            if let Some(ahead) = self.ahead.as_ref().filter(|ahead| ahead.id() >= shallow.id()) {
+                return ahead == shallow;
+            }
+            // Most records are unchanged, and comparing bytes is much faster than decoding them.
+            if self.reader.skip_if(&self.encoded) {
+                return true;
+            }
+            self.ahead = self.reader.read_shallow().ok().flatten().map(|(shallow, _)| shallow);
+            self.has_ended = self.ahead.is_none();
         }
-        self.next.as_ref() == Some(shallow)
+        false
     }
 }

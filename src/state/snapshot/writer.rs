@@ -39,6 +39,9 @@ const ZSTD_LEVEL: i32 = 1;
 /// A block is compressed only if that saves at least 1/`SAVING_DIVISOR` of its size: decompression slows every read.
 const SAVING_DIVISOR: usize = 16;
 
+/// After this many incompressible blocks in a row, compression is tried on only one block in this many.
+const INCOMPRESSIBLE_BLOCKS: u64 = 8;
+
 /// Writes a snapshot file. It is written to `<path>.tmp`, fsynced, read back and verified. It is then renamed to
 /// `path`, replacing any file there, and the directory is fsynced. A leftover `.tmp` file is overwritten.
 ///
@@ -242,6 +245,8 @@ pub(super) struct Encoder<W> {
     compressor: Compressor<'static>,
     /// A reusable buffer for the compressed block.
     packed: Vec<u8>,
+    /// The blocks since the last one that was compressed.
+    uncompressed: u64,
     blocks: u64,
     chain: u32,
 }
@@ -249,7 +254,16 @@ pub(super) struct Encoder<W> {
 impl<W: Write> Encoder<W> {
     pub(super) fn new(out: W) -> io::Result<Self> {
         let compressor = compressor()?;
-        Ok(Self { out, at: 0, sha256: Some(Sha256::new()), compressor, packed: Vec::new(), blocks: 0, chain: 0 })
+        Ok(Self {
+            out,
+            at: 0,
+            sha256: Some(Sha256::new()),
+            compressor,
+            packed: Vec::new(),
+            uncompressed: 0,
+            blocks: 0,
+            chain: 0,
+        })
     }
 
     /// Writes preamble and header frame, which is at most [`HEADER_BYTES_MAX`] long.
@@ -263,7 +277,10 @@ impl<W: Write> Encoder<W> {
     /// Writes one block of at most [`BLOCK_BYTES_MAX`], compressed where that is worth it.
     pub(super) fn block(&mut self, section: u16, flags: u16, items: u32, plain: &[u8]) -> io::Result<()> {
         let mut packed = std::mem::take(&mut self.packed);
-        let (form, stored) = pack(&mut self.compressor, plain, &mut packed)?;
+        let is_tried =
+            self.uncompressed < INCOMPRESSIBLE_BLOCKS || self.uncompressed.is_multiple_of(INCOMPRESSIBLE_BLOCKS);
+        let (form, stored) = if is_tried { pack(&mut self.compressor, plain, &mut packed)? } else { (0, plain) };
+        self.uncompressed = if form == FLAG_ZSTD { 0 } else { self.uncompressed + 1 };
         self.block_stored(section, flags | form, items, plain.len(), stored)?;
         self.packed = packed;
         Ok(())

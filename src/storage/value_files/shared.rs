@@ -1,4 +1,5 @@
-//! The value files in the folder of a shared snapshot: hard links to a store's files, which are read without the store.
+//! The value files in the folder of a shared snapshot: hard links to a store's files, or copies of them. They are read
+//! without the store.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::linked::{heads_of, slot};
-use super::{HEAD, OpenFile, PREAMBLE, head, none_if_missing, open_value_files_max, read_value};
+use super::{HEAD, OpenFile, PREAMBLE, SYNC_EVERY_BYTES, head, none_if_missing, open_value_files_max, read_value};
 use crate::encryption::{self, Keyring};
 use crate::storage::engine::Error;
 use crate::storage::values::{HEAD_BYTES, Location, ValueOwner, value_context};
@@ -18,11 +19,18 @@ use crate::storage::values::{HEAD_BYTES, Location, ValueOwner, value_context};
 /// The most files that one reader keeps open. Consecutive records have their values in few files.
 const OPEN_FILES_MAX: usize = 4;
 
-/// The most bytes that are read ahead in one file.
-const READ_AHEAD_BYTES_MAX: usize = 128 * 1024;
+/// The size and number of the cached blocks of one file. The values of a transaction are near each other, in any order.
+const BLOCK_BYTES: u64 = 32 * 1024;
+const BLOCKS: usize = 32;
 
-/// A read that skips at most this many bytes counts as sequential.
-const GAP_BYTES_MAX: u64 = 16 * 1024;
+/// Blocks are loaded only up to this multiple of the bytes requested, which bounds the cost of scattered reads.
+const LOADED_TIMES_MAX: u64 = 4;
+
+/// A file is copied in steps of this size.
+const COPY_STEP_BYTES: u64 = 256 * 1024;
+
+/// A copy is assumed to be the beginning of a file if this many bytes at both of its ends are equal.
+const COMPARED_BYTES: u64 = 4096;
 
 /// Hard-links a value file together with its heads file, or neither.
 pub(super) fn link(from: &Path, to: &Path) -> io::Result<()> {
@@ -44,7 +52,7 @@ pub(in crate::storage) fn write_value_file<'a>(
     fs::write(path, file)
 }
 
-/// Reads the values in a snapshot's folder. It is fastest if each file is read in order.
+/// Reads the values in a snapshot's folder. It is fastest if consecutive reads are near each other.
 pub(crate) struct SharedValues {
     folder: PathBuf,
     keyring: Option<Arc<Keyring>>,
@@ -54,8 +62,8 @@ pub(crate) struct SharedValues {
 
 struct BufferedFile {
     number: u64,
-    file: ReadAhead,
-    heads: Option<ReadAhead>,
+    file: CachedFile,
+    heads: Option<CachedFile>,
 }
 
 impl SharedValues {
@@ -67,6 +75,22 @@ impl SharedValues {
         &self.folder
     }
 
+    /// Replaces the hard link to a store's file by an independent copy, which the caller must verify and fsync. Returns
+    /// whether the copy in the folder `previous` was linked and extended instead. `before_write` may abort.
+    pub(crate) fn detach(
+        &self,
+        file: u64,
+        previous: Option<&Path>,
+        before_write: &mut impl FnMut(usize) -> Result<(), Error>,
+    ) -> Result<bool, Error> {
+        let (path, old) = (self.folder.join(file.to_string()), previous.map(|folder| folder.join(file.to_string())));
+        let is_reused = detach(&path, old.as_deref(), before_write)?;
+        if !heads_of(&path).exists() {
+            return Ok(is_reused);
+        }
+        detach(&heads_of(&path), old.filter(|_| is_reused).map(|old| heads_of(&old)).as_deref(), before_write)
+    }
+
     /// The plaintext of a value. A missing file is [`Error::Damaged`].
     pub(crate) fn read(&mut self, owner: &ValueOwner, at: Location) -> Result<Bytes, Error> {
         let path = || self.folder.join(at.file.to_string());
@@ -76,7 +100,7 @@ impl SharedValues {
             let OpenFile { file, heads } = OpenFile::open(&path())
                 .map_err(|source| Error::Io { action: format!("open {}", path().display()), source })?
                 .ok_or_else(|| Error::Damaged(format!("the value file {} is missing", path().display())))?;
-            let (file, heads) = (ReadAhead::new(file), heads.map(ReadAhead::new));
+            let (file, heads) = (CachedFile::new(file), heads.map(CachedFile::new));
             self.open.push_front(BufferedFile { number: at.file, file, heads });
         }
         let BufferedFile { file, heads, .. } = &mut self.open[index.unwrap_or(0)];
@@ -90,35 +114,83 @@ impl SharedValues {
     }
 }
 
-/// A file with a buffer that grows while reads are sequential.
-struct ReadAhead {
-    file: File,
-    buffer: Vec<u8>,
-    /// The offset of the buffer in the file.
-    start: u64,
+fn detach(
+    path: &Path,
+    old: Option<&Path>,
+    before_write: &mut impl FnMut(usize) -> Result<(), Error>,
+) -> Result<bool, Error> {
+    let error = |source| Error::Io { action: format!("copy {}", path.display()), source };
+    let source = File::open(path).map_err(error)?;
+    fs::remove_file(path).map_err(error)?;
+    let is_reused =
+        old.is_some_and(|old| begins_with(&source, old).unwrap_or(false) && fs::hard_link(old, path).is_ok());
+    let copy = File::options().write(true).create_new(!is_reused).open(path).map_err(error)?;
+    let (start, end) = (copy.metadata().map_err(error)?.len(), source.metadata().map_err(error)?.len());
+    // Not `io::copy`, with which a file system may share the blocks.
+    let mut step = Vec::new();
+    for offset in (start..end).step_by(COPY_STEP_BYTES as usize) {
+        step.resize(COPY_STEP_BYTES.min(end - offset) as usize, 0);
+        before_write(step.len())?;
+        source.read_exact_at(&mut step, offset).and_then(|()| copy.write_all_at(&step, offset)).map_err(error)?;
+        if (offset - start + COPY_STEP_BYTES).is_multiple_of(2 * SYNC_EVERY_BYTES) {
+            copy.sync_data().map_err(error)?;
+        }
+    }
+    Ok(is_reused)
 }
 
-impl ReadAhead {
+/// Whether `file` seems to begin with the contents of `copy`. A rebuilt store reuses the numbers of files.
+fn begins_with(file: &File, copy: &Path) -> io::Result<bool> {
+    let copy = File::open(copy)?;
+    let len = copy.metadata()?.len();
+    let read = |file: &File, offset| {
+        let mut bytes = vec![0; len.min(COMPARED_BYTES) as usize];
+        file.read_exact_at(&mut bytes, offset).map(|()| bytes)
+    };
+    let last = len.saturating_sub(COMPARED_BYTES);
+    Ok(read(file, 0)? == read(&copy, 0)? && read(file, last)? == read(&copy, last)?)
+}
+
+/// A file with a direct-mapped cache of blocks.
+struct CachedFile {
+    file: File,
+    /// The offset and contents of each block. The block at the end of the file is shorter.
+    blocks: Vec<(u64, Vec<u8>)>,
+    /// The bytes that may still be loaded.
+    credit: u64,
+}
+
+impl CachedFile {
     fn new(file: File) -> Self {
-        Self { file, buffer: Vec::new(), start: 0 }
+        Self { file, blocks: vec![(0, Vec::new()); BLOCKS], credit: 0 }
     }
 
-    fn buffered(&self, offset: u64, len: usize) -> Option<&[u8]> {
-        self.buffer.get(usize::try_from(offset.checked_sub(self.start)?).ok()?..)?.get(..len)
-    }
-
-    fn read(&mut self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        if into.len() <= READ_AHEAD_BYTES_MAX / 8 && self.buffered(offset, into.len()).is_none() {
-            let gap = offset.checked_sub(self.start).map(|past| past.saturating_sub(self.buffer.len() as u64));
-            let ahead = if gap.is_some_and(|gap| gap <= GAP_BYTES_MAX) { 2 * self.buffer.len() } else { 0 };
-            self.buffer.resize(ahead.clamp(into.len(), READ_AHEAD_BYTES_MAX), 0);
-            // After an error, the unbuffered read below reports it.
-            let len = self.file.read_at(&mut self.buffer, offset).unwrap_or(0);
-            self.buffer.truncate(len);
-            self.start = offset;
+    fn read(&mut self, mut into: &mut [u8], mut offset: u64) -> io::Result<()> {
+        self.credit += into.len() as u64 * LOADED_TIMES_MAX;
+        while (1..BLOCK_BYTES).contains(&(into.len() as u64)) {
+            let cached = self.cached_from(offset);
+            let len = cached.len().min(into.len());
+            if len == 0 {
+                break;
+            }
+            into[..len].copy_from_slice(&cached[..len]);
+            (into, offset) = (&mut into[len..], offset + len as u64);
         }
-        let Some(bytes) = self.buffered(offset, into.len()) else { return self.file.read_exact_at(into, offset) };
-        into.copy_from_slice(bytes);
-        Ok(())
+        self.file.read_exact_at(into, offset)
+    }
+
+    /// The rest of the block that contains `offset`; empty if it is not cached and can't be loaded.
+    fn cached_from(&mut self, offset: u64) -> &[u8] {
+        let (start, within) = (offset - offset % BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
+        let (cached_start, block) = &mut self.blocks[(offset / BLOCK_BYTES) as usize % BLOCKS];
+        if *cached_start != start || block.len() <= within {
+            let Some(credit) = self.credit.checked_sub(BLOCK_BYTES) else { return &[] };
+            (self.credit, *cached_start) = (credit, start);
+            block.resize(BLOCK_BYTES as usize, 0);
+            // After an error, the caller's uncached read reports it.
+            let len = self.file.read_at(block, start).unwrap_or(0);
+            block.truncate(len);
+        }
+        block.get(within..).unwrap_or_default()
     }
 }

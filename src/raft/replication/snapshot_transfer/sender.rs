@@ -69,6 +69,9 @@ pub(in crate::raft) async fn send(
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let unreachable = |error: &std::io::Error| RPCError::Unreachable(Unreachable::new(&AnyError::new(error)));
     let handle = &snapshot.snapshot;
+    if handle.is_corrupt() {
+        return Err(unreachable(&std::io::Error::other("the snapshot is corrupt, and is being replaced")).into());
+    }
     let sent = async {
         let mut transfer = Transfer::open(peer, outgoing, vote, snapshot).await?;
         let _counted = ActiveTransferGuard::new(outgoing);

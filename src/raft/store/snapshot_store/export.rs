@@ -13,7 +13,25 @@ use crate::state::snapshot::{self, SnapshotError};
 /// The parts that can be read again without restarting the export: the one in transit, and the one read ahead.
 const PARTS_KEPT: usize = 2;
 
+/// An export that marks its snapshot if that turns out to be corrupt.
+struct CheckedExport(Box<dyn Read + Send>, SnapshotHandle);
+
+impl Read for CheckedExport {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.0.read(out).inspect_err(|error| {
+            if error.get_ref().and_then(|inner| inner.downcast_ref()).is_some_and(SnapshotError::is_damage) {
+                self.1.mark_corrupt(error);
+            }
+        })
+    }
+}
+
 impl SnapshotHandle {
+    /// Opens the self-contained form. Blocks on the disk.
+    pub(crate) fn export(&self) -> io::Result<Box<dyn Read + Send>> {
+        Ok(Box::new(CheckedExport(snapshot::export(self.path())?, self.clone())))
+    }
+
     /// The length and SHA-256 of the self-contained form. For a shared snapshot, the first call reads all values.
     pub(crate) fn export_digest(&self) -> Result<(u64, [u8; 32]), SnapshotError> {
         let Some(folder) = &self.0.folder else { return Ok((self.file_bytes(), self.sha256()?)) };
@@ -70,7 +88,7 @@ impl ExportReader {
         };
         let (mut stream, at) = match open.take().filter(|(_, at)| *at <= offset) {
             Some(open) => open,
-            None => (snapshot::export(self.snapshot.path())?, 0),
+            None => (self.snapshot.export()?, 0),
         };
         io::copy(&mut stream.by_ref().take(offset - at), &mut io::sink())?;
         stream.read_exact(&mut part)?;

@@ -2,6 +2,8 @@
 //!
 //! A folder is durable before its snapshot has a name, and is removed after that name is gone. Startup removes the
 //! folders that a crash has left without a snapshot. A value file is *retained* if only snapshots still link it.
+//!
+//! A sole voter has no other member to repair it, so its folders hold copies of the value files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,9 +16,10 @@ use parking_lot::Mutex;
 
 use super::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
 use crate::host;
+use crate::raft::store::membership::decode_membership;
 use crate::raft::store::retention::{self, Pressure};
-use crate::state::snapshot::{SharedWriter, SnapshotMeta, folder_index};
-use crate::state::{PinnedState, StateReader};
+use crate::state::snapshot::{SharedWriter, SnapshotMeta, ValueFolder, folder_index};
+use crate::state::{Applied, PinnedState, StateReader};
 use crate::types::LogIndex;
 
 /// Whether a store's snapshots are shared, and what they retain.
@@ -26,6 +29,8 @@ pub(super) struct Sharing {
     snapshot_log_bytes: Option<u64>,
     /// Whether the next snapshot is expected to be shared.
     is_expected: AtomicBool,
+    /// Whether this member was the only voter at the last review.
+    is_copying: AtomicBool,
     /// Whether the last attempt to link a value file failed.
     has_failed: AtomicBool,
     /// The size of the retained value files at the last review.
@@ -37,6 +42,8 @@ pub(super) struct Sharing {
 pub(in crate::raft) struct SnapshotSizes {
     /// What the next snapshot of the same state is assumed to write.
     pub(in crate::raft) rewrite: u64,
+    /// The disk space to reserve for it.
+    pub(in crate::raft) reserve: u64,
     /// What a transfer sends, at most.
     pub(in crate::raft) data: u64,
 }
@@ -46,6 +53,7 @@ pub(in crate::raft) struct SnapshotSizes {
 pub(super) struct LinkedFolder {
     path: PathBuf,
     value_bytes: u64,
+    is_copy: bool,
     /// Whether its snapshot file is gone, so that the folder is removed with the last handle.
     is_retired: AtomicBool,
     /// The length and SHA-256 of the snapshot's export, once they are known.
@@ -53,8 +61,8 @@ pub(super) struct LinkedFolder {
 }
 
 impl LinkedFolder {
-    pub(super) fn new(path: PathBuf, value_bytes: u64) -> Self {
-        Self { path, value_bytes, is_retired: AtomicBool::new(false), export_digest: Mutex::default() }
+    pub(super) fn new(path: PathBuf, ValueFolder { value_bytes, is_copy, .. }: ValueFolder) -> Self {
+        Self { path, value_bytes, is_copy, is_retired: AtomicBool::new(false), export_digest: Mutex::default() }
     }
 }
 
@@ -80,6 +88,11 @@ impl SnapshotHandle {
     /// The folder of those value files.
     pub(crate) fn folder(&self) -> Option<&Path> {
         self.0.folder.as_ref().map(|folder| &*folder.path)
+    }
+
+    /// Whether that folder holds copies, which must stay independent of the state's files.
+    pub(in crate::raft) fn has_copies(&self) -> bool {
+        self.0.folder.as_ref().is_some_and(|folder| folder.is_copy)
     }
 
     /// The size of the file and of the values that it refers to, in bytes.
@@ -119,6 +132,10 @@ pub(super) fn remove_orphaned_folders(dir: &Path, files: &[SnapshotHandle], skip
     Ok(())
 }
 
+fn has_one_voter(applied: &Applied) -> bool {
+    decode_membership(&applied.membership).is_ok_and(|stored| stored.membership().voter_ids().count() == 1)
+}
+
 impl SnapshotStore {
     /// Lets snapshots share value files, given the configured snapshot threshold.
     pub(in crate::raft) fn with_sharing(mut self, snapshot_log_bytes: u64) -> Self {
@@ -137,16 +154,24 @@ impl SnapshotStore {
         self.sharing.retained_bytes.load(Ordering::Relaxed)
     }
 
+    /// The latest snapshot, if it is shared and was found corrupt. The state may then be corrupt too.
+    pub(in crate::raft) fn corrupt_shared(&self) -> Option<SnapshotHandle> {
+        self.files.lock().first().filter(|file| file.is_shared() && file.is_corrupt()).cloned()
+    }
+
     pub(in crate::raft) fn sizes_of(&self, file: &SnapshotHandle) -> SnapshotSizes {
         let data = file.data_bytes();
         let Some(configured) = self.sharing.snapshot_log_bytes.filter(|_| self.is_sharing()) else {
             // Without links, the next snapshot holds the values too.
             let rewrite = if self.sharing.has_failed.load(Ordering::Relaxed) { data } else { file.file_bytes() };
-            return SnapshotSizes { rewrite, data };
+            return SnapshotSizes { rewrite, reserve: rewrite, data };
         };
         // Assume the largest full snapshot too, because the state may shrink below the size for sharing.
         let full = data.min(retention::shared_bytes_min(configured));
-        SnapshotSizes { rewrite: full.max(if file.is_shared() { file.file_bytes() } else { 0 }), data }
+        let rewrite = full.max(if file.is_shared() { file.file_bytes() } else { 0 });
+        // After garbage collection or a rebuild, all values may have to be copied again.
+        let reserve = if self.sharing.is_copying.load(Ordering::Relaxed) { data } else { rewrite };
+        SnapshotSizes { rewrite, reserve, data }
     }
 
     fn is_large(&self, shareable_bytes: u64) -> bool {
@@ -166,12 +191,22 @@ impl SnapshotStore {
         if self.is_large(pinned.shareable_bytes()) {
             // Corruption in one snapshot may be in a file that all of them link. Every value is verified again then.
             let previous = self.newest().filter(|_| !self.any_corrupt());
-            let begun = SharedWriter::begin(pinned, meta, path, previous.as_ref().map(SnapshotHandle::path));
+            let mut begun = SharedWriter::begin(pinned, meta, path, previous.as_ref().map(SnapshotHandle::path));
+            if has_one_voter(pinned.applied()) {
+                // A full snapshot is compressed, and may fit where the first copies do not.
+                let fits = previous.is_some_and(|previous| previous.has_copies())
+                    || self.disk.check_snapshot(&self.dir, pinned.shareable_bytes()).is_ok();
+                begun = if fits {
+                    begun.and_then(SharedWriter::copying)
+                } else {
+                    Err(io::Error::other("little disk space is free"))
+                };
+            }
             match begun.map_err(|source| SnapshotStoreError::Dir { path: self.dir.display().to_string(), source }) {
                 Ok(begun) => writer = Some(begun),
                 Err(error) if error.is_full() => return Err(error),
                 Err(_) if self.sharing.has_failed.load(Ordering::Relaxed) => {}
-                Err(error) => tracing::info!(%error, "can't hard-link the state's files; writing full snapshots"),
+                Err(error) => tracing::info!(%error, "can't share the state's value files; writing full snapshots"),
             }
             self.sharing.has_failed.store(writer.is_none(), Ordering::Relaxed);
         }
@@ -180,7 +215,7 @@ impl SnapshotStore {
     }
 
     /// Measures what the snapshots take beside the state's files, and removes older ones that take too much. Returns
-    /// whether the newest does, so that a new snapshot should replace it. Blocks on the disk.
+    /// whether the newest does, or lacks a sole voter's copies, so that it should be replaced. Blocks on the disk.
     pub(in crate::raft) fn review(&self, state: &StateReader, pressure: Pressure) -> bool {
         let Some(configured) = self.sharing.snapshot_log_bytes else { return false };
         let value_bytes = state.shareable_bytes();
@@ -190,10 +225,13 @@ impl SnapshotStore {
             // Find out whether links work, and write nothing.
             drop(self.begin_shared(&state.pin(), &SnapshotMeta::default(), &self.dir.join(super::FOREIGN)));
         }
+        let is_copying = has_one_voter(&state.applied());
+        self.sharing.is_copying.store(is_copying, Ordering::Relaxed);
+        let copied = if is_copying { state.value_file_bytes().unwrap_or(u64::MAX) } else { 0 };
         let retained = self.measure_retained();
         let is_wasteful = |file: &SnapshotHandle| {
             let duplicated = match file.folder() {
-                Some(folder) => retained.get(folder).copied().unwrap_or(0),
+                Some(folder) => retained.get(folder).map_or(0, |bytes| bytes.saturating_sub(copied)),
                 None if self.is_sharing() => file.file_bytes().min(value_bytes),
                 None => 0,
             };
@@ -204,7 +242,9 @@ impl SnapshotStore {
         {
             self.measure_retained();
         }
-        self.newest().is_some_and(|newest| is_wasteful(&newest))
+        self.newest().is_some_and(|newest| {
+            if is_copying && !newest.has_copies() { newest.is_shared() } else { is_wasteful(&newest) }
+        })
     }
 
     /// The size of the retained value files in each folder. Also records their total.

@@ -22,6 +22,7 @@ use crate::raft::store::space::{data_dir_of, has_ample_space};
 use crate::raft::types::{Snapshot, TypeConfig};
 use crate::state::snapshot::WriteError;
 use crate::state::{PinnedState, StateReader};
+use crate::storage;
 
 /// The pause before retrying a snapshot that failed on a full disk. Tests use a shorter one.
 const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
@@ -31,6 +32,16 @@ const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
 
 /// The interval at which a shared snapshot checks whether its checkpoint is complete.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(10);
+
+/// Whether a snapshot failed on corruption that a restart may not repair. A corrupt value file is such a case if the
+/// snapshots share it.
+fn needs_repair(error: &SnapshotStoreError, snapshots: &SnapshotStore) -> bool {
+    match error {
+        SnapshotStoreError::Write(WriteError::Mismatch(_)) => true,
+        SnapshotStoreError::Write(WriteError::Records(storage::Error::Damaged(_))) => snapshots.is_sharing(),
+        _ => false,
+    }
+}
 
 pub(super) fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
     Snapshot { meta: snapshot.raft_meta().clone(), snapshot }
@@ -85,9 +96,10 @@ impl SnapshotGuard {
         if status.has_fenced_state() || status.replacements != replacements {
             drop(pinned);
         } else {
-            match background::run("snapshot", move || snapshots.write(&pinned)).await? {
+            let store = Arc::clone(&snapshots);
+            match background::run("snapshot", move || store.write(&pinned)).await? {
                 // An error would stop Raft, and every restart would find the same records.
-                Err(error @ SnapshotStoreError::Write(WriteError::Mismatch(_))) => {
+                Err(error) if needs_repair(&error, &snapshots) => {
                     tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
                     integrity.note_snapshot_mismatch(replacements);
                     pause = MISMATCH_PAUSE;
@@ -115,6 +127,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
         let mut pinned = self.pinned.take().ok_or_else(|| io::Error::other("the snapshot builder was already used"))?;
+        // The state machine must not wait while all values are verified, and can't wait for a repair. A corrupt snapshot
+        // is never sent, and `maintenance` replaces it in the background.
+        if let Some(corrupt) = self.snapshots.corrupt_shared().filter(|_| self.guard.is_none()) {
+            return Ok(as_openraft(corrupt));
+        }
         let started = clock::now();
         let handle = loop {
             let snapshots = self.snapshots.clone();

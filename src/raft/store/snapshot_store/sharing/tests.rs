@@ -9,13 +9,16 @@ use std::sync::Arc;
 use super::super::ExportReader;
 use super::*;
 use crate::encryption::{self, Keyring};
+use crate::raft::store::generations::Generations;
 use crate::raft::store::membership::encode_membership;
+use crate::raft::store::startup::load_snapshot;
+use crate::raft::types::{Membership, StoredMembership};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, Draft, SnapshotReader, WriteError};
 use crate::state::{CheckpointWork, Level, Principal, StateConfig, StateMachine, Txn, TxnOp, VersionedRecord};
 use crate::storage::{self, Engine, MemoryEngine, Order, Scan, SledConfig, Write};
 use crate::test_support::golden;
-use crate::types::{ClusterId, Key, LeaseId, LogPosition, NodeId, Term, WallTime};
+use crate::types::{ClusterId, Key, LeaseId, LogPosition, Member, NodeId, Term, WallTime};
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const VALUE_BYTES: u64 = 1_000;
@@ -68,6 +71,15 @@ impl Fixture {
         let command = Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
         let position = LogPosition { index: last.index.next(), ..last };
         self.machine.apply_entry(position, &[command]).unwrap().remove(0).unwrap();
+        self.machine.publish();
+    }
+
+    fn set_voters(&mut self, count: u64) {
+        let last = self.machine.applied().position.unwrap();
+        let nodes: BTreeMap<_, _> = (1..=count).map(|id| (NodeId::new(id), Member::default())).collect();
+        let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap();
+        let position = LogPosition { index: last.index.next(), ..last };
+        self.machine.apply_membership(position, encode_membership(&StoredMembership::new(None, membership)));
         self.machine.publish();
     }
 
@@ -148,6 +160,52 @@ fn a_shared_snapshot_holds_only_the_overlays_values_and_is_complete_without_the_
 }
 
 #[test]
+fn a_rebuilt_state_links_the_value_files_of_its_snapshot_and_later_frees_them() {
+    for open in [on_disk, encrypted] {
+        let mut fixture = Fixture::with(Level::SHARED_SNAPSHOTS, open);
+        fixture.put(0..21);
+        fixture.put_unsettled(21..22);
+        let (file, records) = (fixture.write().unwrap(), fixture.records());
+        // The file grows beyond the snapshot.
+        fixture.put(0..5);
+        let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
+        fixture.machine = load_snapshot(&generations, &file, &StateConfig::default()).unwrap().machine;
+        let linked = fixture.dir.path().join("rebuilt/1/values/1");
+        assert_eq!((fixture.records(), linked.metadata().unwrap().nlink()), (records.clone(), 3));
+        fixture.overwrite();
+        fixture.compact_while(|| true);
+        assert!(!linked.exists() && fixture.records().contains(&records[20]));
+    }
+}
+
+#[test]
+fn a_sole_voter_copies_each_value_once_and_rebuilds_a_corrupt_state_from_the_copy() {
+    let inode = |file: &SnapshotHandle| file.folder().unwrap().join("1").metadata().unwrap().ino();
+    for open in [on_disk, encrypted] {
+        let mut fixture = Fixture::with(Level::SHARED_SNAPSHOTS, open);
+        fixture.put(0..30);
+        fixture.write().unwrap();
+        fixture.set_voters(1);
+        assert!(fixture.review(), "links are replaced by copies");
+        let first = inode(&fixture.write().unwrap());
+        fixture.put(30..40);
+        let records = fixture.records();
+        fixture.corrupt_value(15);
+        let second = fixture.write().unwrap();
+        assert!(inode(&second) == first && second.file_bytes() < 2 * VALUE_BYTES && !fixture.review());
+        let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
+        fixture.machine = load_snapshot(&generations, &second, &StateConfig::default()).unwrap().machine;
+        assert_eq!(fixture.dir.path().join("rebuilt/1/values/1").metadata().unwrap().nlink(), 1);
+        assert_eq!(fixture.records(), records);
+        fixture.put(40..41);
+        let third = fixture.write().unwrap();
+        assert!(third.file_bytes() < 2 * VALUE_BYTES && records_in(third.path()) == fixture.records());
+        fixture.set_voters(3);
+        assert!(fixture.review() && !fixture.write().unwrap().has_copies(), "copies are replaced by links");
+    }
+}
+
+#[test]
 fn a_snapshot_is_full_for_a_small_state_at_an_older_format_level_or_without_hard_links() {
     // In an encrypted directory, this engine refuses to share its values.
     let unlinkable = Fixture::with(Level::SHARED_SNAPSHOTS, |dir| {
@@ -176,9 +234,9 @@ fn an_export_equals_the_full_snapshot_and_can_be_read_from_any_offset() {
         assert!(reader.part(offset as u64, len).unwrap() == full[offset..][..len], "{len} bytes at {offset}");
     }
     fixture.corrupt_value(400);
-    let mut stream = snapshot::export(file.path()).unwrap();
+    let mut stream = file.export().unwrap();
     assert!(stream.read_to_end(&mut Vec::new()).is_err() && stream.read(&mut [0]).is_err());
-    assert!(file.export_digest().unwrap_err().is_damage() && fixture.store.newest().is_none());
+    assert!(fixture.store.corrupt_shared().is_some() && file.export_digest().unwrap_err().is_damage());
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! Snapshots that share the state's value files: their export, a rebuild from them, and corruption of a shared file.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use super::*;
+use crate::returning::returned;
+
+const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--value-cache-bytes", "1MiB"];
+
+fn value() -> String {
+    "long ".repeat(4_000)
+}
+
+/// The first value file in the folder of one of a node's snapshots.
+fn shared_file(node: &Member) -> Option<PathBuf> {
+    files(&node.dir.join("snapshots")).into_iter().find(|file| file.ends_with("1"))
+}
+
+/// Starts a cluster, and writes until [`KEY`] is neither in a log nor in a full snapshot.
+async fn with_shared_snapshots(members: usize, flags: &[&str]) -> Cluster {
+    let mut cluster = cluster_of(members, &[&FLAGS, flags].concat()).await;
+    cluster.start_all().await;
+    let first = &cluster.nodes[0];
+    until("the newest level", async || (quorate(first, "", "level raise").await.0 == 0).then_some(())).await;
+    put(first, KEY, value().into()).await;
+    let written = first.status().await.unwrap().last_log_index;
+    for node in &cluster.nodes {
+        until("two shared snapshots, and a purge", async || {
+            put(first, "filler", value().into()).await;
+            get(node, "", "/v1/snapshot").await?;
+            let snapshots = files(&node.dir.join("snapshots"));
+            let is_shared = snapshots.iter().filter(|file| file.ends_with("1")).count() == 2;
+            (is_shared && node.status().await?.purged_index > written).then_some(())
+        })
+        .await;
+    }
+    cluster
+}
+
+/// Corrupts the value of [`KEY`], in the state and in the snapshots that link its file.
+fn corrupt(node: &Member) {
+    let file = fs::File::options().write(true).open(node.dir.join("state/1/values/1")).unwrap();
+    file.write_all_at(b"rot", 100).unwrap();
+}
+
+#[apply(concurrent_test!)]
+async fn a_corrupt_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
+    let mut cluster = with_shared_snapshots(3, &["--encryption-key-from", &source(1)]).await;
+    corrupt(&cluster.nodes[1]);
+    // The export finds it, without a scrub.
+    assert!(get(&cluster.nodes[1], "", "/v1/snapshot").await.is_none_or(|(status, _)| status != 200));
+    repaired(&cluster.nodes[1], "").await;
+    serves(&cluster.nodes[1], KEY, &value()).await;
+
+    let old = cluster.nodes[2].status().await.unwrap().id;
+    cluster.nodes[2].kill();
+    corrupt(&cluster.nodes[2]);
+    fs::remove_dir_all(cluster.nodes[2].dir.join("state")).unwrap();
+    cluster.nodes[2].start();
+    returned(&cluster, 2, old).await;
+    serves(&cluster.nodes[2], KEY, &value()).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_and_recovers_a_member_without_state() {
+    let (mut cluster, elsewhere) = (with_shared_snapshots(1, &[]).await, tempfile::tempdir().unwrap());
+    let node = &mut cluster.nodes[0];
+    for command in ["save", "verify"] {
+        let (code, output) =
+            quorate(node, "", &format!("snapshot {command} {}/saved", elsewhere.path().display())).await;
+        assert_eq!(code, 0, "{output}");
+    }
+    // A sole voter's snapshots have their own copy.
+    corrupt(node);
+    for recovers in [false, true] {
+        node.kill();
+        fs::remove_dir_all(node.dir.join("state")).unwrap();
+        assert!(shared_file(node).is_some());
+        if recovers {
+            recover(node, &["--as-new-cluster", "--yes"]).unwrap();
+        }
+        node.start();
+        serves(node, KEY, &value()).await;
+    }
+}

@@ -202,6 +202,22 @@ async fn slot_expired(slot: SlotKind) {
     }
 }
 
+/// Returns once a connection must be closed, although it is still being served.
+async fn interruption(
+    overdue: impl Future<Output = ()>,
+    activity: &Activity,
+    slot: SlotKind,
+    ended: &CancellationToken,
+) -> CloseReason {
+    tokio::select! {
+        biased;
+        () = overdue => CloseReason::Overdue,
+        () = activity.stalled.cancelled() => CloseReason::Closed,
+        () = slot_expired(slot) => CloseReason::Overdue,
+        () = ended.cancelled() => CloseReason::DrainTimeout,
+    }
+}
+
 /// Serves one connection.
 async fn connection<H, F>(
     accepted: Accepted,
@@ -256,15 +272,7 @@ where
             tokio::time::sleep(service.config.header_timeout).await;
         }
     };
-    let interrupted = pin!(async {
-        tokio::select! {
-            biased;
-            () = overdue => CloseReason::Overdue,
-            () = activity.stalled.cancelled() => CloseReason::Closed,
-            () = slot_expired(slot) => CloseReason::Overdue,
-            () = ended.cancelled() => CloseReason::DrainTimeout,
-        }
-    });
+    let interrupted = pin!(interruption(overdue, activity, slot, &ended));
     tokio::select! {
         biased;
         // hyper has already responded to a client error, and network errors are routine, so neither is a warning.

@@ -11,14 +11,13 @@ use std::future::Future;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::OptionFuture;
-use http::header::{DATE, HeaderValue};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioTimer;
@@ -31,10 +30,10 @@ use super::connection::{BatchingStream, MonitoredStream, TrackedBody};
 use super::read_ahead::{ReadAhead, SharedMemory};
 use super::slots::{RequestSlot, SharedSlots, SlotKind, SlotPool};
 use super::streams::{StreamExecutor, Streams};
-use crate::api::HEAD_BYTES_HARD_MAX;
+use crate::api::{HEAD_BYTES_HARD_MAX, add_date};
+use crate::etcd;
 use crate::net::{ActiveRequest, Activity, WhenWoken};
 use crate::tls::Stream;
-use crate::{clock, etcd};
 
 /// The connection preface that every HTTP/2 client sends first.
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -181,14 +180,6 @@ where
         biased;
         result = streams.drive(bodies.drive(io.drive(http, open_requests)), open_requests) => Ok(result??),
         () = unused => Ok(()),
-    }
-}
-
-/// Adds the `Date` header that HTTP requires. As in etcd, gRPC responses have none.
-fn add_date(response: &mut Response) {
-    let now = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(clock::wall().get()));
-    if let Ok(date) = HeaderValue::try_from(now) {
-        response.headers_mut().entry(DATE).or_insert(date);
     }
 }
 

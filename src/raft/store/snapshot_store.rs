@@ -452,6 +452,7 @@ impl SnapshotStore {
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io)?;
         replaced.inspect(SnapshotHandle::retire_folder);
         self.add(&handle);
+        self.estimate_export();
         Ok(handle)
     }
 

@@ -7,10 +7,14 @@ use std::convert::Infallible;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::writer::RecordEncoder;
+use super::format::put_record;
+use super::writer::{RecordEncoder, compressor};
 use super::{SnapshotError, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
 use crate::state::rows::LocatedRecord;
+
+/// The bytes of keys and values from which the compression of an export is estimated.
+const SAMPLE_BYTES: usize = 512 * 1024;
 
 /// Opens a file if it is a shared snapshot. Any other file is exported as it is, and its recipient verifies it.
 fn open_shared(path: &Path) -> io::Result<Option<SnapshotReader>> {
@@ -33,6 +37,18 @@ pub(crate) fn export_bytes_max(path: &Path) -> io::Result<u64> {
     let (file_bytes, folder) = (path.metadata()?.len(), open_shared(path)?.and_then(|reader| reader.value_folder()));
     // Keys compress less between values.
     Ok(folder.map_or(file_bytes, |folder| folder.value_bytes.saturating_add(file_bytes).saturating_mul(2)))
+}
+
+/// Estimates what the referenced values of a shared snapshot take in its export, by compressing its first records.
+pub(crate) fn export_bytes_estimate(path: &Path) -> Option<u64> {
+    let (mut reader, mut sample) = (open_shared(path).ok()??, Vec::new());
+    while sample.len() < SAMPLE_BYTES
+        && let Some(record) = reader.next()
+    {
+        put_record(&mut sample, &record.ok()?);
+    }
+    let packed = compressor().ok()?.compress(&sample).ok()?.len();
+    reader.value_folder()?.value_bytes.saturating_mul(packed as u64).checked_div(sample.len() as u64)
 }
 
 /// The summary of a shared snapshot's [`export`]. Reads all values.

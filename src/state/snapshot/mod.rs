@@ -33,7 +33,7 @@ use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 pub use draft::Draft;
 pub use error::{SnapshotError, WriteError};
-pub(crate) use export::{export, export_bytes_max, export_summary};
+pub(crate) use export::{export, export_bytes_estimate, export_bytes_max, export_summary};
 pub(super) use format::SHARED_BLOCK_BYTES_MAX;
 pub use format::{BLOCK_BYTES_MAX, BLOCK_TARGET_BYTES, FORMAT_VERSION, HEADER_BYTES_MAX};
 pub use reader::{SnapshotReader, inspect, verify, verify_stream};

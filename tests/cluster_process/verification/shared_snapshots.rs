@@ -1,7 +1,6 @@
 //! Snapshots that share the state's value files: their export, a rebuild from them, and corruption of a shared file.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 
 use super::*;
 use crate::returning::returned;
@@ -10,11 +9,6 @@ const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--value-cache-bytes"
 
 fn value() -> String {
     "long ".repeat(4_000)
-}
-
-/// The first value file in the folder of one of a node's snapshots.
-fn shared_file(node: &Member) -> Option<PathBuf> {
-    files(&node.dir.join("snapshots")).into_iter().find(|file| file.ends_with("1"))
 }
 
 /// Starts a cluster, and writes until [`KEY`] is neither in a log nor in a full snapshot.
@@ -60,10 +54,18 @@ async fn a_corrupt_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
     cluster.nodes[2].start();
     returned(&cluster, 2, old).await;
     serves(&cluster.nodes[2], KEY, &value()).await;
+
+    // The remaining member's shared snapshot is enough to recover the cluster.
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    let node = &mut cluster.nodes[0];
+    fs::remove_dir_all(node.dir.join("state")).unwrap();
+    recover(node, &["--as-new-cluster", "--yes", "--encryption-key-from", &source(1)]).unwrap();
+    node.start();
+    serves(node, KEY, &value()).await;
 }
 
 #[apply(concurrent_test!)]
-async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_and_recovers_a_member_without_state() {
+async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_a_sole_voter_with_a_corrupt_value() {
     let (mut cluster, elsewhere) = (with_shared_snapshots(1, &[]).await, tempfile::tempdir().unwrap());
     let node = &mut cluster.nodes[0];
     for command in ["save", "verify"] {
@@ -73,14 +75,8 @@ async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_and_recovers_a_memb
     }
     // A sole voter's snapshots have their own copy.
     corrupt(node);
-    for recovers in [false, true] {
-        node.kill();
-        fs::remove_dir_all(node.dir.join("state")).unwrap();
-        assert!(shared_file(node).is_some());
-        if recovers {
-            recover(node, &["--as-new-cluster", "--yes"]).unwrap();
-        }
-        node.start();
-        serves(node, KEY, &value()).await;
-    }
+    node.kill();
+    fs::remove_dir_all(node.dir.join("state")).unwrap();
+    node.start();
+    serves(node, KEY, &value()).await;
 }

@@ -16,6 +16,13 @@ const LOG_CHECK_WAIT: Duration = Duration::from_millis(1_500);
 async fn fill_and_purge(cluster: &Cluster, mib: u64) -> SnapshotHandle {
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
+    // Below this level, unit tests split a value into rows of 64 bytes, which takes seconds per MiB.
+    let raise = Command {
+        principal: Principal::System,
+        operation: Operation::Raise(crate::state::Level::VALUE_FILES),
+        ..put("k", "")
+    };
+    node.submit(raise, soon(20_000)).await.unwrap().unwrap();
     for at in 0..mib {
         // Random values (splitmix64) don't compress, so the snapshot file is as large as the data.
         let value: Vec<u8> = (0..1024 * 128_u64)

@@ -18,7 +18,7 @@ use super::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
 use crate::host;
 use crate::raft::store::membership::decode_membership;
 use crate::raft::store::retention::{self, Pressure};
-use crate::state::snapshot::{SharedWriter, SnapshotMeta, ValueFolder, folder_index};
+use crate::state::snapshot::{self, SharedWriter, SnapshotMeta, ValueFolder, folder_index};
 use crate::state::{Applied, PinnedState, StateReader};
 use crate::types::LogIndex;
 
@@ -33,6 +33,10 @@ pub(super) struct Sharing {
     is_copying: AtomicBool,
     /// Whether the last attempt to link a value file failed.
     has_failed: AtomicBool,
+    /// What the newest snapshot's values take in an export, by estimate; `None` if that is not known.
+    estimated_bytes: Mutex<Option<u64>>,
+    /// The length of the last export. It corrects an estimate that is too low.
+    exported_bytes: AtomicU64,
     /// The size of the retained value files at the last review.
     retained_bytes: AtomicU64,
 }
@@ -44,7 +48,7 @@ pub(in crate::raft) struct SnapshotSizes {
     pub(in crate::raft) rewrite: u64,
     /// The disk space to reserve for it.
     pub(in crate::raft) reserve: u64,
-    /// What a transfer sends, at most.
+    /// What a transfer is expected to send.
     pub(in crate::raft) data: u64,
 }
 
@@ -141,7 +145,25 @@ impl SnapshotStore {
     pub(in crate::raft) fn with_sharing(mut self, snapshot_log_bytes: u64) -> Self {
         self.sharing.snapshot_log_bytes = Some(snapshot_log_bytes);
         *self.sharing.is_expected.get_mut() = self.newest().is_some_and(|newest| newest.is_shared());
+        self.estimate_export();
         self
+    }
+
+    /// Samples the newest snapshot, if it is shared. Blocks on the disk.
+    pub(super) fn estimate_export(&self) {
+        let shared = self.newest().filter(SnapshotHandle::is_shared);
+        let estimate = shared.and_then(|file| snapshot::export_bytes_estimate(file.path()));
+        *self.sharing.estimated_bytes.lock() = estimate;
+    }
+
+    /// The expected length of the newest snapshot's export.
+    fn export_bytes(&self, newest: &SnapshotHandle) -> u64 {
+        let exported = |file: &SnapshotHandle| *file.0.folder.as_ref()?.export_digest.try_lock()?;
+        if let Some((bytes, _)) = self.files.lock().iter().find_map(exported) {
+            self.sharing.exported_bytes.store(bytes, Ordering::Relaxed);
+        }
+        let estimate = self.sharing.estimated_bytes.lock().unwrap_or(u64::MAX).saturating_add(newest.file_bytes());
+        estimate.max(self.sharing.exported_bytes.load(Ordering::Relaxed)).min(newest.data_bytes())
     }
 
     /// Whether the next snapshot is expected to be shared.
@@ -171,7 +193,7 @@ impl SnapshotStore {
         let rewrite = full.max(if file.is_shared() { file.file_bytes() } else { 0 });
         // After garbage collection or a rebuild, all values may have to be copied again.
         let reserve = if self.sharing.is_copying.load(Ordering::Relaxed) { data } else { rewrite };
-        SnapshotSizes { rewrite, reserve, data }
+        SnapshotSizes { rewrite, reserve, data: self.export_bytes(file) }
     }
 
     fn is_large(&self, shareable_bytes: u64) -> bool {

@@ -174,7 +174,8 @@ fn a_rebuilt_state_links_the_value_files_of_its_snapshot_and_later_frees_them() 
         assert_eq!((fixture.records(), linked.metadata().unwrap().nlink()), (records.clone(), 3));
         fixture.overwrite();
         fixture.compact_while(|| true);
-        assert!(!linked.exists() && fixture.records().contains(&records[20]));
+        assert!(!linked.exists());
+        assert!(fixture.records().contains(records.iter().find(|record| record.key.as_bytes() == "key-20").unwrap()));
     }
 }
 

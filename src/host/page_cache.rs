@@ -18,6 +18,21 @@ pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
     let _ = (file, bytes);
 }
 
+/// Starts reading a non-empty range from the disk. Returns whether its first byte was not cached.
+#[cfg(target_os = "linux")]
+pub(crate) fn read_ahead(file: &File, bytes: Range<u64>) -> bool {
+    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+    // The hint comes first, so that the disk gets one request for all bytes.
+    let len = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start));
+    let _ = rustix::fs::fadvise(file, bytes.start, len, rustix::fs::Advice::WillNeed);
+    preadv2(file, &mut [std::io::IoSliceMut::new(&mut [0])], bytes.start, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn read_ahead(_: &File, _: Range<u64>) -> bool {
+    false
+}
+
 /// Drops the cached pages of a file, or of the files in a directory, so that the next read comes from the disk.
 pub(crate) fn evict(path: &Path) {
     match std::fs::read_dir(path) {

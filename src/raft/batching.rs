@@ -21,17 +21,17 @@ const OUTSTANDING_MIN: usize = 8;
 
 /// The share of the outstanding requests that a round waits for. If requests arrive independently of the responses,
 /// 100 would make each round larger than the last, until all wait for [`TIME_MAX`].
-const EXPECTED_PERCENT: usize = 80;
+const EXPECTED_PERCENT: usize = 66;
 
 /// A round of this size does not wait, because its fixed cost is already small.
-const EXPECTED_MAX: usize = 256;
+const EXPECTED_MAX: usize = 128;
 
-/// The longest wait of a round. Tokio's timers can add up to 2 ms. With 1 ms, most waits on a busy machine ran out,
-/// and the rounds of writes were half as large.
-const TIME_MAX: Duration = Duration::from_millis(4);
+/// The longest wait of a round. Tokio's timers can add up to 2 ms. A wait of 4 ms saves about a tenth of the CPU time
+/// at full load, but adds 3 ms to the median write at a moderate one.
+const TIME_MAX: Duration = Duration::from_millis(1);
 
 /// After this long without the end of a round, its clients are no longer expected.
-const IDLE_TIME: Duration = Duration::from_millis(30);
+const IDLE_TIME: Duration = Duration::from_millis(10);
 
 /// The runtime that serves clients. `None` if Raft's tasks run on it too.
 #[derive(Clone, Default)]

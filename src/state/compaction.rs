@@ -53,7 +53,7 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024;
 
 /// The engine is flushed after removals from this many pages. Pages are rewritten before the old ones are freed, and
 /// the disk may be nearly full. Flushing more often would delay puts, which use the same disk.
-const FLUSH_PAGES: usize = if cfg!(test) { 2 } else { 2_048 };
+const FLUSH_PAGES: usize = if cfg!(test) { 2 } else { 8_192 };
 
 /// The engine is also flushed after removing this many bytes, because long values fill whole pages.
 const FLUSH_BYTES: usize = 64 * 1024 * 1024;
@@ -134,6 +134,17 @@ pub struct CompactionReport {
     pub bytes: usize,
 }
 
+impl CompactionState {
+    /// Plans the flushes that return the disk space of removed versions.
+    fn plan_flushes(&mut self, report: CompactionReport) {
+        if report.versions > 0 {
+            self.removed_bytes += report.bytes as u64;
+            let is_large = self.removed_bytes >= self.disk_bytes / LARGE_REMOVAL_DIVISOR;
+            self.flushes = if is_large { FLUSHES_TO_SHRINK } else { FLUSHES_AFTER_REMOVAL };
+        }
+    }
+}
+
 impl Checkpointer {
     /// Removes a bounded number of versions that can't be read any more; none if there is nothing to do now. Waits for
     /// a checkpoint that is running.
@@ -158,7 +169,9 @@ impl Checkpointer {
             let mut compaction = self.store.compaction.lock();
             match compaction.due() {
                 Some((space, to)) => (space, to, compaction.removals[space].progress),
-                None if compaction.flushes > 0 || compaction.files.has_empty() => {
+                None if compaction.flushes > 0 && !compaction.files.has_urgent_file(value_bytes_max)
+                    || compaction.files.has_empty() =>
+                {
                     compaction.flushes = compaction.flushes.saturating_sub(1);
                     let removed = compaction.removals.iter().map(|removal| removal.progress);
                     let removed = removed.zip(self.store.spaces()).find(|(progress, _)| !progress.removed.is_nothing());
@@ -207,11 +220,7 @@ impl Checkpointer {
         compaction.files.note(usage);
         // The backlog is zero once everything is removed, however much was written meanwhile.
         compaction.backlog = if compaction.is_behind() { compaction.backlog.saturating_sub(records) } else { 0 };
-        if report.versions > 0 {
-            compaction.removed_bytes += report.bytes as u64;
-            let is_large = compaction.removed_bytes >= compaction.disk_bytes / LARGE_REMOVAL_DIVISOR;
-            compaction.flushes = if is_large { FLUSHES_TO_SHRINK } else { FLUSHES_AFTER_REMOVAL };
-        }
+        compaction.plan_flushes(report);
         compaction.unflushed.extend(pages);
         compaction.unflushed_bytes += report.bytes;
         if compaction.unflushed.len() >= FLUSH_PAGES || compaction.unflushed_bytes >= FLUSH_BYTES {
@@ -221,6 +230,11 @@ impl Checkpointer {
             self.store.flush()?;
         }
         Ok(Some((report, records.min(report.versions))))
+    }
+
+    /// Whether value files hold so much garbage that compaction must not pause.
+    pub(crate) fn has_urgent_garbage(&self) -> bool {
+        self.store.compaction.lock().files.is_collection_urgent()
     }
 
     /// Flushes, and plans more flushes while they free much space.

@@ -42,6 +42,10 @@ const USAGE_FORMAT: u8 = 1;
 /// Garbage is collected from a file only if that frees this many bytes, because it costs a flush.
 const WASTE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1024 * 1024 };
 
+/// Garbage collection is urgent once it could free this much, and the live bytes divided by [`URGENT_WASTE_DIVISOR`].
+const URGENT_WASTE_BYTES_MIN: u64 = if cfg!(test) { 1024 } else { 256 * 1024 * 1024 };
+const URGENT_WASTE_DIVISOR: u64 = 4;
+
 /// The usage of one value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileUsage {
@@ -190,20 +194,31 @@ impl FileTable {
         empty
     }
 
-    /// Of the files that are less than half live, the one with the least to move. Files that the log still uses are
-    /// excluded, because moving their values would free nothing.
-    fn mostly_garbage(&self) -> Option<u64> {
-        let is_mostly_garbage = |file, used: &FileUsage| {
+    /// The number, live bytes and garbage bytes of each file that is less than half live. Files that the log still uses
+    /// are excluded, because moving their values would free nothing.
+    fn collectable(&self) -> impl Iterator<Item = (u64, u64, u64)> {
+        self.files.iter().filter_map(|(file, used)| {
             let own =
                 self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
             let waste = own.saturating_sub(used.live);
-            used.live > 0 && waste > used.live && waste >= WASTE_BYTES_MIN
-        };
-        self.files
-            .iter()
-            .filter(|(file, used)| is_mostly_garbage(*file, used))
-            .min_by_key(|(_, used)| used.live)
-            .map(|(file, _)| *file)
+            (used.live > 0 && waste > used.live && waste >= WASTE_BYTES_MIN).then_some((*file, used.live, waste))
+        })
+    }
+
+    /// Whether collection is urgent, and its next file has at most `bytes_max` to move.
+    pub(super) fn has_urgent_file(&self, bytes_max: u64) -> bool {
+        self.is_collection_urgent() && self.collectable().any(|(_, live, _)| live <= bytes_max)
+    }
+
+    /// The collectable file with the least to move.
+    fn mostly_garbage(&self) -> Option<u64> {
+        self.collectable().min_by_key(|(_, live, _)| *live).map(|(file, ..)| file)
+    }
+
+    /// Whether so much garbage waits that its collection must neither pause nor wait for the engine to shrink.
+    pub(super) fn is_collection_urgent(&self) -> bool {
+        let waste: u64 = self.collectable().map(|(.., waste)| waste).sum();
+        waste > URGENT_WASTE_BYTES_MIN.max(self.live_bytes() / URGENT_WASTE_DIVISOR)
     }
 
     /// The bytes in these files that only the log needs; `None` if the log shares no file.

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use super::gaps::{DeletedRun, DeletedSince, Gap};
 use super::history;
 use super::interval::{Interval, edge_after};
+use super::read_ahead;
 use super::record::VersionedRecord;
 use super::rows::{ExternalValue, Pointer, ShallowRecord, decode_links, decode_record};
 use super::schema::{StorageKey, decode_latest_key, decode_record_key, stored_key};
@@ -64,6 +65,7 @@ pub(super) struct LiveScan<'a> {
     deleted_since: DeletedSince,
     rows: usize,
     skips_gaps: bool,
+    reads_ahead: bool,
 }
 
 impl<'a> LiveScan<'a> {
@@ -90,7 +92,14 @@ impl<'a> LiveScan<'a> {
             deleted_since: DeletedSince::new(at),
             rows: 0,
             skips_gaps: true,
+            reads_ahead: false,
         }
+    }
+
+    /// Sets whether the scan reads values ahead, because the caller will read most of them.
+    pub(super) fn with_read_ahead(mut self, reads_ahead: bool) -> Self {
+        self.reads_ahead = reads_ahead;
+        self
     }
 
     /// Makes the scan read every row, like a replica whose gap index does not reach back to the revision.
@@ -221,6 +230,13 @@ impl<'a> LiveScan<'a> {
         found.dedup_by(|duplicate, kept| duplicate.0 == kept.0);
         while found.last().is_some_and(|(key, _)| !covered.contains(key)) {
             found.pop();
+        }
+        if self.reads_ahead {
+            let pointers = found.iter().filter_map(|(_, candidate)| match candidate {
+                Candidate::Pointer(pointer) if pointer.meta.mod_revision <= self.at => Some(pointer),
+                _ => None,
+            });
+            read_ahead::start(&*store.engine, pointers);
         }
         self.advance(rest, &covered, found);
         Ok(())

@@ -171,7 +171,8 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn range(&self, read: &RangeRead) -> Result<Page, Error> {
-        let mut scan = LiveScan::new(&self.store.users, &read.range, self.revision, read.order, read.limit);
+        let mut scan = LiveScan::new(&self.store.users, &read.range, self.revision, read.order, read.limit)
+            .with_read_ahead(!read.keys_only);
         let mut records = Vec::new();
         let mut bytes = 0;
         while let Some((key, live)) = scan.next()? {
@@ -210,7 +211,8 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn digest(&self, range: &KeyRange, skip: usize, keys: usize, bytes_max: usize) -> Result<Digest, Error> {
-        let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, keys);
+        let mut scan =
+            LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, keys).with_read_ahead(true);
         let (mut hasher, mut bytes, mut last) = (Xxh3::new(), 0, None);
         let mut digest = Digest { keys: 0, hash: 0, is_leased: false, last: None };
         while let Some((key, live)) = scan.next()? {

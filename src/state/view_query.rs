@@ -203,7 +203,8 @@ impl ViewReader<'_, '_> {
     fn by_key(&mut self, query: &Query, interval: &Interval, at: Revision) -> Result<QueryResult, QueryError> {
         let (space, limit) = (&self.view.store.users, query.limit as usize);
         let order = if query.descending { Order::Descending } else { Order::Ascending };
-        let mut scan = LiveScan::over(space, interval.clone(), at, order, limit);
+        let mut scan = LiveScan::over(space, interval.clone(), at, order, limit)
+            .with_read_ahead(!query.keys_only && !query.is_filtered());
         let mut result = QueryResult::default();
         while let Some((key, live)) = scan.next()? {
             result.count += 1;

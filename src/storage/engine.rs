@@ -139,6 +139,11 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Whether a read may soon have to wait for maintenance, for a time that grows with the store.
+    fn may_stall(&self) -> bool {
+        false
+    }
+
     /// The storage for large values; `None` if this engine stores them only as rows.
     fn values(&self) -> Option<&dyn Values> {
         None

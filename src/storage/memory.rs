@@ -92,6 +92,8 @@ struct LongValues {
     current: u64,
     /// The values appended since the last flush, each with the number of unflushed batches before it.
     unflushed: Vec<(usize, Location)>,
+    #[cfg(test)]
+    read_ahead: usize,
 }
 
 impl LongValues {
@@ -124,6 +126,11 @@ pub struct MemoryEngine {
 }
 
 impl MemoryEngine {
+    #[cfg(test)]
+    pub(crate) fn values_read_ahead(&self) -> usize {
+        self.state.read().values.read_ahead
+    }
+
     /// An empty engine.
     #[must_use]
     pub fn new() -> Self {
@@ -334,6 +341,12 @@ impl Values for MemoryEngine {
         let Some(values) = state.values.files.get(&at.file) else { return Ok(None) };
         let found = values.get(&at.offset).filter(|(is, value)| is == owner && value.len() as u64 == u64::from(at.len));
         found.map(|(_, value)| Some(value.clone())).ok_or_else(|| Error::Damaged(format!("no value at {at:?}")))
+    }
+
+    #[cfg(test)]
+    fn read_ahead(&self, _: Location) -> bool {
+        self.state.write().values.read_ahead += 1;
+        true
     }
 
     /// Writes a copy, because there is no file to link. An encrypted directory must not get the plaintext.

@@ -21,6 +21,7 @@ mod writer;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -49,6 +50,7 @@ pub(crate) struct PagedEngine {
     writer: Mutex<PageWriter>,
     encrypted_values: Option<EncryptedValues>,
     pinned_bytes_max: u64,
+    is_reopening: AtomicBool,
 }
 
 impl PagedEngine {
@@ -67,7 +69,7 @@ impl PagedEngine {
         let pending_bytes_max = config.cache_bytes / PENDING_DIVISOR;
         let pages = PageReader { store, index: RwLock::new(index), cache: EngineCache::new(cache) };
         let writer = Mutex::new(PageWriter::open(&pages, journal, pending_bytes_max)?);
-        Ok(Self { pages, writer, encrypted_values, pinned_bytes_max: config.pinned_bytes })
+        Ok(Self { pages, writer, encrypted_values, pinned_bytes_max: config.pinned_bytes, is_reopening: false.into() })
     }
 
     /// Runs `work` as the writer. An error or a panic breaks the engine, so that half a commit is never flushed.
@@ -85,7 +87,6 @@ impl PagedEngine {
     fn flush_within(&self, writer: &mut PageWriter, pinned_bytes_max: u64) -> Result<(), Error> {
         let PageReader { store, index, cache } = &self.pages;
         writer.journal.write(store, &index.read())?;
-        let stats = store.sled.flush_checked()?;
         writer.unflushed_bytes = 0;
         let pinned_bytes = {
             let index = index.read();
@@ -94,9 +95,13 @@ impl PagedEngine {
             index.pinned_bytes * copies + neighbours + writer.journal.pinned_bytes
         };
         if (pinned_bytes as u64) < pinned_bytes_max {
-            return store.sled.finish_flush(&stats);
+            return store.sled.finish_flush(&store.sled.flush_checked()?);
         }
+        // Set before the flush, so that reads which have just started end in time.
+        self.is_reopening.store(true, Ordering::Relaxed);
+        store.sled.flush_checked()?;
         store.sled.reopen()?;
+        self.is_reopening.store(false, Ordering::Relaxed);
         (writer.removed_pieces, writer.journal.pinned_bytes) = (0, 0);
         let unpinned = index.write().unpin();
         unpinned.into_iter().for_each(|(id, page)| cache.insert(id, page));
@@ -149,6 +154,10 @@ impl Engine for PagedEngine {
             self.pages.store.sled.evict_from_page_cache();
             Journal::verify(&self.pages.store)
         })
+    }
+
+    fn may_stall(&self) -> bool {
+        self.is_reopening.load(Ordering::Relaxed)
     }
 
     fn values(&self) -> Option<&dyn Values> {

@@ -76,6 +76,8 @@ struct CheckpointWorker<C> {
     mark_corrupt: C,
     /// The most disk space that the steps of compaction since the last flush will take.
     unflushed_bytes: Cell<u64>,
+    /// The size of the largest page. Measuring it examines every file of the engine, so only checkpoints do.
+    page_bytes: Cell<u64>,
     is_compaction_postponed: Cell<bool>,
 }
 
@@ -119,7 +121,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         let started = clock::now();
         self.flush_unless_free(self.unflushed_bytes.get())?;
         let is_abandoned = Cell::new(false);
-        let result = self.checkpointer.run_within(page_bytes(&self.disk.folder), &|bytes| {
+        let result = self.checkpointer.run_within(self.page_bytes.get(), &|bytes| {
             let space = self.wait_for_space(bytes);
             is_abandoned.set(space.is_none());
             space
@@ -128,6 +130,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
             return Ok(());
         }
         let report = result?;
+        self.page_bytes.set(page_bytes(&self.disk.folder));
         if report.bytes > 0 {
             self.unflushed_bytes.set(0);
         }
@@ -193,7 +196,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
     /// Runs a compaction step that fits in the free disk space. Pages and values are copied before their old space is
     /// freed.
     fn compact(&self) -> Result<(), storage::Error> {
-        let record_bytes = RECORD_PAGES * page_bytes(&self.disk.folder);
+        let record_bytes = RECORD_PAGES * self.page_bytes.get();
         self.flush_unless_free(record_bytes * STEP_RECORDS_MAX)?;
         let Some(space) = checkpoint_space(&self.disk.folder, record_bytes) else { return self.postpone_compaction() };
         let records = STEP_RECORDS_MAX.min(space / record_bytes);
@@ -220,6 +223,7 @@ impl CheckpointThread {
         let done = Arc::new(Notify::new());
         let handle = checkpointer.clone();
         let worker = CheckpointWorker {
+            page_bytes: Cell::new(page_bytes(&disk.folder)),
             checkpointer,
             disk,
             metrics,
@@ -241,7 +245,7 @@ impl CheckpointThread {
                         return;
                     }
                     // All members compact and sweep at the same time, and usually no request waits for it.
-                    if work != Some(CheckpointWork::Checkpoint) {
+                    if work != Some(CheckpointWork::Checkpoint) && !worker.checkpointer.has_urgent_garbage() {
                         let ease_percent = 100_u32.saturating_sub(worker.checkpointer.compaction_lag_percent());
                         let pause = started.elapsed() * COMPACTION_PAUSE_FACTOR * ease_percent / 100;
                         worker.rest(pause.min(COMPACTION_PAUSE_MAX));

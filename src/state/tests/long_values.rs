@@ -12,7 +12,7 @@ use super::super::*;
 use super::harness::{Entry, Harness, delete, key, operation, put, records};
 use crate::state::command::{Command, Operation};
 use crate::storage::{Engine, Error, FaultPoint, Order, Scan};
-use crate::types::Revision;
+use crate::types::{KeyRange, Revision};
 
 /// A long value that repeats its name and round, so that a mix-up is detected.
 fn long(name: &str, round: usize) -> Bytes {
@@ -246,4 +246,38 @@ fn a_value_file_is_garbage_collected_only_if_all_its_live_values_fit_the_disk_bu
     assert_eq!(referenced_bytes(&harness.engine), before);
     assert!((0..200).all(|_| checkpointer.compact_within(1, *live).unwrap().is_some()));
     assert!(!harness.engine.values().unwrap().files().unwrap().contains_key(first));
+}
+
+#[test]
+fn garbage_is_collected_although_compactions_follow_each_other_closely() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::VALUE_FILES)));
+    for round in 0..100 {
+        // The value that stays keeps its file from ever becoming empty.
+        harness.done(put(format!("kept-{round}"), long("kept", 0)));
+        (0..3).for_each(|_| harness.done(put("hot", long("hot", 0))));
+        harness.done(compact(harness.machine.applied().revision.get()));
+        harness.checkpoint().unwrap();
+        // Too few steps for the removals and all the flushes that follow them.
+        for _ in 0..9 {
+            harness.machine.checkpointer().compact().unwrap();
+        }
+    }
+    let stored: u64 = harness.engine.values().unwrap().files().unwrap().values().sum();
+    let live: u64 = referenced_bytes(&harness.engine).values().sum();
+    assert!(stored < 2 * live, "{stored} bytes for {live}");
+}
+
+#[test]
+fn a_listing_reads_ahead_only_the_long_values_that_it_needs() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::VALUE_FILES)));
+    ["a", "b/1", "b/2", "b/3", "c"].into_iter().for_each(|name| harness.done(put(name, long(name, 0))));
+    harness.done(put("b/2", "short"));
+    harness.checkpoint().unwrap();
+    let (view, keys) = (harness.machine.reader().view(), RangeRead::keys(KeyRange::prefix("b/").unwrap()));
+    view.range(&keys).unwrap();
+    assert_eq!(harness.engine.values_read_ahead(), 0);
+    view.range(&RangeRead { keys_only: false, ..keys }).unwrap();
+    assert_eq!(harness.engine.values_read_ahead(), 2);
 }

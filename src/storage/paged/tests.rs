@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -236,6 +235,25 @@ fn a_commit_that_fails_halfway_is_never_flushed() {
     assert!(engine.commit((0..100).map(key).map(Write::Delete).collect()).is_err());
     assert!(matches!(engine.flush(), Err(Error::Damaged(_))));
     assert!(matches!(engine.get(&key(0)), Err(Error::Damaged(_))));
+}
+
+#[test]
+fn reopening_is_announced_and_cached_rows_stay_readable_meanwhile() {
+    let directory = Directory::new().starved();
+    let engine = directory.open().unwrap();
+    fill(&engine, 0..100, "old");
+    std::thread::scope(|scope| {
+        // sled can't be reopened during this call.
+        let read = engine.pages.store.sled.short_call("read", |_| {
+            let flush = scope.spawn(|| engine.flush().unwrap());
+            while !engine.may_stall() && !flush.is_finished() {
+                std::thread::yield_now();
+            }
+            Ok((engine.may_stall(), engine.scan(ALL).unwrap().len()))
+        });
+        assert_eq!(read.unwrap(), (true, 100));
+    });
+    assert!(!engine.may_stall());
 }
 
 #[test]

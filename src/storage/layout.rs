@@ -7,10 +7,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::encrypted::EncryptedEngine;
+use super::encrypted::EncryptedRowEngine;
 use super::engine::{BATCH_OPERATIONS_MAX, Engine, Error, Order, Scan, Write};
 use super::paged::{PagedEngine, SharedCache};
-use super::sled::{SledConfig, SledEngine, allocated_bytes, has_row_layout};
+use super::sled::{RowEngine, SledConfig, allocated_bytes, has_row_layout};
 use crate::encryption;
 
 /// A conversion needs this multiple of the old rows' size as free disk space, plus [`FREE_BYTES_MIN`].
@@ -20,7 +20,7 @@ const FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Opens sled in a directory. The store is encrypted if it is inside an encrypted data directory.
 ///
 /// # Errors
-/// As [`SledEngine::open`].
+/// As [`SledEngine::open`](super::SledEngine::open).
 pub fn open(path: &Path, config: &SledConfig) -> Result<Box<dyn Engine>, Error> {
     open_with_cache(path, config, SharedCache::new(config))
 }
@@ -29,8 +29,8 @@ pub fn open(path: &Path, config: &SledConfig) -> Result<Box<dyn Engine>, Error> 
 pub(crate) fn open_with_cache(path: &Path, config: &SledConfig, cache: SharedCache) -> Result<Box<dyn Engine>, Error> {
     Ok(match (has_row_layout(path)?, encryption::keyring_of(path)) {
         (false, keyring) => Box::new(PagedEngine::open(path, config, cache, keyring)?),
-        (true, Some(keyring)) => Box::new(EncryptedEngine::open(path, config, keyring)?),
-        (true, None) => Box::new(SledEngine::open(path, config)?),
+        (true, Some(keyring)) => Box::new(EncryptedRowEngine::open(path, config, keyring)?),
+        (true, None) => Box::new(RowEngine::open(path, config)?),
     })
 }
 

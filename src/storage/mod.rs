@@ -8,6 +8,7 @@
 //! Large values can be stored separately from the rows ([`Values`]).
 
 pub mod conformance;
+mod disk_engines;
 mod encrypted;
 mod encrypted_values;
 mod engine;
@@ -23,7 +24,7 @@ mod value_files;
 mod values;
 mod watchdog;
 
-pub use encrypted::EncryptedEngine;
+pub use disk_engines::{EncryptedEngine, SledEngine};
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 pub use layout::open;
 pub(crate) use layout::{copy_store, open_with_cache};
@@ -32,7 +33,7 @@ pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 pub(crate) use paged::PagedEngine;
 pub(crate) use paged::SharedCache;
 pub use section::Section;
-pub use sled::{SledConfig, SledEngine};
+pub use sled::SledConfig;
 pub(crate) use sled::{allocated_bytes, has_row_layout, largest_page_bytes};
 pub use spill::Spill;
 pub(crate) use value_files::{SharedValues, open_value_files_max};

@@ -53,7 +53,7 @@ use parking_lot::{Mutex, RwLock};
 use thread_local::ThreadLocal;
 
 use self::opening::Failure;
-pub use self::rows::SledEngine;
+pub(super) use self::rows::RowEngine;
 pub(crate) use self::rows::has_row_layout;
 use super::engine::Error;
 use super::stamps;
@@ -191,7 +191,7 @@ pub(super) struct SledStore<const FANOUT: usize> {
 }
 
 impl<const FANOUT: usize> SledStore<FANOUT> {
-    /// See [`SledEngine::open`].
+    /// See [`SledEngine::open`](super::SledEngine::open).
     pub(super) fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
         let db = open_with_retry(path, config, opening::sync_files)?;
         let broken = Arc::new(OnceLock::new());

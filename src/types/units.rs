@@ -28,6 +28,7 @@ impl Quantity {
             "flush_interval" | "merge_interval" | "window" | "object_lock" | "bootstrap_delay" => Some(Self::Duration),
             "catchup_limit" | "scrub_limit" | "bandwidth" => Some(Self::Rate),
             "history" => Some(Self::Retention),
+            "memory" => Some(Self::Size),
             _ => (key.ends_with("_bytes") || key.ends_with("_bytes_max")).then_some(Self::Size),
         }
     }

@@ -76,7 +76,7 @@ async fn check_directory(without: &[&str]) {
     let declared: Value = declared.json().await.unwrap();
     assert_eq!(declared["backups"][0]["declared"]["name"], "copy", "without {without:?}");
     if without.is_empty() {
-        assert!(node.dir.join("state/1").exists(), "the state was rebuilt instead of opened");
+        assert!(node.has_converted_its_state(), "the state was rebuilt instead of opened");
     }
     let written = http().put(node.url("/v1/kv/new")).body("1").timeout(PATIENCE).send().await.unwrap();
     assert_eq!(written.headers()["etag"], "\"12\"", "without {without:?}");

@@ -142,7 +142,7 @@ async fn a_data_directory_of_each_format_level_opens_intact_and_upgrades_to_the_
         let (mut fixture, answers) = Fixture::single(&format!("level-{level}")).await;
         assert_eq!(answers["/v1/status"]["format"]["level"], level);
         fixture.check_upgrade(answers).await;
-        assert!(fixture.cluster.nodes[0].dir.join("state/1").exists(), "the state of level {level} was rebuilt");
+        assert!(fixture.cluster.nodes[0].has_converted_its_state(), "the state of level {level} was rebuilt");
     }
 }
 

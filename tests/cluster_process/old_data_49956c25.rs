@@ -55,7 +55,7 @@ async fn check_refused(fixture: &Fixture) -> u64 {
 async fn a_data_directory_of_format_level_9_opens_intact_and_upgrades_to_the_newest_level() {
     let (mut fixture, answers) = unpack().await;
     fixture.check_upgrade(answers).await;
-    assert!(fixture.cluster.nodes[0].dir.join("state/1").exists(), "the state was rebuilt");
+    assert!(fixture.cluster.nodes[0].has_converted_its_state(), "the state was rebuilt");
 }
 
 #[apply(concurrent_test!)]

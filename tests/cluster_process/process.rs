@@ -189,6 +189,14 @@ impl Member {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
+    /// Whether the state store of an earlier release was converted to the paged layout, and not rebuilt.
+    pub(crate) fn has_converted_its_state(&self) -> bool {
+        let logs = self.logs();
+        self.dir.join("state/2").exists()
+            && logs.contains("converting the state store")
+            && !logs.contains("can't convert")
+    }
+
     /// The node's status, or `None` if it does not respond.
     pub(crate) async fn status(&self) -> Option<StatusReply> {
         let asked = self.http().get(self.url("/v1/status")).timeout(POLL_TIMEOUT).send().await.ok()?;

@@ -7,13 +7,14 @@ mod shared_snapshots;
 
 use std::fs;
 use std::ops::Bound::Unbounded;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::config::KeyFrom;
 use quorate::encryption::{KEYRING, Keyring};
 use quorate::node::DifferenceReport;
-use quorate::storage::{self, Order, Scan, SledConfig, Write};
+use quorate::storage::{EncryptedEngine, Engine, Order, Scan, SledConfig, SledEngine, Write};
 use quorate::types::WallTime;
 use quorate::wire::{ReplicaInfo, ReplicaState, VerifyReply};
 use serde_json::{Value, json};
@@ -110,11 +111,12 @@ async fn plant(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
 
 fn plant_and_start(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
     let (state, config) = (node.dir.join("state/1"), SledConfig::default());
-    if node.dir.join(KEYRING).exists() {
+    let engine: Box<dyn Engine> = if node.dir.join(KEYRING).exists() {
         let masters = source(1).parse::<KeyFrom>().unwrap().0.read_for(&node.dir).unwrap();
-        quorate::encryption::unlock(&node.dir, Keyring::open(&node.dir, &masters).unwrap());
-    }
-    let engine = storage::open(&state, &config).unwrap();
+        Box::new(EncryptedEngine::open(&state, &config, Arc::new(Keyring::open(&node.dir, &masters).unwrap())).unwrap())
+    } else {
+        Box::new(SledEngine::open(&state, &config).unwrap())
+    };
     let all =
         Scan { start: Unbounded, end: Unbounded, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX };
     let writes: Vec<Write> = engine.scan(all).unwrap().into_iter().filter_map(|(key, row)| change(key, row)).collect();

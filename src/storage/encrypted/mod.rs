@@ -1,4 +1,4 @@
-//! [`EncryptedEngine`]: the encrypted store of releases up to 0.2.0, on the row layout.
+//! [`EncryptedRowEngine`]: the encrypted store of releases up to 0.2.0, on the row layout.
 //!
 //! sled sorts by key, so it cannot store encrypted keys. Rows are therefore grouped into sorted pages, which sled
 //! stores encrypted under page numbers. A page's *fence* is the lower bound of its keys. All fences are kept in memory.
@@ -29,8 +29,8 @@ use quick_cache::sync::Cache;
 use self::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN, Rows};
 use super::encrypted_values::EncryptedValues;
 use super::engine::{self, BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
-use super::sled::{SledConfig, SledEngine};
-use super::values::{Location, ValueOwner, Values};
+use super::sled::{RowEngine, SledConfig};
+use super::values::Values;
 use crate::encryption::{Keyring, OVERHEAD_BYTES};
 
 const FENCE: u8 = b'f';
@@ -43,8 +43,8 @@ const PIECE_BYTES: usize = 960;
 const CACHE_DIVISOR: usize = 2;
 
 /// An [`Engine`] that stores encrypted pages in sled.
-pub struct EncryptedEngine {
-    sled: SledEngine,
+pub(super) struct EncryptedRowEngine {
+    sled: RowEngine,
     keyring: Arc<Keyring>,
     values: EncryptedValues,
     /// Locked shared while a page is read. Locked exclusively only briefly, and never while sled writes.
@@ -116,15 +116,12 @@ impl CommitPlan {
     }
 }
 
-impl EncryptedEngine {
+impl EncryptedRowEngine {
     /// Opens the folder, creating it if it is missing, and reads all fences.
-    ///
-    /// # Errors
-    /// As [`SledEngine::open`].
-    pub fn open(path: &Path, config: &SledConfig, keyring: Arc<Keyring>) -> Result<Self, Error> {
+    pub(super) fn open(path: &Path, config: &SledConfig, keyring: Arc<Keyring>) -> Result<Self, Error> {
         let own_bytes = config.cache_bytes / CACHE_DIVISOR;
         let sled =
-            SledEngine::open(path, &SledConfig { cache_bytes: config.cache_bytes - own_bytes, ..config.clone() })?;
+            RowEngine::open(path, &SledConfig { cache_bytes: config.cache_bytes - own_bytes, ..config.clone() })?;
         let cache = Cache::new((own_bytes / PAGE_BYTES_MAX).max(1));
         let values = EncryptedValues::new(Arc::clone(&sled.store.values), Arc::clone(&keyring));
         let mut engine = Self { sled, keyring, values, index: RwLock::default(), cache, writer: Mutex::default() };
@@ -264,7 +261,7 @@ impl EncryptedEngine {
     }
 }
 
-impl Engine for EncryptedEngine {
+impl Engine for EncryptedRowEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let LoadedPage { page, .. } = self.find(Included(key))?;
         // A copy, because a caller that keeps the value would otherwise keep its whole page.
@@ -334,35 +331,5 @@ impl Engine for EncryptedEngine {
 
     fn values(&self) -> Option<&dyn Values> {
         Some(&self.values)
-    }
-}
-
-impl Values for EncryptedEngine {
-    fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
-        self.values.append(values)
-    }
-
-    fn begin_bulk_load(&self) {
-        self.values.begin_bulk_load();
-    }
-
-    fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
-        self.values.read(owner, at)
-    }
-
-    fn overhead_bytes(&self) -> u32 {
-        self.values.overhead_bytes()
-    }
-
-    fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
-        self.values.files()
-    }
-
-    fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error> {
-        self.values.list(file, from, limit)
-    }
-
-    fn remove(&self, file: u64) -> Result<(), Error> {
-        self.values.remove(file)
     }
 }

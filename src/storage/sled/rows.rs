@@ -1,4 +1,4 @@
-//! [`SledEngine`]: the row layout, in which each row is an entry of sled. Releases up to 0.2.0 wrote it.
+//! [`RowEngine`]: the row layout, in which each row is an entry of sled. Releases up to 0.2.0 wrote it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,33 +51,15 @@ impl FlushTotals {
     }
 }
 
-/// An [`Engine`] that stores each row as an entry of sled. To open a node's store, use [`open`](crate::storage::open).
-pub struct SledEngine {
+/// An [`Engine`] that stores each row as an entry of sled.
+pub(in crate::storage) struct RowEngine {
     pub(in crate::storage) store: SledStore<LEAF_FANOUT>,
     /// Held over a whole commit and a whole flush; the order of commits is the order of this lock.
     writer: Mutex<FlushTotals>,
 }
 
-impl std::fmt::Debug for SledEngine {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let broken = self.store.broken.get();
-        formatter
-            .debug_struct("SledEngine")
-            .field("path", &self.store.path)
-            .field("broken", &broken)
-            .finish_non_exhaustive()
-    }
-}
-
-impl SledEngine {
-    /// Opens the directory, creating it if it is missing. Blocks on the disk, and for up to `lock_timeout`.
-    ///
-    /// # Errors
-    /// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`. [`Error::Damaged`] if
-    /// sled finds corruption, panics or spins for `open_timeout`. [`Error::Io`] for an I/O error.
-    /// Corruption that truncates sled's own log can also open as an *older* store, so compare the applied marker with
-    /// the log.
-    pub fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
+impl RowEngine {
+    pub(in crate::storage) fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
         Ok(Self { store: SledStore::open(path, config)?, writer: Mutex::default() })
     }
 }
@@ -129,7 +111,7 @@ fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
     Some(puts)
 }
 
-impl Engine for SledEngine {
+impl Engine for RowEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.store.short_call("read a key of", |db| Ok(db.get(key)?.as_ref().map(copied)))
     }

@@ -117,12 +117,13 @@ impl ScannedKeys<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Engine, SledConfig, SledEngine, Write};
+    use crate::storage::sled::RowEngine;
+    use crate::storage::{Engine, SledConfig, Write};
 
     const KEYS: u32 = 200_000;
 
     /// Reads the whole store in short scans, and returns the number of leaves loaded.
-    fn loads(engine: &SledEngine, order: Order, limit: usize) -> u64 {
+    fn loads(engine: &RowEngine, order: Order, limit: usize) -> u64 {
         let loaded = || engine.store.call("count in", |db| Ok(cache_counters(db).0)).unwrap();
         let (before, mut last) = (loaded(), None::<Bytes>);
         loop {
@@ -139,7 +140,7 @@ mod tests {
     #[test]
     fn leaves_loaded_by_short_scans_are_evicted() {
         let (folder, config) = (tempfile::tempdir().unwrap(), SledConfig { cache_bytes: 1, ..SledConfig::default() });
-        let open = || SledEngine::open(folder.path(), &config).unwrap();
+        let open = || RowEngine::open(folder.path(), &config).unwrap();
         let put = |key: u32| Write::Put(Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
         let engine = open();
         for first in (0..KEYS).step_by(500) {

@@ -109,7 +109,8 @@ impl LogSource for RaftSource {
             let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
             if let Some(shared) = Some(held.clone()).filter(SnapshotHandle::is_shared) {
                 // A corrupt value would only fail each upload. Found here, it starts a repair.
-                let checked = host::blocking(move || shared.export_digest().map_err(|error| error.to_string())).await;
+                let check = move || std::io::copy(&mut shared.export()?, &mut std::io::sink());
+                let checked = host::blocking(move || check().map_err(|error| error.to_string())).await;
                 checked.map_err(|error| error.to_string()).flatten().map_err(SourceError::Failed)?;
             }
             self.confirm_present_state().await?;

@@ -305,6 +305,17 @@ impl Generation {
         self.retired.store(true, Ordering::Release);
     }
 
+    /// Removes a generation that was never served. Blocks on the disk, because the process may exit next.
+    pub(super) fn discard(self: Arc<Self>) {
+        match Arc::try_unwrap(self) {
+            Ok(mut generation) => {
+                drop(generation.engine.take());
+                remove(&generation.path, &generation.engines);
+            }
+            Err(in_use) => in_use.retire(),
+        }
+    }
+
     /// Makes retirement move the directory to `folder` instead of removing it.
     pub(in crate::raft) fn quarantine_in(&self, folder: PathBuf) {
         let _ = self.quarantine.set(folder);
@@ -493,6 +504,14 @@ mod tests {
             std::fs::remove_dir(path.join("values/folder")).unwrap();
             assert_eq!([convert(), convert()], [(2, false); 2]);
         }
+    }
+
+    #[test]
+    fn a_discarded_generation_is_removed_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let generations = Generations::new(dir.path(), 1024 * 1024);
+        generations.open_fresh().unwrap().discard();
+        assert!(generations.numbers().unwrap().is_empty());
     }
 
     #[test]

@@ -590,8 +590,13 @@ impl SnapshotStore {
     }
 
     fn remove_old(&self, kept: usize) -> bool {
-        let (mut rank, mut newest_bytes) = (0, None);
+        let (mut rank, mut newest_bytes, mut has_replaced_corrupt) = (0, None, false);
         self.remove_unused(|file| {
+            // A corrupt shared snapshot can keep a copy of all values, and older ones may link its corrupt file.
+            has_replaced_corrupt |= rank > 0 && file.is_corrupt() && file.is_shared();
+            if has_replaced_corrupt && file.is_shared() {
+                return true;
+            }
             // A corrupt snapshot must not displace a valid one.
             if file.is_corrupt() {
                 return rank > kept;

@@ -278,7 +278,7 @@ pub(in crate::raft) fn load_snapshot(
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
     let (generation, folder) = (generations.open_fresh()?, snapshot.folder().filter(|_| !snapshot.has_copies()));
-    load_from(Arc::clone(&generation), &mut reader, folder, config).inspect_err(|_| generation.retire())
+    load_from(Arc::clone(&generation), &mut reader, folder, config).inspect_err(|_| generation.discard())
 }
 
 /// As [`load_snapshot`], from a file that is open, into an empty generation. The files in `folder` are linked.

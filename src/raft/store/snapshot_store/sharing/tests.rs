@@ -241,6 +241,20 @@ fn an_export_equals_the_full_snapshot_and_can_be_read_from_any_offset() {
 }
 
 #[test]
+fn a_corrupt_snapshot_and_older_ones_are_removed_once_it_is_replaced() {
+    let mut fixture = Fixture::new();
+    fixture.put(0..5);
+    fixture.write().unwrap();
+    fixture.put(5..6);
+    fixture.write().unwrap().mark_corrupt(&"a test");
+    assert!(!fixture.store.keep_only_newest(), "nothing has replaced it yet");
+    fixture.put(6..7);
+    fixture.write().unwrap();
+    assert!(!fixture.store.any_corrupt());
+    assert_eq!(fs::read_dir(fixture.store.dir()).unwrap().count(), 2, "one file and its folder");
+}
+
+#[test]
 fn only_newly_referenced_values_are_read_until_a_snapshot_is_found_corrupt() {
     let is_corruption =
         |written| matches!(written, Err(SnapshotStoreError::Write(WriteError::Records(storage::Error::Damaged(_)))));

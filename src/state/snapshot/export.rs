@@ -8,13 +8,19 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use super::format::put_record;
+use super::references::resolve;
 use super::writer::{RecordEncoder, compressor};
 use super::{SnapshotError, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
 use crate::state::rows::LocatedRecord;
+use crate::storage::SharedValues;
 
-/// The bytes of keys and values from which the compression of an export is estimated.
-const SAMPLE_BYTES: usize = 512 * 1024;
+/// The compression of an export is estimated from this many samples, each the start of one value.
+const SAMPLES: u64 = 32;
+const SAMPLE_BYTES_MAX: usize = 64 * 1024;
+
+/// Startup waits for the estimate, so it takes no samples after this many records.
+const SAMPLED_RECORDS_MAX: usize = 500_000;
 
 /// Opens a file if it is a shared snapshot. Any other file is exported as it is, and its recipient verifies it.
 fn open_shared(path: &Path) -> io::Result<Option<SnapshotReader>> {
@@ -39,16 +45,29 @@ pub(crate) fn export_bytes_max(path: &Path) -> io::Result<u64> {
     Ok(folder.map_or(file_bytes, |folder| folder.value_bytes.saturating_add(file_bytes).saturating_mul(2)))
 }
 
-/// Estimates what the referenced values of a shared snapshot take in its export, by compressing its first records.
+/// Estimates what the referenced values of a shared snapshot take in its export. The samples are evenly spaced over
+/// their bytes, because the oldest values may be unlike the others.
 pub(crate) fn export_bytes_estimate(path: &Path) -> Option<u64> {
-    let (mut reader, mut sample) = (open_shared(path).ok()??, Vec::new());
-    while sample.len() < SAMPLE_BYTES
-        && let Some(record) = reader.next()
-    {
-        put_record(&mut sample, &record.ok()?);
+    let (mut reader, mut compressor) = (open_shared(path).ok()??, compressor().ok()?);
+    let folder = reader.value_folder()?;
+    let mut values = SharedValues::new(folder.path(path, reader.meta()));
+    let step = (folder.value_bytes / SAMPLES).max(1);
+    let (mut offset, mut samples, mut estimates) = (step / 2, 0, 0_u64);
+    for _ in 0..SAMPLED_RECORDS_MAX {
+        let Some((shallow, _)) = reader.read_shallow().ok()? else { break };
+        offset += shallow.file_ref.map_or(0, |file_ref| file_ref.location.stored_bytes());
+        // A value that is longer than a step counts as several samples.
+        let weight = offset / step - samples;
+        if weight > 0 {
+            let mut sample = Vec::new();
+            put_record(&mut sample, &resolve(&mut values, shallow).ok()?);
+            sample.truncate(SAMPLE_BYTES_MAX);
+            let packed = compressor.compress(&sample).ok()?.len() as u64;
+            estimates += folder.value_bytes.saturating_mul(packed * weight) / sample.len() as u64;
+            samples += weight;
+        }
     }
-    let packed = compressor().ok()?.compress(&sample).ok()?.len();
-    reader.value_folder()?.value_bytes.saturating_mul(packed as u64).checked_div(sample.len() as u64)
+    estimates.checked_div(samples)
 }
 
 /// The summary of a shared snapshot's [`export`]. Reads all values.

@@ -255,6 +255,18 @@ fn a_corrupt_snapshot_and_older_ones_are_removed_once_it_is_replaced() {
 }
 
 #[test]
+fn the_estimate_of_an_export_holds_if_only_the_oldest_values_are_incompressible() {
+    let mut fixture = Fixture::new();
+    fixture.put(0..600);
+    let value = vec![b'='; 1_800_000].into();
+    let put = TxnOp::Put { key: Key::new("plain").unwrap(), value, lease: LeaseId::ZERO };
+    fixture.apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() }));
+    fixture.put(600..601);
+    let estimate = snapshot::export_bytes_estimate(fixture.write().unwrap().path()).unwrap();
+    assert!((500 * VALUE_BYTES..700 * VALUE_BYTES).contains(&estimate), "{estimate}");
+}
+
+#[test]
 fn only_newly_referenced_values_are_read_until_a_snapshot_is_found_corrupt() {
     let is_corruption =
         |written| matches!(written, Err(SnapshotStoreError::Write(WriteError::Records(storage::Error::Damaged(_)))));

@@ -34,7 +34,7 @@ def snapshot_links(lab: Lab) -> set[Path]:
     return {folder for node in lab.nodes.values() for folder in node.data.glob("snapshots/[1-9]*.values")}
 
 
-def wait_for_link(lab: Lab, links: Callable[[Lab], set[Path]] = linked) -> None:
+def wait_for_link(lab: Lab, links: Callable[[Lab], set[Path]]) -> None:
     """Returns as soon as some node has begun to share a file."""
     before = links(lab)
     try:
@@ -53,48 +53,34 @@ def read_everything(lab: Lab) -> None:
             raise Violation(f"{name} failed to create a snapshot: {status}")
 
 
-def one_round(bench: Bench, kind: str) -> None:
+def one_round(bench: Bench, kind: str, shares_snapshots: bool) -> None:
     """Each round gets a new cluster, because history fills the disks."""
     need(kind)
-    lab = bench.lab(flags=FLAGS)
+    lab = bench.lab(flags=SMALL_FILES if shares_snapshots else FLAGS)
     with contextlib.ExitStack() as stack:
         disks = disks_for(stack, lab, kind, DISK_BYTES)
         lab.start()
         lab.ready()
-        with bench.round(lab, mix="registers", value_bytes=VALUE_BYTES):
+        with bench.round(lab, mix="registers", value_bytes=SNAPSHOT_VALUE_BYTES if shares_snapshots else VALUE_BYTES):
             for _ in bench.some(ROUND_CUTS):
-                wait_for_link(lab)
+                wait_for_link(lab, snapshot_links if shares_snapshots else linked)
                 cut_some(bench, kind, lab, disks)
+                if shares_snapshots:
+                    # A node loses its state, and must rebuild it from a shared snapshot.
+                    name = bench.random.choice(lab.names())
+                    cut(lab, [name], disks)
+                    disks[name].power_comes_back()
+                    shutil.rmtree(lab.nodes[name].data / "state")
+                    lab.start(name)
+                    lab.ready()
         read_everything(lab)
     shutil.rmtree(lab.folder)
 
 
-def snapshot_round(bench: Bench, kind: str) -> None:
-    """After each cut, a node loses its state, and must rebuild it from a shared snapshot."""
-    need(kind)
-    lab = bench.lab(flags=SMALL_FILES)
-    with contextlib.ExitStack() as stack:
-        disks = disks_for(stack, lab, kind, DISK_BYTES)
-        lab.start()
-        lab.ready()
-        with bench.round(lab, mix="registers", value_bytes=SNAPSHOT_VALUE_BYTES):
-            for _ in bench.some(ROUND_CUTS):
-                wait_for_link(lab, snapshot_links)
-                cut_some(bench, kind, lab, disks)
-                name = bench.random.choice(lab.names())
-                cut(lab, [name], disks)
-                disks[name].power_comes_back()
-                shutil.rmtree(lab.nodes[name].data / "state")
-                lab.start(name)
-                lab.ready()
-        read_everything(lab)
-    shutil.rmtree(lab.folder)
-
-
-def cuts(bench: Bench, run_round: Callable[[Bench, str], None] = one_round) -> None:
+def cuts(bench: Bench, shares_snapshots: bool = False) -> None:
     for kind in itertools.cycle(FILESYSTEMS):
         try:
-            run_round(bench, kind)
+            one_round(bench, kind, shares_snapshots)
         except Skip as reason:
             bench.skip(kind, reason)
         if len(bench.result.skipped) == len(FILESYSTEMS):
@@ -104,7 +90,7 @@ def cuts(bench: Bench, run_round: Callable[[Bench, str], None] = one_round) -> N
 
 
 def snapshot_cuts(bench: Bench) -> None:
-    cuts(bench, snapshot_round)
+    cuts(bench, shares_snapshots=True)
 
 
 ROWS = [

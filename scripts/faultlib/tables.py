@@ -99,7 +99,7 @@ def into(document, results, runs):
     """Rows into the table of a document, in the place of those of the same name."""
     whole = document.read_text() if document.exists() else ""
     found = re.search(rf"<!-- {SECTION}: begin.*?<!-- {SECTION}: end -->", whole, re.S)
-    rows = {match[1]: match[0] for match in re.finditer(r"^\| ([A-Z]\d) \|.*$", found[0] if found else "", re.M)}
+    rows = {match[1]: match[0] for match in re.finditer(r"^\| ([A-Z]\d+) \|.*$", found[0] if found else "", re.M)}
     # The manual describes the present, so it has no column for the build.
     rows |= {result.id: "| " + " | ".join(cells(result, runs)[:-1]) + " |" for result in results}
     lines = [report.table(HEAD[:-1], []), *(rows[name] for name in sorted(rows, key=order))]
@@ -107,7 +107,7 @@ def into(document, results, runs):
 
 
 def order(name):
-    return "NPDKCML".index(name[0]), name
+    return "NPDKCML".index(name[0]), int(name[1:])
 
 
 def show_rows(rows):

@@ -97,7 +97,7 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
         Box::pin(dataref::read(api, call, &key, freshness)).await?
     } else {
         let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
-        view.get(&key).map_err(crate::node::ReadError::from)?
+        api.service().keys.get(view, key, call.deadline(api)?).await?
     };
     let record = record.ok_or(HttpError::KeyNotFound)?;
     if let Some(Dataref::Data { key }) = dataref {

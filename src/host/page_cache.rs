@@ -1,10 +1,57 @@
-//! Page cache hints for Linux; no-ops on other systems.
+//! Page cache hints, and reads that must not wait for the disk. Only Linux has them.
 //!
 //! A hint changes neither what is read nor what is durable, so errors are ignored.
 
+use std::cell::Cell;
 use std::fs::File;
+use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+thread_local! {
+    /// Set during [`without_waiting`]: whether a read has failed because it would have waited.
+    static HAS_MISSED: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Runs `read` so that [`read_exact_at`] and [`check_may_wait`] fail instead of waiting. Returns `None` if one did. The
+/// caller then repeats `read` on a blocking thread, so it must change nothing but caches.
+pub(crate) fn without_waiting<T>(read: impl FnOnce() -> T) -> Option<T> {
+    /// Also restores the thread's mode after a panic.
+    struct ModeGuard(Option<bool>);
+    impl Drop for ModeGuard {
+        fn drop(&mut self) {
+            HAS_MISSED.set(self.0);
+        }
+    }
+    let _guard = ModeGuard(HAS_MISSED.replace(Some(false)));
+    let result = read();
+    (HAS_MISSED.get() == Some(false)).then_some(result)
+}
+
+/// Fails during [`without_waiting`]. Call it before a read that may wait.
+pub(crate) fn check_may_wait() -> io::Result<()> {
+    if HAS_MISSED.get().is_none() {
+        return Ok(());
+    }
+    HAS_MISSED.set(Some(true));
+    Err(io::ErrorKind::WouldBlock.into())
+}
+
+/// Fills `into` from a file. During [`without_waiting`], fails if the kernel reports that the bytes are not cached.
+pub(crate) fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if HAS_MISSED.get().is_some() {
+        use rustix::io::{Errno, ReadWriteFlags, preadv2};
+        match preadv2(file, &mut [io::IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(len) if len == into.len() => return Ok(()),
+            Ok(_) | Err(Errno::AGAIN) => check_may_wait()?,
+            // Some file systems lack the flag. The plain read reports any other error.
+            Err(_) => {}
+        }
+    }
+    file.read_exact_at(into, offset)
+}
 
 /// Starts writeback of bytes that were just written, so that the disk works in parallel and a later fsync is short.
 pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
@@ -48,4 +95,26 @@ fn forget_file(path: &Path) {
     }
     #[cfg(not(target_os = "linux"))]
     let _ = path;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_miss_discards_the_result_even_if_its_error_was_ignored_and_the_mode_ends_with_a_panic() {
+        assert_eq!(without_waiting(|| check_may_wait().is_ok()), None);
+        assert_eq!(without_waiting(|| 7), Some(7));
+        std::panic::catch_unwind(|| without_waiting::<()>(|| panic!("for the test"))).unwrap_err();
+        check_may_wait().unwrap();
+    }
+
+    #[test]
+    fn cached_bytes_are_read_without_waiting_and_a_partial_read_never_succeeds() {
+        let (file, mut bytes) = (tempfile::tempfile().unwrap(), [0; 3]);
+        file.write_all_at(b"abcd", 0).unwrap();
+        without_waiting(|| read_exact_at(&file, &mut bytes, 1)).unwrap().unwrap();
+        assert_eq!(&bytes, b"bcd");
+        assert!(without_waiting(|| read_exact_at(&file, &mut bytes, 2)).is_none_or(|read| read.is_err()));
+    }
 }

@@ -8,6 +8,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use super::point_reads::PointReads;
 use super::{
     Admission, Caller, Credentials, EtcdConfig, Freshness, Limits, Request, ServiceError, SetupSecret, TIMEOUT_MAX,
 };
@@ -21,6 +22,7 @@ use crate::telemetry::stages::{self, Stage};
 pub(super) struct Context {
     pub(super) node: Node,
     pub(super) admission: Admission,
+    pub(super) point_reads: PointReads,
     pub(super) etcd: EtcdConfig,
     default_timeout: Duration,
     setup: OnceLock<SetupSecret>,
@@ -31,6 +33,7 @@ impl Context {
         Self {
             node,
             admission: Admission::new(limits),
+            point_reads: PointReads::new(),
             etcd,
             default_timeout: limits.default_timeout,
             setup: OnceLock::new(),

@@ -151,7 +151,9 @@ impl LeaseService {
         let Request { caller, deadline, operation: (id, limit) } = request;
         let left = self.context.node.lease_time(id, deadline).await?.left;
         let view = self.newest_view(&caller, deadline).await?;
-        let lease = view.lease(id).map_err(ReadError::from)?;
+        let source = view.clone();
+        let read = move || Ok(source.lease(id).map_err(ReadError::from)?);
+        let lease = self.context.point_reads.run(deadline, read).await?;
         let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
         self.context.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
         let (revision, listed) = (view.revision(), lease.clone());

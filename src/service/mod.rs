@@ -31,6 +31,7 @@ mod maintenance;
 mod members;
 mod monitoring;
 mod overload;
+mod point_reads;
 mod quotas;
 mod request;
 mod request_timer;

@@ -23,6 +23,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::host::page_cache;
+
 /// Positions and lengths of entries are multiples of this many bytes.
 const UNIT: usize = 16;
 
@@ -147,7 +149,7 @@ impl Spill {
             let file = ring.file.clone().filter(|_| ring.written - slot.position() <= self.capacity)?;
             drop(ring);
             // An entry that is overwritten meanwhile has the checksum of another position.
-            file.read_exact_at(&mut entry, slot.position() % self.capacity).ok()?;
+            page_cache::read_exact_at(&file, &mut entry, slot.position() % self.capacity).ok()?;
         }
         let (sum, summed) = entry.split_first_chunk()?;
         let (&[a, b, c, d], rest) = summed.split_first_chunk()?;

@@ -50,9 +50,11 @@ pub(super) async fn read(
     key: &Key,
     freshness: Freshness,
 ) -> Result<Option<state::Record>, Failure> {
+    let deadline = call.deadline(api)?;
+    let get = |view| api.service().keys.get(view, key.clone(), deadline);
     let (oldest, compacted) = match call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await {
         Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { oldest, .. }))) => (oldest, error),
-        view => return Ok(view?.get(key).map_err(ReadError::from)?),
+        view => return Ok(get(view?).await?),
     };
     // A record that survived compaction is visible at the oldest readable revision. If another compaction removes that
     // revision meanwhile, read the newest one.
@@ -64,7 +66,7 @@ pub(super) async fn read(
         };
         // Accept only the record written at the event's revision. After a restore to an earlier point, the key may have
         // an older value.
-        let record = view.get(key).map_err(ReadError::from)?;
+        let record = get(view).await?;
         let record = record.filter(|record| Some(record.meta.mod_revision) == freshness.at_revision);
         return record.map(Some).ok_or(compacted);
     }

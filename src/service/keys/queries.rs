@@ -1,20 +1,22 @@
 //! Queries and read-only transactions on a pinned view, and the memory for the responses of transactions.
 //!
 //! Queries never go through the log, and have no limit on the number of keys. They are limited by their deadline and by
-//! memory ([`ResponseBudget`]). A read of single keys runs on the serving thread, and any other on a blocking thread.
+//! memory ([`ResponseBudget`]). A read of a few cached keys runs on the serving thread, and any other on a blocking
+//! thread.
 
 use std::sync::Arc;
 
 use super::KeyService;
 use crate::clock::{self, Instant};
-use crate::host;
+use crate::host::{self, page_cache};
 use crate::node::{Consistency, ReadError, WriteError};
 use crate::service::{Caller, Freshness, Request, ResponseBudget, ServiceError};
 use crate::state::{
     INLINE_COST_MAX, KeySpan, LARGE_REPLY_BYTES_MAX, Level, Permission, Principal, Query, QueryBudget, QueryError,
-    QueryResult, Rejection, SizeLimits, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError, put_replies_bytes,
+    QueryResult, Record, Rejection, SizeLimits, StateView, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError,
+    put_replies_bytes,
 };
-use crate::types::{Revision, Selector};
+use crate::types::{Key, Revision, Selector};
 
 /// The most memory for the result of one request. gRPC cannot carry a message of more than twice this size.
 const RESULT_BYTES_MAX: usize = 1024 * 1024 * 1024;
@@ -30,6 +32,16 @@ const TXN_RESULT_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 const ESTIMATE_ROWS_MAX: usize = 20_000;
 
 impl KeyService {
+    /// Reads a key in a view that was authorized for it.
+    pub(crate) fn get(
+        &self,
+        view: StateView,
+        key: Key,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Option<Record>, ServiceError>> {
+        self.context.point_reads.run(deadline, move || Ok(view.get(&key).map_err(ReadError::from)?))
+    }
+
     /// Runs a query. Also returns the store's newest revision, even if the query reads a past one.
     pub(crate) async fn query(
         &self,
@@ -49,7 +61,14 @@ impl KeyService {
                 |limits| view.query_bytes(&query, limits),
             )
         };
-        Ok((if is_cheap { run() } else { Box::pin(self.context.scan(Some(deadline), run)).await }?, newest))
+        Ok((
+            if is_cheap {
+                self.context.point_reads.run(deadline, run).await
+            } else {
+                Box::pin(self.context.scan(Some(deadline), run)).await
+            }?,
+            newest,
+        ))
     }
 
     /// Runs a transaction that [is read-only](Txn::is_read_only). The caller needs permission for both of its branches.
@@ -66,7 +85,7 @@ impl KeyService {
         let (revision, is_cheap) = (view.revision(), txn.cost() <= INLINE_COST_MAX);
         let memory = memory.clone();
         let run = move || {
-            let _permit = permit;
+            let _permit = &permit;
             within_budget(
                 &memory,
                 deadline,
@@ -74,8 +93,11 @@ impl KeyService {
                 |limits| view.txn_bytes(&txn, limits),
             )
         };
-        let (succeeded, responses) =
-            if is_cheap { run() } else { Box::pin(self.context.scan(Some(deadline), run)).await }?;
+        let (succeeded, responses) = if is_cheap {
+            self.context.point_reads.run(deadline, run).await
+        } else {
+            Box::pin(self.context.scan(Some(deadline), run)).await
+        }?;
         Ok(TxnReply { succeeded, revision, responses })
     }
 
@@ -115,8 +137,10 @@ impl KeyService {
             let rows_max = ESTIMATE_ROWS_MAX;
             read.view.txn_bytes(txn, SizeLimits { bytes_max, rows_max, has_time: &mut || true, may_read })
         };
-        let bytes = if txn.cost() <= INLINE_COST_MAX {
-            estimate(txn)
+        let bytes = if txn.cost() <= INLINE_COST_MAX
+            && let Some(bytes) = page_cache::without_waiting(|| estimate(txn))
+        {
+            bytes
         } else {
             let permit = tokio::time::timeout_at(deadline, Arc::clone(&self.estimates).acquire_owned());
             let (permit, txn) = (permit.await.map_err(|_| ServiceError::DeadlinePassed)?, txn.clone());

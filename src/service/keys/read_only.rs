@@ -26,7 +26,11 @@ impl KeyService {
         stages::enter(Stage::Read);
         let (principal, now, cost) = (caller.principal.clone(), clock::wall(), txn.cost());
         let read = move || flatten_outcome(reader.read_txn(&txn, &principal, now));
-        if cost > INLINE_COST_MAX { self.context.scan(Some(deadline), read).await } else { read() }
+        if cost > INLINE_COST_MAX {
+            self.context.scan(Some(deadline), read).await
+        } else {
+            self.context.point_reads.run(deadline, read).await
+        }
     }
 
     /// Waits for a permit if the transaction has several ranges at past revisions. Only its deadline limits their work.

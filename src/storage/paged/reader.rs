@@ -13,6 +13,7 @@ use super::cache::EngineCache;
 use super::index::{PageIndex, PageMeta, PageRef};
 use super::page::Page;
 use super::pieces::{PIECE_BYTES_MAX, PieceKey, PieceStore};
+use crate::host::page_cache;
 use crate::storage::engine::{self, Error, Order, Scan};
 
 /// The state that readers share with the writer.
@@ -28,6 +29,8 @@ impl PageReader {
         if let Some(page) = page.pinned.clone().or_else(|| self.cache.get(page.id())) {
             return Ok(page);
         }
+        // sled can't report whether it would read the disk, and it may be reopening.
+        page_cache::check_may_wait().map_err(|source| Error::Io { action: "load a page".into(), source })?;
         let PageMeta { number, bytes, checksum, .. } = page.meta;
         let piece = |piece| self.store.get(PieceKey::Page { number, piece }).map(Option::unwrap_or_default);
         let stored = match bytes.div_ceil(PIECE_BYTES_MAX) {

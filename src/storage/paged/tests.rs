@@ -64,6 +64,18 @@ fn the_engine_passes_the_conformance_suite() {
 }
 
 #[test]
+fn a_read_that_must_not_wait_uses_only_cached_pages_and_leaves_the_engine_usable() {
+    let directory = Directory::new();
+    let engine = directory.open().unwrap();
+    fill(&engine, 0..500, "value");
+    engine.drop_caches().unwrap();
+    let cached = || crate::host::page_cache::without_waiting(|| engine.get(&key(7)));
+    assert!(cached().is_none());
+    assert_eq!(engine.get(&key(7)).unwrap().unwrap(), "value");
+    assert_eq!(cached().unwrap().unwrap().unwrap(), "value");
+}
+
+#[test]
 fn random_writes_flushes_and_restarts_match_a_sorted_map() {
     for (seed, directory) in (0..).zip([Directory::new(), Directory::new().encrypted(), Directory::new().starved()]) {
         let (mut random, mut model) = (StdRng::seed_from_u64(seed), BTreeMap::new());

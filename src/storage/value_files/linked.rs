@@ -17,6 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::{HEAD, ValueFiles, ValueHead, decode_head, head, none_if_missing};
+use crate::host::page_cache;
 use crate::storage::engine::Error;
 use crate::storage::values::{HEAD_BYTES, LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LoggedValue, ValueOwner};
 
@@ -53,7 +54,7 @@ pub(super) fn slot(offset: u64) -> u64 {
 
 /// Reads the header of the value at an offset of the chunk.
 pub(super) fn read_head(heads: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
-    heads.read_exact_at(into, slot(offset))
+    page_cache::read_exact_at(heads, into, slot(offset))
 }
 
 /// The values that start at or after an offset of the chunk.

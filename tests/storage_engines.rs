@@ -1,5 +1,7 @@
 //! Storage engines: the conformance suite, random histories against a model, and engine-specific behaviour.
 
+#![allow(deprecated, reason = "the engines of earlier releases must keep working")]
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Bound;

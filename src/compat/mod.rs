@@ -12,6 +12,7 @@ mod backup;
 mod client;
 mod command;
 mod config;
+mod engines;
 pub(crate) mod names;
 mod node;
 mod raft;

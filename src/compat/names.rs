@@ -296,6 +296,8 @@ pub(crate) mod state {
 }
 
 pub(crate) mod storage {
+    pub use crate::compat::engines::{EncryptedEngine, SledEngine};
+
     #[deprecated = "use `LinkedFile`"]
     pub type Linked = crate::storage::LinkedFile;
     #[deprecated = "use `LogChunk`"]

@@ -4,6 +4,7 @@
 //! no snapshot, and accepts no forwarded command. `node::verify` decides when a member is fenced.
 
 use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,8 +37,10 @@ pub(crate) struct IntegrityStatus {
     pub(crate) is_disputed: bool,
     /// How often the whole state was replaced since startup. A finding about an earlier state is void.
     pub(crate) replacements: u64,
-    /// How often a snapshot of the present state failed because its records do not match the state hash.
-    pub(crate) snapshot_mismatches: u64,
+    /// How often a read or a snapshot has reported that the present state is corrupt.
+    pub(crate) corruptions: u64,
+    /// The error in the last of these reports.
+    corruption: Arc<str>,
 }
 
 impl IntegrityStatus {
@@ -56,6 +59,7 @@ struct IntegrityState {
     /// A copy from `status`, because every request reads it.
     is_fenced: AtomicBool,
     status: latest_value::Sender<IntegrityStatus>,
+    state_dir: Mutex<PathBuf>,
     /// Sorted by index.
     marks: Mutex<VecDeque<StateMark>>,
     /// Held while a snapshot of the local state is written, and while a refill replaces the snapshots.
@@ -127,15 +131,40 @@ impl Integrity {
         self.note_applied(applied);
         self.0.status.send_modify(|status| {
             status.replacements += 1;
-            (status.snapshot_mismatches, status.is_disputed) = (0, false);
+            (status.corruptions, status.is_disputed) = (0, false);
         });
     }
 
-    /// Records a failed snapshot of the state that was current after `replacements` replacements.
-    pub(super) fn note_snapshot_mismatch(&self, replacements: u64) {
-        self.0
-            .status
-            .send_modify(|status| status.snapshot_mismatches += u64::from(status.replacements == replacements));
+    /// Records corruption in the state that was current after `replacements` replacements.
+    pub(super) fn note_corruption(&self, replacements: u64, error: &dyn std::fmt::Display) {
+        self.0.status.send_modify(|status| {
+            if status.replacements == replacements {
+                status.corruptions += 1;
+                status.corruption = error.to_string().into();
+            }
+        });
+    }
+
+    /// Waits until a serving replica has a report of corruption that `seen` lacks. Updates `seen`, and returns the
+    /// report's error.
+    pub(crate) async fn next_corruption(&self, seen: &mut IntegrityStatus) -> String {
+        let counts = |status: &IntegrityStatus| (status.replacements, status.corruptions);
+        let known = counts(seen);
+        self.wait_for(|now| {
+            seen.clone_from(now);
+            !now.is_fenced && now.corruptions > 0 && counts(now) != known
+        })
+        .await;
+        seen.corruption.to_string()
+    }
+
+    /// The directory of the present state store.
+    pub(crate) fn state_dir(&self) -> PathBuf {
+        self.0.state_dir.lock().clone()
+    }
+
+    pub(super) fn set_state_dir(&self, dir: &Path) {
+        *self.0.state_dir.lock() = dir.to_owned();
     }
 
     pub(super) async fn lock_snapshots(&self) -> tokio::sync::MutexGuard<'_, ()> {
@@ -163,7 +192,7 @@ mod tests {
 
         integrity.note_replaced(&applied(last, 7));
         assert_eq!([1, last].map(hash_at), [None, Some(7)]);
-        integrity.note_snapshot_mismatch(0);
-        assert_eq!(integrity.status().snapshot_mismatches, 0, "that snapshot was of the replaced state");
+        integrity.note_corruption(0, &"a snapshot failed");
+        assert_eq!(integrity.status().corruptions, 0, "that snapshot was of the replaced state");
     }
 }

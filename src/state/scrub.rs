@@ -15,16 +15,17 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::compaction::CompactionHold;
+use super::history;
 use super::interval::Interval;
 use super::reader::StateReader;
 use super::record::{Change, VersionedRecord};
-use super::rows::Pointer;
+use super::rows::{ExternalValue, Pointer, ShallowRecord};
 use super::scan::{ChangeScan, LiveScan};
-use super::schema::{Applied, StorageKey};
+use super::schema::{Applied, StorageKey, owner};
 use super::slice::{entry_hash, stored_value};
 use super::store::Store;
 use super::version_chain::RecordId;
-use crate::storage::{Error, Order};
+use crate::storage::{Engine, Error, Order, VerifiedValues};
 use crate::types::Revision;
 
 /// A step ends with the revision that reaches this many records or bytes.
@@ -113,15 +114,16 @@ impl RecordScrub {
         (reached.saturating_sub(oldest).min(total), total)
     }
 
-    /// Checks the next records. Blocks on the disk. Do not call it after the last step, or after an error.
+    /// Checks the next records, and adds their values in files to `verified`. Blocks on the disk. Do not call it after
+    /// the last step, or after an error.
     ///
     /// # Errors
     /// [`Error::Damaged`] if the stored state is corrupt; or the local disk failed.
-    pub(crate) fn step(&mut self) -> Result<ScrubStep, Error> {
+    pub(crate) fn step(&mut self, verified: &mut VerifiedValues) -> Result<ScrubStep, Error> {
         let mut step = ScrubStep::default();
         match &self.cursor {
             Cursor::InternalRecords(from) => {
-                let next = self.read_records(INTERNAL, *from, &mut step)?;
+                let next = self.read_records(INTERNAL, *from, &mut step, verified)?;
                 self.cursor = next.map_or(Cursor::InternalIndex(Bytes::new()), Cursor::InternalRecords);
             }
             Cursor::InternalIndex(start) => match self.read_internal_index(start.clone(), &mut step)? {
@@ -131,7 +133,7 @@ impl RecordScrub {
                     self.cursor = Cursor::UserRecords(Revision::ZERO);
                 }
             },
-            Cursor::UserRecords(from) => match self.read_records(USERS, *from, &mut step)? {
+            Cursor::UserRecords(from) => match self.read_records(USERS, *from, &mut step, verified)? {
                 Some(next) => {
                     self.hold.release_before(USERS, next);
                     self.cursor = Cursor::UserRecords(next);
@@ -144,15 +146,23 @@ impl RecordScrub {
     }
 
     /// Reads whole revisions of one space. Returns the next revision, if there is one.
-    fn read_records(&mut self, space: usize, from: Revision, step: &mut ScrubStep) -> Result<Option<Revision>, Error> {
+    fn read_records(
+        &mut self,
+        space: usize,
+        from: Revision,
+        step: &mut ScrubStep,
+        verified: &mut VerifiedValues,
+    ) -> Result<Option<Revision>, Error> {
         let store = Arc::clone(&self.store);
         let to = if space == USERS { self.applied.revision } else { self.applied.internal.revision() };
         let mut last = from;
-        for record in ChangeScan::new(store.spaces()[space], from, to) {
-            let record = record?;
-            if step.is_full() && record.revision > last {
-                return Ok(Some(record.revision));
+        let records = store.spaces()[space];
+        for shallow in ChangeScan::new(records, from, to).shallow() {
+            let shallow = shallow?;
+            if step.is_full() && shallow.record.revision > last {
+                return Ok(Some(shallow.record.revision));
             }
+            let record = read_value(&*records.engine, shallow, verified)?;
             last = record.revision;
             self.hash = self.hash.wrapping_add(record.hash());
             step.records += 1;
@@ -214,4 +224,22 @@ impl RecordScrub {
         }
         if expected.is_empty() { Ok(None) } else { Err(corrupt()) }
     }
+}
+
+/// Completes a record whose value is in a file.
+fn read_value(
+    engine: &dyn Engine,
+    shallow: ShallowRecord,
+    verified: &mut VerifiedValues,
+) -> Result<VersionedRecord, Error> {
+    let Some(file_ref) = shallow.file_ref else { return Ok(shallow.record) };
+    if let Some(values) = engine.values()
+        && let Some(value) = values.read(&owner(shallow.id()), file_ref.location)?
+    {
+        verified.insert(file_ref.location);
+        return Ok(shallow.with_value(value));
+    }
+    // Garbage collection has moved the value. A snapshot may still refer to the old location, which is not verified.
+    let value = history::external_value(engine, shallow.id(), ExternalValue::File(file_ref))?;
+    Ok(shallow.with_value(value))
 }

@@ -51,6 +51,14 @@ const RESOURCE_ERRORS: [Errno; 9] = [
 ];
 
 impl Error {
+    /// Whether a failed read has found stored data corrupt. That includes data that the disk can't read.
+    pub(crate) fn is_corruption(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => Errno::from_io_error(source) == Some(Errno::IO),
+            error => matches!(error, Self::Damaged(_)),
+        }
+    }
+
     /// Whether the machine lacks file descriptors, memory, disk space or permissions. Such an error says nothing about
     /// the data, so nothing needs repair.
     #[must_use]

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::Bound;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -11,27 +12,56 @@ use super::encrypted::EncryptedRowEngine;
 use super::engine::{BATCH_OPERATIONS_MAX, Engine, Error, Order, Scan, Write};
 use super::paged::{PagedEngine, SharedCache};
 use super::sled::{RowEngine, SledConfig, allocated_bytes, has_row_layout};
-use crate::encryption;
+use crate::encryption::{self, Keyring};
 
 /// A conversion needs this multiple of the old rows' size as free disk space, plus [`FREE_BYTES_MIN`].
 const FREE_SPACE_FACTOR: u64 = 2;
 const FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
-/// Opens sled in a directory. The store is encrypted if it is inside an encrypted data directory.
+/// Opens sled in a directory, creating it if it is missing. The store is encrypted if it is inside an encrypted data
+/// directory. Blocks on the disk, and for up to `lock_timeout`.
 ///
 /// # Errors
-/// As [`SledEngine::open`](super::SledEngine::open).
+/// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`. [`Error::Damaged`] if
+/// sled finds corruption, panics or spins for `open_timeout`. [`Error::Io`] for an I/O error.
+/// Corruption that truncates sled's own log can also open as an *older* store, so compare the applied marker with
+/// the log.
 pub fn open(path: &Path, config: &SledConfig) -> Result<Box<dyn Engine>, Error> {
     open_with_cache(path, config, SharedCache::new(config))
 }
 
 /// Like [`open`], with a cache that other stores may use too.
 pub(crate) fn open_with_cache(path: &Path, config: &SledConfig, cache: SharedCache) -> Result<Box<dyn Engine>, Error> {
-    Ok(match (has_row_layout(path)?, encryption::keyring_of(path)) {
-        (false, keyring) => Box::new(PagedEngine::open(path, config, cache, keyring)?),
-        (true, Some(keyring)) => Box::new(EncryptedRowEngine::open(path, config, keyring)?),
-        (true, None) => Box::new(RowEngine::open(path, config)?),
-    })
+    Layout::of(path)?.open(path, config, cache, encryption::keyring_of(path))
+}
+
+/// How a store keeps its rows in sled.
+#[derive(Clone, Copy)]
+pub(crate) enum Layout {
+    /// The layout of 0.2.0 and earlier.
+    Rows,
+    Pages,
+}
+
+impl Layout {
+    /// The layout of the store in a directory. A new store gets pages.
+    pub(crate) fn of(path: &Path) -> Result<Self, Error> {
+        Ok(if has_row_layout(path)? { Self::Rows } else { Self::Pages })
+    }
+
+    pub(crate) fn open(
+        self,
+        path: &Path,
+        config: &SledConfig,
+        cache: SharedCache,
+        keyring: Option<Arc<Keyring>>,
+    ) -> Result<Box<dyn Engine>, Error> {
+        Ok(match (self, keyring) {
+            (Self::Pages, keyring) => Box::new(PagedEngine::open(path, config, cache, keyring)?),
+            (Self::Rows, Some(keyring)) => Box::new(EncryptedRowEngine::open(path, config, keyring)?),
+            (Self::Rows, None) => Box::new(RowEngine::open(path, config)?),
+        })
+    }
 }
 
 /// Durably copies the rows of a store into an empty one, and hard-links its value files. The new store must be opened

@@ -8,7 +8,6 @@
 //! Large values can be stored separately from the rows ([`Values`]).
 
 pub mod conformance;
-mod disk_engines;
 mod encrypted;
 mod encrypted_values;
 mod engine;
@@ -24,10 +23,9 @@ mod value_files;
 mod values;
 mod watchdog;
 
-pub use disk_engines::{EncryptedEngine, SledEngine};
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 pub use layout::open;
-pub(crate) use layout::{copy_store, open_with_cache};
+pub(crate) use layout::{Layout, copy_store, open_with_cache};
 pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 #[cfg(test)]
 pub(crate) use paged::PagedEngine;
@@ -36,7 +34,7 @@ pub use section::Section;
 pub use sled::SledConfig;
 pub(crate) use sled::{allocated_bytes, has_row_layout, largest_page_bytes};
 pub use spill::Spill;
-pub(crate) use value_files::{SharedValues, open_value_files_max};
+pub(crate) use value_files::{SharedValues, VerifiedValues, open_value_files_max};
 pub use values::{LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LogOrigin, LoggedValue, ValueOwner, Values};
 
 #[doc(hidden)]

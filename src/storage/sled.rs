@@ -191,7 +191,7 @@ pub(super) struct SledStore<const FANOUT: usize> {
 }
 
 impl<const FANOUT: usize> SledStore<FANOUT> {
-    /// See [`SledEngine::open`](super::SledEngine::open).
+    /// See [`open`](super::open).
     pub(super) fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
         let db = open_with_retry(path, config, opening::sync_files)?;
         let broken = Arc::new(OnceLock::new());

@@ -13,6 +13,7 @@
 
 mod linked;
 mod shared;
+mod verified;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,6 +28,7 @@ use rustix::process::{Resource, getrlimit};
 
 pub(crate) use self::shared::SharedValues;
 pub(super) use self::shared::write_value_file;
+pub(crate) use self::verified::VerifiedValues;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
 use crate::host::page_cache;
@@ -89,7 +91,7 @@ impl OpenFile {
 
     /// Reads a value together with its header.
     fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(into, offset)?;
+        page_cache::read_exact_at(&self.file, into, offset)?;
         self.heads.as_ref().map_or(Ok(()), |heads| linked::read_head(heads, offset + HEAD_BYTES, &mut into[..HEAD]))
     }
 }
@@ -266,16 +268,14 @@ fn read_value(
     let error = |source| Error::Io { action: format!("read {}", path().display()), source };
     let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
     let mut bytes = vec![0; stored];
-    let is_intact = match read(&mut bytes) {
-        Ok(()) => bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]),
-        Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => false,
+    let fault = match read(&mut bytes) {
+        Ok(()) if bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]) => return Ok(Bytes::from(bytes).slice(HEAD..)),
+        Ok(()) => "does not match its checksum",
+        Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => "is truncated",
         Err(source) => return Err(error(source)),
     };
-    if !is_intact {
-        let Location { offset, len, .. } = at;
-        return Err(Error::Damaged(format!("the value of {len} bytes at {offset} in {}", path().display())));
-    }
-    Ok(Bytes::from(bytes).slice(HEAD..))
+    let Location { offset, len, .. } = at;
+    Err(Error::Damaged(format!("the value of {len} bytes at byte {offset} of {} {fault}", path().display())))
 }
 
 impl Values for ValueFiles {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate::config::KeyFrom;
 use quorate::encryption::{KEYRING, Keyring};
 use quorate::node::DifferenceReport;
-use quorate::storage::{EncryptedEngine, Engine, Order, Scan, SledConfig, SledEngine, Write};
+use quorate::storage::{Engine, Order, Scan, SledConfig, Write};
 use quorate::types::WallTime;
 use quorate::wire::{ReplicaInfo, ReplicaState, VerifyReply};
 use serde_json::{Value, json};
@@ -109,7 +109,9 @@ async fn plant(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
     plant_and_start(node, change);
 }
 
+#[allow(deprecated, reason = "only these engines take a keyring")]
 fn plant_and_start(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
+    use quorate::storage::{EncryptedEngine, SledEngine};
     let (state, config) = (node.dir.join("state/1"), SledConfig::default());
     let engine: Box<dyn Engine> = if node.dir.join(KEYRING).exists() {
         let masters = source(1).parse::<KeyFrom>().unwrap().0.read_for(&node.dir).unwrap();

@@ -66,15 +66,10 @@ impl Answers {
 impl Verifier {
     pub(super) async fn compare_regularly(self: Arc<Self>, board: Board) {
         let tick = self.config.compare_interval.map_or(TICK, |interval| interval.min(TICK));
-        let (mut compared_at, mut mismatches) = (None::<Instant>, (0, 0));
+        let mut compared_at = None::<Instant>;
         let mut recorded = self.state().differing.clone();
         loop {
             let status = self.raft.integrity().status();
-            let counted = (status.replacements, status.snapshot_mismatches);
-            if std::mem::replace(&mut mismatches, counted) != counted && status.snapshot_mismatches > 0 {
-                let reason = "a snapshot failed because the stored records do not add up to the state hash";
-                self.report_finding(FindingKind::Corrupt, status.replacements, reason.to_owned());
-            }
             let is_due = self
                 .config
                 .compare_interval
@@ -97,8 +92,18 @@ impl Verifier {
             tokio::select! {
                 biased;
                 _ = tokio::time::timeout(tick, self.wake_comparison.notified()) => {}
-                () = self.raft.integrity().wait_for(|now| (now.replacements, now.snapshot_mismatches) != counted) => {}
+                () = self.raft.integrity().wait_for(|now| now.replacements != status.replacements) => {}
             }
+        }
+    }
+
+    /// Turns corruption that a read or a snapshot has met into a finding. It does not wait for a comparison, which
+    /// takes long while a member is down.
+    pub(super) async fn report_corruption(self: Arc<Self>) {
+        let mut seen = IntegrityStatus::default();
+        loop {
+            let reason = self.raft.integrity().next_corruption(&mut seen).await;
+            self.report_finding(FindingKind::Corrupt, seen.replacements, reason);
         }
     }
 

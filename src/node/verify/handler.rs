@@ -164,7 +164,7 @@ impl Verifier {
         }
         let taken = tokio::select! {
             biased;
-            () = self.raft.integrity().wait_for(|status| status.is_fenced || status.snapshot_mismatches > 0) => {
+            () = self.raft.integrity().wait_for(|status| status.is_fenced || status.corruptions > 0) => {
                 return Err(io::Error::other("its own replica is corrupt"));
             }
             taken = self.raft.snapshot_of(position, clock::now() + TRANSFER_TIMEOUT / 2) => taken,

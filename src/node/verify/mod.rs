@@ -203,6 +203,7 @@ impl Verifier {
     /// Compares, scrubs and repairs until the node stops.
     pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks, board: Board, transfers: Transfers) {
         tasks.spawn_until_stopped(Arc::clone(self).compare_regularly(board));
+        tasks.spawn_until_stopped(Arc::clone(self).report_corruption());
         tasks.spawn_until_stopped(Arc::clone(self).work());
         tasks.spawn_until_stopped(Arc::clone(self).yield_leadership(transfers));
     }

@@ -88,7 +88,7 @@ impl Verifier {
             return Ok(());
         }
         let status = self.raft.integrity().status();
-        if status.has_fenced_state() || status.snapshot_mismatches > 0 {
+        if status.has_fenced_state() || status.corruptions > 0 {
             self.refill(attempt).await?;
         }
         Err(io::Error::other(format!(

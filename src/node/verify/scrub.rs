@@ -6,9 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::messages::{Request, Response};
 use super::slices::{RETRIES, retry_pause};
@@ -18,9 +20,9 @@ use crate::clock;
 use crate::host::{self, page_cache};
 use crate::raft::SnapshotHandle;
 use crate::rate_limit::ByteRateLimiter;
-use crate::state::snapshot::{SnapshotError, SnapshotReader};
+use crate::state::snapshot::{SnapshotError, SnapshotScrub};
 use crate::state::{Slice, SliceContents};
-use crate::storage;
+use crate::storage::{self, VerifiedValues};
 use crate::types::NodeId;
 
 /// A throttled scrub rests this many times as long as it works, so that it takes 2 % of one core.
@@ -38,9 +40,6 @@ const BACKLOG_PERCENT_MAX: usize = 25;
 
 /// Once a scrub has delayed compaction for this long, it stops checking the records.
 const HOLD_MAX: Duration = Duration::from_secs(1_800);
-
-/// The limits for one step of a snapshot check: (file bytes, records).
-const SNAPSHOT_STEP: (u64, usize) = (4 * 1024 * 1024, 16_384);
 
 /// The timeout for the snapshot that replaces a corrupt file.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -65,10 +64,10 @@ fn is_unreadable(error: &io::Error) -> bool {
 
 impl From<storage::Error> for Fault {
     fn from(error: storage::Error) -> Self {
-        match &error {
-            storage::Error::Damaged(_) => Self::Corrupt(error.to_string()),
-            storage::Error::Io { source, .. } if is_unreadable(source) => Self::Corrupt(error.to_string()),
-            _ => Self::Incomplete(format!("the state can't be read: {error}")),
+        if error.is_corruption() {
+            Self::Corrupt(error.to_string())
+        } else {
+            Self::Incomplete(format!("stored data can't be read: {error}"))
         }
     }
 }
@@ -108,6 +107,8 @@ struct Scrub<'a> {
     are_keys_confirmed: bool,
     /// Whether a majority that includes this replica has outvoted a member with different keys.
     has_outvoted: bool,
+    /// Locked only by the step that is running.
+    verified: Arc<Mutex<VerifiedValues>>,
     records: u64,
     bytes: u64,
 }
@@ -130,10 +131,20 @@ impl Verifier {
             worked: Duration::ZERO,
             are_keys_confirmed: false,
             has_outvoted: false,
+            verified: Arc::default(),
             records: 0,
             bytes: 0,
         };
-        let result = scrub.run().await;
+        let mut seen = self.raft.integrity().status();
+        let result = tokio::select! {
+            biased;
+            result = scrub.run() => result,
+            // A failed read is reported before its step returns. The repair would cancel this scrub without a result.
+            reason = self.raft.integrity().next_corruption(&mut seen) => {
+                self.report_finding(FindingKind::Corrupt, seen.replacements, reason.clone());
+                ScrubResult::Corrupt(reason)
+            }
+        };
         while !matches!(result, ScrubResult::Corrupt(_)) && self.state().rounds == rounds {
             tokio::time::sleep(COMPARISON_POLL).await;
         }
@@ -241,11 +252,13 @@ impl Scrub<'_> {
         let mut scrub = self.work(move || source.drop_engine_caches().map(|()| source.scrub(checks_index))).await?;
         // Reopening the engine mostly waits for the disk, so it does not count as work for the throttle.
         self.worked = Duration::ZERO;
+        self.verified.lock().enter_store(&verifier.raft.integrity().state_dir());
         let mut held = Duration::ZERO;
         loop {
             let started = clock::now();
+            let verified = Arc::clone(&self.verified);
             let step;
-            (step, scrub) = self.work(move || scrub.step().map(|step| (step, scrub))).await?;
+            (step, scrub) = self.work(move || scrub.step(&mut verified.lock()).map(|step| (step, scrub))).await?;
             self.records += step.records;
             if step.is_last {
                 drop(scrub);
@@ -356,6 +369,10 @@ impl Scrub<'_> {
     async fn check_snapshots(&mut self) -> Result<(), Fault> {
         let raft = &self.verifier.raft;
         let files = raft.snapshot_files();
+        if raft.integrity().status().replacements != self.replacements {
+            // The directory may have been that of another state.
+            self.verified = Arc::default();
+        }
         let (mut done, total) = (0, files.iter().map(SnapshotHandle::data_bytes).sum());
         let mut result = Ok(());
         for file in files {
@@ -375,25 +392,19 @@ impl Scrub<'_> {
     }
 
     async fn check_snapshot(&mut self, file: &SnapshotHandle, (done, total): (u64, u64)) -> Result<(), Fault> {
-        let file = file.clone();
+        let (file, verified) = (file.clone(), Arc::clone(&self.verified));
         let open = move || {
-            file.folder().into_iter().chain([file.path()]).for_each(page_cache::evict);
-            SnapshotReader::open(file.path()).map(|reader| Box::new(reader.without_sha256()))
+            page_cache::evict(file.path());
+            SnapshotScrub::open(file.path(), &mut verified.lock()).map(Box::new)
         };
-        let mut reader = self.work(open).await?;
-        while reader.summary().is_none() {
-            let before = reader.total_bytes_read();
-            self.verifier.set_progress(VerifyPhase::Snapshots, done + before, total);
-            let step = move || {
-                for _ in 0..SNAPSHOT_STEP.1 {
-                    if reader.next().transpose()?.is_none() || reader.total_bytes_read() - before >= SNAPSHOT_STEP.0 {
-                        break;
-                    }
-                }
-                Ok::<_, SnapshotError>(reader)
-            };
-            reader = self.work(step).await?;
-            self.rest(reader.total_bytes_read() - before, self.is_throttled).await;
+        let mut scrub = self.work(open).await?;
+        while !scrub.is_done() {
+            self.verifier.set_progress(VerifyPhase::Snapshots, done + scrub.checked_bytes(), total);
+            let verified = Arc::clone(&self.verified);
+            let bytes;
+            (bytes, scrub) =
+                self.work(move || scrub.step::<Fault>(&mut verified.lock()).map(|bytes| (bytes, scrub))).await?;
+            self.rest(bytes, self.is_throttled).await;
         }
         Ok(())
     }

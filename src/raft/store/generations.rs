@@ -8,7 +8,7 @@
 //!
 //! `state/<random number>.tmp/` holds a snapshot that is loaded before it is verified (`preload`). Startup removes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -16,9 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::encryption;
 use crate::host;
+use crate::raft::integrity::Integrity;
 use crate::storage::{
     self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngines, Order, Scan, SharedCache,
     SledConfig, ValueOwner, Values,
@@ -69,6 +71,10 @@ pub(in crate::raft) struct Generation {
     quarantine: OnceLock<PathBuf>,
     /// Whether it was found corrupt.
     corruption_marker: AtomicBool,
+    /// Receives the first corruption that a read finds. The number is this state's count of replacements.
+    integrity: Mutex<Option<(Integrity, u64)>>,
+    /// The value files that were removed on purpose. A read of any other missing file has found corruption.
+    removed_files: Mutex<BTreeSet<u64>>,
     /// `None` only during drop.
     engine: Option<Box<dyn Engine>>,
     engines: Engines,
@@ -202,6 +208,8 @@ impl Generations {
             retired: AtomicBool::default(),
             quarantine: OnceLock::new(),
             corruption_marker: AtomicBool::default(),
+            integrity: Mutex::default(),
+            removed_files: Mutex::default(),
             engine,
             engines: self.engines.clone(),
         }))
@@ -330,6 +338,21 @@ impl Generation {
         write_corruption_marker(&self.path, error);
     }
 
+    /// Registers this generation as the present state, so that corruption which a read finds starts a repair.
+    pub(super) fn report_to(&self, integrity: &Integrity) {
+        integrity.set_state_dir(&self.path);
+        *self.integrity.lock() = Some((integrity.clone(), integrity.status().replacements));
+    }
+
+    fn read_failed(&self, error: &storage::Error) {
+        self.mark_corrupt(error);
+        if error.is_corruption()
+            && let Some((integrity, replacements)) = self.integrity.lock().take()
+        {
+            integrity.note_corruption(replacements, error);
+        }
+    }
+
     /// Whether nothing was ever written into it.
     pub(in crate::raft) fn is_empty(&self) -> Result<bool, storage::Error> {
         let (start, end, order) = (Bound::Unbounded, Bound::Unbounded, Order::Ascending);
@@ -374,11 +397,11 @@ impl Drop for Generation {
 
 impl Engine for Generation {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
-        self.engine().get(key).inspect_err(|error| self.mark_corrupt(error))
+        self.engine().get(key).inspect_err(|error| self.read_failed(error))
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
-        self.engine().scan(scan).inspect_err(|error| self.mark_corrupt(error))
+        self.engine().scan(scan).inspect_err(|error| self.read_failed(error))
     }
 
     fn commit(&self, batch: Batch) -> Result<(), storage::Error> {
@@ -435,7 +458,13 @@ impl Values for Generation {
     }
 
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, storage::Error> {
-        self.with_values(|files| files.read(owner, at))
+        let read = self.with_values(|files| match files.read(owner, at)? {
+            None if !self.removed_files.lock().contains(&at.file) => {
+                Err(storage::Error::Damaged(format!("value file {} of {} is missing", at.file, self.path.display())))
+            }
+            value => Ok(value),
+        });
+        read.inspect_err(|error| self.read_failed(error))
     }
 
     fn read_ahead(&self, at: Location) -> bool {
@@ -463,6 +492,7 @@ impl Values for Generation {
     }
 
     fn remove(&self, file: u64) -> Result<(), storage::Error> {
+        self.removed_files.lock().insert(file);
         self.with_values(|files| files.remove(file))
     }
 }
@@ -473,6 +503,7 @@ mod tests {
     use crate::storage::Write;
 
     #[test]
+    #[allow(deprecated, reason = "only these engines create the row layout")]
     fn a_store_in_the_row_layout_is_converted_once_with_its_rows_and_value_files() {
         for is_encrypted in [false, true] {
             let dir = tempfile::tempdir().unwrap();
@@ -504,6 +535,28 @@ mod tests {
             std::fs::remove_dir(path.join("values/folder")).unwrap();
             assert_eq!([convert(), convert()], [(2, false); 2]);
         }
+    }
+
+    #[test]
+    fn a_read_reports_a_truncated_or_missing_value_file_once_but_not_a_collected_one() {
+        use futures::FutureExt as _;
+        let report_after = |change: fn(&Generation, PathBuf)| {
+            let (dir, integrity) = (tempfile::tempdir().unwrap(), Integrity::default());
+            let generation = Generations::new(dir.path(), 1024 * 1024).open_newest().unwrap();
+            generation.report_to(&integrity);
+            let (at, mut seen) = (generation.append(&[([1; 12], "long".into())]).unwrap()[0], integrity.status());
+            change(&generation, generation.path.join("values/1"));
+            let [first, second] = [(); 2].map(|()| {
+                assert_eq!(generation.read(&[1; 12], at).ok().flatten(), None);
+                integrity.next_corruption(&mut seen).now_or_never()
+            });
+            assert_eq!(second, None);
+            first
+        };
+        let truncated = report_after(|_, file| std::fs::write(file, "").unwrap()).unwrap();
+        assert!(truncated.ends_with("values/1 is truncated"), "{truncated}");
+        assert!(report_after(|_, file| std::fs::remove_file(file).unwrap()).unwrap().ends_with("is missing"));
+        assert_eq!(report_after(|generation, _| generation.remove(1).unwrap()), None);
     }
 
     #[test]

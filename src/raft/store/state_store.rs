@@ -170,6 +170,7 @@ impl StateStore {
         let (mirrors, mirrors_rx) = latest_value::channel(machine.applied().mirrors.clone());
         let integrity = Integrity::default();
         integrity.note_applied(machine.applied());
+        generation.report_to(&integrity);
         let access = StateAccess {
             reader: reader.clone(),
             applied: applied_rx,
@@ -411,6 +412,7 @@ impl StateStore {
         self.integrity.note_replaced(machine.applied());
         self.notify_subscribers(machine.applied());
         self.machine = Arc::new(Mutex::new(machine));
+        generation.report_to(&self.integrity);
         // The old engine closes, and its directory is removed, once its last reader drops it.
         replaced.end().await;
         quarantine.into_iter().for_each(|folder| self.generation.quarantine_in(folder));

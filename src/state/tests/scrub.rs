@@ -34,7 +34,7 @@ fn compact(harness: &mut Harness, revision: u64) {
 /// Runs a whole scrub, with `between` after each step.
 fn scrub(harness: &mut Harness, mut between: impl FnMut(&mut Harness)) -> Result<(), Error> {
     let mut scrub = harness.machine.reader().scrub(true);
-    while !scrub.step()?.is_last {
+    while !scrub.step(&mut Default::default())?.is_last {
         between(harness);
     }
     Ok(())

@@ -80,3 +80,17 @@ async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_a_sole_voter_with_a
     node.start();
     serves(node, KEY, &value()).await;
 }
+
+#[apply(concurrent_test!)]
+async fn a_read_of_a_corrupt_value_starts_a_repair_whose_report_names_the_file() {
+    for members in [1, 3] {
+        let cluster = with_shared_snapshots(members, &["--scrub-interval", "off"]).await;
+        let node = &cluster.nodes[0];
+        corrupt(node);
+        assert_ne!(stale_read(node, "").await.unwrap().0, 200);
+        alarms(node, &["replica_repaired"]).await;
+        let reason = replica(node, "", |_| true).await.report.unwrap().reason;
+        assert!(reason.contains("values/1 does not match its checksum"), "{reason}");
+        serves(node, KEY, &value()).await;
+    }
+}

@@ -33,13 +33,17 @@ const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
 /// The interval at which a shared snapshot checks whether its checkpoint is complete.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(10);
 
-/// Whether a snapshot failed on corruption that a restart may not repair. A corrupt value file is such a case if the
-/// snapshots share it.
-fn needs_repair(error: &SnapshotStoreError, snapshots: &SnapshotStore) -> bool {
+/// Describes the corruption that a snapshot failed on, if a restart may not repair it. A corrupt value file is such a
+/// case if the snapshots share it.
+fn corruption_to_repair(error: &SnapshotStoreError, snapshots: &SnapshotStore) -> Option<String> {
     match error {
-        SnapshotStoreError::Write(WriteError::Mismatch(_)) => true,
-        SnapshotStoreError::Write(WriteError::Records(storage::Error::Damaged(_))) => snapshots.is_sharing(),
-        _ => false,
+        SnapshotStoreError::Write(WriteError::Mismatch(_)) => {
+            Some("a snapshot failed because the stored records do not add up to the state hash".into())
+        }
+        SnapshotStoreError::Write(WriteError::Records(error @ storage::Error::Damaged(_))) => {
+            snapshots.is_sharing().then(|| error.to_string())
+        }
+        _ => None,
     }
 }
 
@@ -97,15 +101,13 @@ impl SnapshotGuard {
             drop(pinned);
         } else {
             let store = Arc::clone(&snapshots);
-            match background::run("snapshot", move || store.write(&pinned)).await? {
-                // An error would stop Raft, and every restart would find the same records.
-                Err(error) if needs_repair(&error, &snapshots) => {
-                    tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
-                    integrity.note_snapshot_mismatch(replacements);
-                    pause = MISMATCH_PAUSE;
-                }
-                written => return Ok(Some(written)),
-            }
+            let written = background::run("snapshot", move || store.write(&pinned)).await?;
+            let Err(error) = &written else { return Ok(Some(written)) };
+            let Some(corruption) = corruption_to_repair(error, &snapshots) else { return Ok(Some(written)) };
+            // An error would stop Raft, and every restart would find the same records.
+            tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
+            integrity.note_corruption(replacements, &corruption);
+            pause = MISMATCH_PAUSE;
         }
         drop(lock);
         let is_worth_retrying = async {

@@ -1,5 +1,5 @@
 //! The public engines on a directory of sled. They open both layouts, and create a new store in the row layout. Nodes
-//! use [`open`](super::open) instead.
+//! use [`open`](crate::storage::open) instead.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,34 +7,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::encrypted::EncryptedRowEngine;
-use super::engine::{Batch, Engine, Error, Scan};
-use super::paged::{PagedEngine, SharedCache};
-use super::sled::{RowEngine, SledConfig, has_row_layout};
-use super::spill::Spill;
-use super::values::{Location, ValueOwner, Values};
 use crate::encryption::Keyring;
+use crate::storage::{
+    Batch, Engine, Error, Layout, Location, Scan, SharedCache, SledConfig, Spill, ValueOwner, Values,
+};
 
 fn open(path: &Path, config: &SledConfig, keyring: Option<Arc<Keyring>>) -> Result<Box<dyn Engine>, Error> {
-    let is_paged = path.join("durability_cookie").exists() && !has_row_layout(path)?;
-    Ok(match keyring {
-        _ if is_paged => Box::new(PagedEngine::open(path, config, SharedCache::new(config), keyring)?),
-        Some(keyring) => Box::new(EncryptedRowEngine::open(path, config, keyring)?),
-        None => Box::new(RowEngine::open(path, config)?),
-    })
+    let layout = if path.join("durability_cookie").exists() { Layout::of(path)? } else { Layout::Rows };
+    layout.open(path, config, SharedCache::new(config), keyring)
 }
 
 /// An [`Engine`] on a directory of sled.
+#[deprecated = "use `storage::open`"]
 pub struct SledEngine(Box<dyn Engine>);
 
 impl SledEngine {
     /// Opens the directory, creating it if it is missing. Blocks on the disk, and for up to `lock_timeout`.
     ///
     /// # Errors
-    /// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`. [`Error::Damaged`] if
-    /// sled finds corruption, panics or spins for `open_timeout`. [`Error::Io`] for an I/O error.
-    /// Corruption that truncates sled's own log can also open as an *older* store, so compare the applied marker with
-    /// the log.
+    /// As [`open`](crate::storage::open).
     pub fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
         open(path, config, None).map(Self)
     }
@@ -47,6 +38,7 @@ impl std::fmt::Debug for SledEngine {
 }
 
 /// An [`Engine`] that stores encrypted pages in sled.
+#[deprecated = "use `storage::open`"]
 pub struct EncryptedEngine(Box<dyn Engine>);
 
 impl EncryptedEngine {

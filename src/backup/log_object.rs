@@ -5,7 +5,6 @@
 
 use std::io::{self, BufWriter, Write as _};
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -15,7 +14,7 @@ use super::point_in_time::{self, TimeRange};
 use super::repository::{PART_BYTES, Repository, Upload};
 use super::seal::{Recipients, SealSummary, SealWriter};
 use super::segment::{SegmentEnd, SegmentHeader, SegmentWriter, StateMark};
-use super::transfer::{PARTS_WAITING, PartWriter, StoreDataError, object};
+use super::transfer::{Part, PartWriter, StoreDataError, object};
 use crate::host;
 use crate::state::LogEntry;
 use crate::types::{ClusterId, LogPosition};
@@ -43,7 +42,7 @@ pub(super) struct LogObjectWriter {
     description: LogObject,
     name: String,
     batches: mpsc::Sender<Vec<LogEntry>>,
-    parts: mpsc::Receiver<Bytes>,
+    parts: mpsc::Receiver<Part>,
     packing: JoinHandle<io::Result<PackedSegment>>,
     upload: Upload,
 }
@@ -62,12 +61,11 @@ impl LogObject {
         let name = Layout::new(self.cluster).log(self.first, last, host::random(), !keys.is_empty());
         let upload = repository.upload(&name).await?;
         let (batches, mut arriving) = mpsc::channel::<Vec<LogEntry>>(BATCHES_WAITING);
-        let (packed, parts) = mpsc::channel(PARTS_WAITING);
+        let (packed, parts) = PartWriter::channel(PART_BYTES, repository.buffer_bytes());
         let (keys, header, state) =
             (keys.clone(), SegmentHeader { cluster: self.cluster, previous: self.previous }, self.state);
         let packing = host::spawn_blocking(move || {
-            let sealing =
-                BufWriter::with_capacity(PART_BYTES / 8, SealWriter::new(PartWriter::new(packed, PART_BYTES), &keys)?);
+            let sealing = BufWriter::with_capacity(PART_BYTES / 8, SealWriter::new(packed, &keys)?);
             let mut writer = SegmentWriter::new(sealing, &header)?;
             let mut all_times: Option<TimeRange> = None;
             while let Some(entries) = arriving.blocking_recv() {
@@ -104,7 +102,7 @@ impl LogObjectWriter {
                     }
                     return Ok(sent);
                 }
-                Some(part) = self.parts.recv() => {
+                Some((part, _memory)) = self.parts.recv() => {
                     sent += part.len() as u64;
                     self.upload.part(part).await?;
                 }
@@ -119,7 +117,7 @@ impl LogObjectWriter {
     pub(super) async fn finish(self) -> Result<Object, StoreDataError> {
         let Self { description, name, batches, mut parts, packing, mut upload } = self;
         drop(batches);
-        while let Some(part) = parts.recv().await {
+        while let Some((part, _memory)) = parts.recv().await {
             upload.part(part).await?;
         }
         let packed = packing.await.map_err(io::Error::other).flatten();

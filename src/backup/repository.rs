@@ -44,6 +44,9 @@ const RANGE_BYTES: u64 = if cfg!(test) { 64 * 1024 } else { 16 * 1024 * 1024 };
 /// How many ranges of an object are read concurrently.
 const RANGES_AHEAD: usize = 2;
 
+/// About this many ranges of a download are in memory: those that are being read, and those that wait for the caller.
+const RANGES_IN_MEMORY: usize = 5;
+
 /// The chunk size for reading a local file, in bytes. object_store's own 8 KiB chunks each need a switch to another
 /// thread and back, which took three quarters of the download time.
 const FILE_PIECE_BYTES: usize = 1024 * 1024;
@@ -345,6 +348,8 @@ pub struct Repository {
     aborts: TaskTracker,
     /// The download rate limit.
     reading: Arc<ByteRateLimiter>,
+    /// The memory for one upload or download of a large object.
+    buffer_bytes: usize,
 }
 
 impl fmt::Debug for Repository {
@@ -358,7 +363,16 @@ impl Repository {
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, url: &str) -> Self {
         let reading = Arc::new(ByteRateLimiter::new(None));
-        Self { store, prefix, url: url.into(), aborts: TaskTracker::new(), reading }
+        Self { store, prefix, url: url.into(), aborts: TaskTracker::new(), reading, buffer_bytes: usize::MAX }
+    }
+
+    /// Limits the memory of each upload and download, but not below [`PART_BYTES`].
+    pub(crate) fn with_buffer_bytes(self, bytes: Option<usize>) -> Self {
+        Self { buffer_bytes: bytes.unwrap_or(usize::MAX).max(PART_BYTES), ..self }
+    }
+
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
     }
 
     /// Limits the download rate. A single request may exceed it as a burst.
@@ -459,12 +473,13 @@ impl Repository {
         }
         // Read in ranges, because the request timeout does not depend on the size.
         drop(found);
-        let begins = (0..bytes.div_ceil(RANGE_BYTES)).map(|at| at * RANGE_BYTES);
+        let range_bytes = RANGE_BYTES.min((self.buffer_bytes / RANGES_IN_MEMORY) as u64);
+        let begins = (0..bytes.div_ceil(range_bytes)).map(move |at| at * range_bytes);
         let (store, reading, name) = (Arc::clone(&self.store), Arc::clone(&self.reading), name.to_owned());
         let ranges = begins.map(move |begin| {
             let (store, reading, path, name) = (Arc::clone(&store), Arc::clone(&reading), path.clone(), name.clone());
             async move {
-                let end = bytes.min(begin + RANGE_BYTES);
+                let end = bytes.min(begin + range_bytes);
                 reading.turn(end - begin).await;
                 let mut read = BytesMut::with_capacity((end - begin) as usize);
                 let mut pieces = Download::new(store, path, name, begin..end).into_stream();

@@ -12,8 +12,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt as _;
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::layout::{Kind, Layout, is_encrypted};
 use super::manifest::{Object, Sha};
@@ -29,8 +28,11 @@ use crate::state::snapshot::{self, SnapshotMeta};
 use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, LogPosition};
 
-/// Parts that may wait between the thread that packs and the one that sends.
-pub(super) const PARTS_WAITING: usize = 2;
+/// Chunks of a download that may wait for the thread that unpacks them.
+const PARTS_WAITING: usize = 2;
+
+/// The most parts of one upload that are in memory. More would not make it faster.
+const PARTS_IN_MEMORY_MAX: usize = 4;
 
 /// How many bytes of an encrypted object are read to test a key: enough for a header with several hundred recipients.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
@@ -147,6 +149,18 @@ pub(super) fn object(
     Object { name, kind, bytes, sha256, plain_bytes, previous, last, state, times }
 }
 
+/// Opens the content of a file for its upload. Blocks on the disk.
+#[derive(Clone)]
+pub(crate) struct ContentOpener(pub(crate) Arc<dyn Fn() -> io::Result<Box<dyn Read + Send>> + Send + Sync>);
+
+impl ContentOpener {
+    /// A shared snapshot is opened in its self-contained form.
+    pub(super) fn of_file(path: &Path) -> Self {
+        let path = path.to_owned();
+        Self(Arc::new(move || snapshot::export(&path)))
+    }
+}
+
 /// Stores a snapshot file, whose header is `meta`. `throttle` is called before each part is sent, with its length in
 /// bytes.
 ///
@@ -159,9 +173,20 @@ pub async fn store_snapshot<F: Future<Output = ()>>(
     recipients: &Recipients,
     throttle: impl FnMut(usize) -> F,
 ) -> Result<Object, StoreDataError> {
+    store_snapshot_from(repository, (path, ContentOpener::of_file(path)), meta, recipients, throttle).await
+}
+
+/// Like [`store_snapshot`], with a choice of how the file is opened.
+pub(super) async fn store_snapshot_from<F: Future<Output = ()>>(
+    repository: &Repository,
+    content: (&Path, ContentOpener),
+    meta: &SnapshotMeta,
+    recipients: &Recipients,
+    throttle: impl FnMut(usize) -> F,
+) -> Result<Object, StoreDataError> {
     let last = meta.position.ok_or_else(|| io::Error::other("the snapshot contains no log entry"))?;
     let name = Layout::new(meta.cluster_id).full(last.index.get(), host::random(), !recipients.is_empty());
-    let sealed = store_file(repository, &name, path, recipients, throttle).await?;
+    let sealed = store_file(repository, &name, content, recipients, throttle).await?;
     let state = StateMark { revision: meta.revision, hash: meta.hash };
     let at = meta.created_at.get();
     Ok(object(name, Kind::Full, sealed, last, Some(state), Some((at, at)), None))
@@ -187,31 +212,32 @@ pub(super) async fn store_again(
         }
     };
     let SealSummary { bytes, sha256, plain_bytes } =
-        store_file(repository, &name, path, recipients, |_| std::future::ready(())).await?;
+        store_file(repository, &name, (path, ContentOpener::of_file(path)), recipients, |_| std::future::ready(()))
+            .await?;
     Ok(Object { name, bytes, sha256: Sha(sha256), plain_bytes, ..original.clone() })
 }
 
-/// Packs a file and stores it. A shared snapshot is stored in its self-contained form.
+/// Packs a file and stores it.
 async fn store_file<F: Future<Output = ()>>(
     repository: &Repository,
     name: &str,
-    path: &Path,
+    (path, ContentOpener(open)): (&Path, ContentOpener),
     recipients: &Recipients,
     mut throttle: impl FnMut(usize) -> F,
 ) -> Result<SealSummary, StoreDataError> {
-    let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
-    let (file, keys) = (path.to_owned(), recipients.clone());
+    let keys = recipients.clone();
     let part_bytes = part_bytes(sealed_bytes_max(snapshot::export_bytes_max(path)?));
+    let (parts, mut waiting) = PartWriter::channel(part_bytes, repository.buffer_bytes());
     let packing = host::blocking(move || {
-        let sealing = SealWriter::new(PartWriter::new(parts, part_bytes), &keys)?;
+        let sealing = SealWriter::new(parts, &keys)?;
         let mut sealing = BufWriter::with_capacity(PART_BYTES / 8, sealing);
-        io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, snapshot::export(&file)?), &mut sealing)?;
+        io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, open()?), &mut sealing)?;
         let (sealed, mut parts) = sealing.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
         parts.send()?;
         Ok::<_, io::Error>(sealed)
     });
     let mut upload = repository.upload(name).await?;
-    while let Some(part) = waiting.recv().await {
+    while let Some((part, _memory)) = waiting.recv().await {
         throttle(part.len()).await;
         if let Err(error) = upload.part(part).await {
             // Stops the packing thread at its next part.
@@ -236,38 +262,61 @@ fn sealed_bytes_max(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 100).saturating_add(HEADER_BYTES_MAX as u64)
 }
 
+/// An upload part, and the permit for its memory. Hold the permit until the part is sent.
+pub(super) type Part = (Bytes, OwnedSemaphorePermit);
+
 /// Splits the bytes written to it into upload parts of equal size, and sends them to a channel.
 pub(super) struct PartWriter {
-    parts: mpsc::Sender<Bytes>,
+    parts: mpsc::Sender<Part>,
     part_bytes: usize,
-    filled: BytesMut,
+    /// One permit for each part that is being filled, is waiting, or is being sent.
+    memory: Arc<Semaphore>,
+    filled: Option<(Vec<u8>, OwnedSemaphorePermit)>,
 }
 
 impl PartWriter {
-    pub(super) fn new(parts: mpsc::Sender<Bytes>, part_bytes: usize) -> Self {
-        Self { parts, part_bytes, filled: BytesMut::new() }
+    /// The parts take at most `buffer_bytes` of memory, unless a single one is larger.
+    pub(super) fn channel(part_bytes: usize, buffer_bytes: usize) -> (Self, mpsc::Receiver<Part>) {
+        let count = (buffer_bytes / part_bytes).clamp(1, PARTS_IN_MEMORY_MAX);
+        let (parts, waiting) = mpsc::channel(count);
+        (Self { parts, part_bytes, memory: Arc::new(Semaphore::new(count)), filled: None }, waiting)
     }
 
     pub(super) fn send(&mut self) -> io::Result<()> {
-        if self.filled.is_empty() {
-            return Ok(());
-        }
-        let part = self.filled.split().freeze();
-        let aborted = || io::Error::other("the upload was aborted");
-        // Don't block while the channel has capacity: `host` may run this as a task instead of a thread.
-        match self.parts.try_send(part) {
-            Ok(()) => Ok(()),
-            Err(TrySendError::Full(part)) => self.parts.blocking_send(part).map_err(|_| aborted()),
-            Err(TrySendError::Closed(_)) => Err(aborted()),
-        }
+        let Some((part, permit)) = self.filled.take().filter(|(part, _)| !part.is_empty()) else { return Ok(()) };
+        // The channel has capacity for every permit.
+        self.parts.try_send((part.into(), permit)).map_err(|_| aborted())
     }
+
+    /// Waits for the memory of the next part, or for the end of the upload.
+    fn reserve(&self) -> io::Result<OwnedSemaphorePermit> {
+        // Don't block while there is a permit: `host` may run this as a task instead of a thread.
+        Arc::clone(&self.memory).try_acquire_owned().or_else(|_| {
+            futures::executor::block_on(async {
+                tokio::select! {
+                    biased;
+                    () = self.parts.closed() => Err(aborted()),
+                    permit = Arc::clone(&self.memory).acquire_owned() => permit.map_err(io::Error::other),
+                }
+            })
+        })
+    }
+}
+
+fn aborted() -> io::Error {
+    io::Error::other("the upload was aborted")
 }
 
 impl Write for PartWriter {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        let taken = buf.len().min(self.part_bytes - self.filled.len());
-        self.filled.extend_from_slice(&buf[..taken]);
-        if self.filled.len() == self.part_bytes {
+        let filled = match self.filled.take() {
+            Some(filled) => filled,
+            None => self.reserve().map(|permit| (Vec::with_capacity(self.part_bytes), permit))?,
+        };
+        let (part, _) = self.filled.insert(filled);
+        let taken = buf.len().min(self.part_bytes - part.len());
+        part.extend_from_slice(&buf[..taken]);
+        if part.len() == self.part_bytes {
             self.send()?;
         }
         Ok(taken)

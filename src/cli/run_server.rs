@@ -399,6 +399,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
     MemberConfig {
         settings: config.effective_settings(),
         watch_cache_bytes: Some(config.memory.watch_cache_bytes()),
+        backup_buffer_bytes: Some(config.memory.backup_buffer_bytes()),
         api: ApiConfig {
             value_bytes_max: tuning.value_bytes_max,
             connections_max: tuning.connections_max,

@@ -87,6 +87,11 @@ impl MemoryBudget {
         whole_mib(self.total.0 / 32).min(Size::mib(160)).0 as usize
     }
 
+    /// The memory for each upload or download of a backup, in bytes. It is part of the rest for maintenance.
+    pub(crate) fn backup_buffer_bytes(&self) -> usize {
+        whole_mib(self.total.0 / 32).min(Size::mib(80)).0 as usize
+    }
+
     /// The memory of the caches and buffers when all of them are full.
     fn sum(&self, shares: MemoryShares) -> Size {
         let MemoryShares { state_cache, value_cache, write_buffer, log_cache, in_flight, responses } = shares;

@@ -20,6 +20,8 @@ pub(crate) struct NodeOptions {
     pub(crate) read_leases: bool,
     /// The size of the cache of changes for watches; `None` for the default.
     pub(crate) watch_cache_bytes: Option<usize>,
+    /// The memory for each upload or download of a backup; `None` for the default.
+    pub(crate) backup_buffer_bytes: Option<usize>,
 }
 
 /// The features that can also be enabled after a node is opened, through the older API in `compat`.

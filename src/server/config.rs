@@ -65,6 +65,8 @@ pub struct MemberConfig {
     pub slow_request_threshold: Option<Duration>,
     /// The size of the cache of changes for watches; `None` for the default.
     pub(crate) watch_cache_bytes: Option<usize>,
+    /// The memory for each upload or download of a backup; `None` for the default.
+    pub(crate) backup_buffer_bytes: Option<usize>,
     pub(crate) probes: Option<ProbeFrontEnd>,
     /// The response to `GET /v1/settings`. It must have no secrets.
     pub(crate) settings: SettingValues,
@@ -121,6 +123,7 @@ impl MemberConfig {
             console_origins: Vec::new(),
             slow_request_threshold: None,
             watch_cache_bytes: None,
+            backup_buffer_bytes: None,
             probes: None,
             settings: SettingValues::new(),
         }

@@ -268,6 +268,7 @@ impl Server {
             verify: config.verify,
             read_leases: config.read_leases,
             watch_cache_bytes: config.watch_cache_bytes,
+            backup_buffer_bytes: config.backup_buffer_bytes,
         };
         let node = Node::open_with(options, &config.node, transport)?;
         let api = front_end(&node, &config, &metrics);

@@ -16,7 +16,7 @@ use crate::backup::prune::NAME_WITHIN;
 use crate::backup::repository::Repository;
 use crate::backup::required::RequiredObjects;
 use crate::backup::settings::TargetSettings;
-use crate::backup::transfer::{store_entries, store_snapshot};
+use crate::backup::transfer::{store_entries, store_snapshot_from};
 use crate::clock::{self, Instant};
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{ClusterId, LogPosition, WallTime};
@@ -132,7 +132,8 @@ impl<S: LogSource> JobContext<S> {
                 async move { limit.bandwidth.turn(bytes as u64).await }
             };
             let recipients = &context.settings.recipients;
-            let object = store_snapshot(&context.repository, &snapshot.path, &snapshot.meta, recipients, pace).await?;
+            let content = (&*snapshot.path, snapshot.opener());
+            let object = store_snapshot_from(&context.repository, content, &snapshot.meta, recipients, pace).await?;
             Ok(JobOutcome::Full(UploadedObject::now(object)))
         })
     }

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::path::PathBuf;
 
 use crate::backup::segment::StateMark;
+use crate::backup::transfer::ContentOpener;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
 use crate::types::{LogIndex, LogPosition};
@@ -25,6 +26,13 @@ pub struct SourceSnapshot {
     pub meta: SnapshotMeta,
     /// The guard that keeps the file from being deleted.
     pub held: Box<dyn Any + Send + Sync>,
+}
+
+impl SourceSnapshot {
+    /// A node's guard is itself the opener, so that the node learns of corruption that the upload finds.
+    pub(super) fn opener(&self) -> ContentOpener {
+        self.held.downcast_ref::<ContentOpener>().cloned().unwrap_or_else(|| ContentOpener::of_file(&self.path))
+    }
 }
 
 /// Why the node can't provide log entries or a snapshot.

@@ -208,3 +208,24 @@ async fn a_local_disk_error_is_not_reported_as_corruption() {
     let error = fetch(&repository, &stored, &Identities::default(), &nowhere, |_| {}).await.unwrap_err();
     assert!(matches!(error, FetchError::Local { .. }), "{error}");
 }
+
+#[test]
+fn an_upload_fills_no_more_parts_than_its_memory_allows_and_stops_when_it_is_aborted() {
+    for (buffer_bytes, count) in [(5, 1), (29, 2), (usize::MAX, PARTS_IN_MEMORY_MAX)] {
+        let (mut writer, mut parts) = PartWriter::channel(10, buffer_bytes);
+        let packing = std::thread::spawn(move || (0..).take_while(|_| writer.write_all(&[7; 5]).is_ok()).count() * 5);
+        drop(parts.blocking_recv());
+        let _being_sent: Vec<Part> = (0..count).map(|_| parts.blocking_recv().unwrap()).collect();
+        drop(parts);
+        assert_eq!(packing.join().unwrap(), (1 + count) * 10);
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_is_read_through_its_opener_and_a_failure_there_stores_nothing() {
+    let (sample, (repository, _), keys) = (Sample::new(4, 10), Faults::repository(), Recipients::default());
+    let ((path, meta), corrupt) = (sample.snapshot(), ContentOpener(Arc::new(|| Err(io::Error::other("corrupt")))));
+    let stored = store_snapshot_from(&repository, (&path, corrupt), &meta, &keys, |_| std::future::ready(())).await;
+    assert_eq!(stored.unwrap_err().to_string(), "corrupt");
+    assert!(repository.list("0000000000000007/full", None).await.unwrap().is_empty());
+}

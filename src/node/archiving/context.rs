@@ -18,4 +18,6 @@ pub(super) struct ArchiverContext {
     pub(super) stores: StoreProvider,
     /// The node's audit log, if it has one.
     pub(super) audit: Option<AuditLog>,
+    /// The memory for each upload or download of a backup; `None` for the default.
+    pub(super) buffer_bytes: Option<usize>,
 }

@@ -235,6 +235,7 @@ impl Archiving {
         scratch: &Path,
         verifier: Arc<Verifier>,
         tasks: &Tasks,
+        buffer_bytes: Option<usize>,
     ) {
         let (background, stopping) = (tasks.tracker(), tasks.stopping());
         let (exchanging, stop) = (self.clone(), stopping.clone());
@@ -242,7 +243,8 @@ impl Archiving {
             stop.run_until_cancelled(status_exchange::run(exchanging)).await;
         });
         let (cluster, stores) = (self.0.peers.cluster, self.0.stores.clone());
-        let context = ArchiverContext { cluster, name: name.to_owned(), scratch: scratch.to_owned(), stores, audit };
+        let (name, scratch) = (name.to_owned(), scratch.to_owned());
+        let context = ArchiverContext { cluster, name, scratch, stores, audit, buffer_bytes };
         let (source, targets) = (RaftSource::new(self.0.peers.raft.clone(), verifier), self.0.targets.subscribe());
         host::spawn(background, thread::run(source, context, targets, stopping.clone()));
     }

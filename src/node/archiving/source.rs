@@ -10,10 +10,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
 use crate::backup::segment::StateMark;
+use crate::backup::transfer::ContentOpener;
 use crate::clock;
-use crate::host;
 use crate::node::verify::{Confirmation, Verifier};
-use crate::raft::{CommittedError, RaftNode, SnapshotHandle};
+use crate::raft::{CommittedError, RaftNode};
 use crate::state::LogEntry;
 use crate::types::{LogIndex, LogPosition};
 
@@ -107,16 +107,12 @@ impl LogSource for RaftSource {
             self.check_not_quarantined()?;
             let made = self.raft.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
             let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
-            if let Some(shared) = Some(held.clone()).filter(SnapshotHandle::is_shared) {
-                // A corrupt value would only fail each upload. Found here, it starts a repair.
-                let check = move || std::io::copy(&mut shared.export()?, &mut std::io::sink());
-                let checked = host::blocking(move || check().map_err(|error| error.to_string())).await;
-                checked.map_err(|error| error.to_string()).flatten().map_err(SourceError::Failed)?;
-            }
             self.confirm_present_state().await?;
             if self.raft.integrity().status().replacements == replacements {
                 let (path, meta) = (held.path().to_owned(), held.meta().clone());
-                return Ok(SourceSnapshot { path, meta, held: Box::new(held) });
+                // If this export finds a corrupt value, it starts a repair.
+                let opener = ContentOpener(Arc::new(move || held.export()));
+                return Ok(SourceSnapshot { path, meta, held: Box::new(opener) });
             }
         }
     }

@@ -168,7 +168,7 @@ async fn archive(
             tokio::time::sleep(SETUP_PAUSE.min(PAUSE_MAX)).await;
             continue;
         };
-        let repository = repository.tracked(aborts.clone());
+        let repository = repository.tracked(aborts.clone()).with_buffer_bytes(context.buffer_bytes);
         target.set_open_error(None);
         let (settings, handle) = (target.settings.clone(), Arc::clone(&target.handle));
         let maintainer = Maintainer {

@@ -241,7 +241,13 @@ impl Node {
             registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
             registry.register_collector(Box::new(MirrorCollector::new(&parts.mirrors)));
         });
-        running.archiving.spawn((&identity.name, audit), &data_dir.join("verify"), verifier.clone(), tasks);
+        running.archiving.spawn(
+            (&identity.name, audit),
+            &data_dir.join("verify"),
+            verifier.clone(),
+            tasks,
+            parts.backup_buffer_bytes,
+        );
     }
 }
 

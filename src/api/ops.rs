@@ -111,7 +111,7 @@ fn metrics_response(call: &Call, metrics: String) -> Response {
 /// `Repr-Digest` is the SHA-256 of the file (RFC 9530). `Quorate-Snapshot-Revision` is its revision.
 #[utoipa::path(get, path = "/v1/snapshot", tag = "operations", params(
     ("Quorate-Timeout" = Option<String>, Header,
-        description = "how long to wait for the file to be made; 60s by default"),
+        description = "how long to wait for the file to be made; an hour by default"),
 ), responses(
     (status = 200, description = "the snapshot file", body = RawBytes, content_type = "application/octet-stream"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -120,9 +120,10 @@ fn metrics_response(call: &Call, metrics: String) -> Response {
 ))]
 pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let deadline = api.service().deadline(call.timeout()?.or(Some(TIMEOUT_MAX)));
+    let timeout = call.timeout()?;
+    let deadline = api.service().deadline(timeout.or(Some(TIMEOUT_MAX)));
     let request = Request { caller: call.caller.clone(), deadline, operation: () };
-    let (snapshot, permit) = api.service().backups.snapshot(request).await?;
+    let (snapshot, permit) = api.service().backups.snapshot_by(request, timeout.map(|_| deadline)).await?;
     let unreadable = |error: io::Error| {
         HttpError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };

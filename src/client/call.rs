@@ -78,8 +78,8 @@ pub(super) struct Call {
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: Bytes,
     pub(super) timeout: Option<Duration>,
-    /// How long a node may work on the request. If this exceeds the call's timeout, that timeout only limits the time
-    /// to reach a node.
+    /// If not zero, a node may work on the request for as long as it responds to probes. The call's timeout then only
+    /// limits the time to reach a node, and a lost attempt is retried within this time.
     pub(super) work_timeout: Duration,
     /// Whether `key_not_found` is a normal result instead of an error.
     pub(super) may_be_absent: bool,
@@ -378,6 +378,12 @@ impl Client {
         }
     }
 
+    /// Whether a node responds at all, with any status.
+    async fn responds(&self, endpoint: &str) -> bool {
+        let probe = self.send(self.inner.http.get(format!("{endpoint}/healthz")));
+        matches!(tokio::time::timeout(self.inner.timeout, probe).await, Ok(Ok(_)))
+    }
+
     /// Sends the request once. Attempts are numbered from 1.
     async fn attempt(
         &self,
@@ -401,9 +407,11 @@ impl Client {
         let is_last = attempt >= self.inner.attempts_max;
         let is_brief = call.is_urgent && !is_last && endpoints > 1 && attempt as usize <= endpoints;
         let budget = budget.min(if is_brief { URGENT_ATTEMPT_MAX } else { SERVER_TIME_MAX });
-        let attempt_deadline = clock::now() + budget + RESPONSE_GRACE;
+        let mut attempt_deadline = clock::now() + budget + RESPONSE_GRACE;
         let mut request = self.inner.http.request(call.method.clone(), format!("{endpoint}{}", call.target));
-        request = request.header(TIMEOUT_HEADER, format!("{}ms", budget.as_millis().max(1)));
+        if call.work_timeout.is_zero() {
+            request = request.header(TIMEOUT_HEADER, format!("{}ms", budget.as_millis().max(1)));
+        }
         if let Some(value) = authorization {
             request = request.header(header::AUTHORIZATION, value);
         }
@@ -413,14 +421,16 @@ impl Client {
         if !call.body.is_empty() || call.method == Method::PUT || call.method == Method::POST {
             request = request.body(call.body.clone());
         }
-        let response = match tokio::time::timeout_at(attempt_deadline, self.send(request)).await {
-            Ok(response) => response?,
-            Err(_) => {
-                return Err(AttemptError::Lost(format!(
-                    "no answer within {}",
-                    humantime::format_duration(truncate_to_millis(budget))
-                )));
+        let mut sending = std::pin::pin!(self.send(request));
+        let response = loop {
+            if let Ok(response) = tokio::time::timeout_at(attempt_deadline, &mut sending).await {
+                break response?;
             }
+            if call.work_timeout.is_zero() || !Box::pin(self.responds(endpoint)).await {
+                let waited = humantime::format_duration(truncate_to_millis(budget));
+                return Err(AttemptError::Lost(format!("no answer within {waited}")));
+            }
+            attempt_deadline = clock::now() + SERVER_TIME_MAX;
         };
         let (status, headers) = (response.status(), response.headers().clone());
         if status.is_success() && !collect {

@@ -22,8 +22,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most attempts of a download that keeps being interrupted.
 const DOWNLOADS_MAX: u32 = 3;
 
-/// How long a node may take to build the snapshot before it sends the first byte.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
+/// For this long, the request is repeated if a node is lost while it builds the snapshot.
+const BUILD_RETRY_TIME: Duration = Duration::from_secs(300);
 
 /// A snapshot that is being downloaded.
 pub struct SnapshotDownload {
@@ -86,13 +86,13 @@ impl SnapshotDownload {
 }
 
 impl Client {
-    /// Starts to download a current snapshot. The client's timeout covers reaching a node; building the snapshot may take
-    /// longer.
+    /// Starts to download a current snapshot. The client's timeout covers reaching a node. The client then waits for
+    /// the snapshot for as long as that node responds to probes.
     ///
     /// # Errors
     /// [`Error`]; [`Error::Integrity`] if the answer has no digest to check it by.
     pub async fn snapshot(&self) -> Result<SnapshotDownload, Error> {
-        let call = Call::read(Method::GET, "/v1/snapshot".to_owned()).work_timeout(BUILD_TIMEOUT);
+        let call = Call::read(Method::GET, "/v1/snapshot".to_owned()).work_timeout(BUILD_RETRY_TIME);
         let (headers, response) = self.open(call).await?;
         let sha256 = announced_sha256(&headers).ok_or_else(|| {
             Error::Integrity("the snapshot has no Repr-Digest with sha-256 to check it by".to_owned())
@@ -188,5 +188,37 @@ struct Hex<'a>(&'a [u8]);
 impl fmt::Display for Hex<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    /// A client of a node that takes two hours for a snapshot.
+    fn client(responds_to_probes: bool) -> Client {
+        let send = move |request: reqwest::Request| {
+            async move {
+                assert!(!request.headers().contains_key("quorate-timeout"));
+                if request.url().path() == "/v1/snapshot" || !responds_to_probes {
+                    tokio::time::sleep(Duration::from_secs(7_200)).await;
+                }
+                let digest = format!("sha-256=:{}=:", "A".repeat(43));
+                let response = http::Response::builder().header("repr-digest", digest);
+                Ok(reqwest::Response::from(response.header("quorate-snapshot-revision", "9").body("").unwrap()))
+            }
+            .boxed()
+        };
+        Client::builder().endpoints(["http://127.0.0.1:1"]).simulated(Arc::new(send)).build().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_download_waits_for_a_large_snapshot_while_the_node_responds() {
+        assert_eq!(client(true).snapshot().await.unwrap().revision, Revision::new(9));
+        assert!(matches!(client(false).snapshot().await, Err(Error::Unavailable { .. })));
     }
 }

@@ -1,15 +1,19 @@
 //! Admin operations on backup targets, and snapshot downloads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::context::Context;
 use super::{Caller, Permit, Request, ServiceError};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::node::{
     ArchiveWindows, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus,
     SnapshotFile,
 };
 use crate::types::NodeId;
+
+/// How long a download waits for a new snapshot by default. The pass that computes its digest has no limit.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The operations on backup targets and snapshots.
 pub(crate) struct BackupService {
@@ -65,13 +69,24 @@ impl BackupService {
         Ok(self.context.node.send_full(name, deadline).await?)
     }
 
-    /// A snapshot file of this moment, and the permit to hold while it is sent.
+    /// A snapshot file of this moment, and the permit to hold while it is sent. The time grows with the store, so the
+    /// request's deadline limits only the authorization.
     pub(crate) async fn snapshot(&self, request: Request<()>) -> Result<(SnapshotFile, Permit), ServiceError> {
+        self.snapshot_by(request, None).await
+    }
+
+    /// Like [`Self::snapshot`], with an optional deadline for building the snapshot.
+    pub(crate) async fn snapshot_by(
+        &self,
+        request: Request<()>,
+        built_by: Option<Instant>,
+    ) -> Result<(SnapshotFile, Permit), ServiceError> {
         let permit = self.context.admission.streams.enter(1)?;
         self.context.authorize_export(&request.caller, request.deadline).await?;
-        let snapshot = self.context.node.streamed_snapshot(request.deadline).await?;
+        let began = clock::now();
+        let snapshot = self.context.node.streamed_snapshot(built_by.unwrap_or(began + BUILD_TIMEOUT)).await?;
         // Authorize again: the snapshot may include writes made after the caller lost the permission.
-        self.context.authorize_export(&request.caller, request.deadline).await?;
+        self.context.authorize_export(&request.caller, request.deadline + (clock::now() - began)).await?;
         Ok((snapshot, permit))
     }
 

@@ -88,7 +88,10 @@ impl Recover {
         let encryption = self.encryption.unlock(&read, writes.then_some(&*self.data_dir))?;
         let opened = match &self.from {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
-            Some(file) => Survivor::open_file(file, &self.data_dir, LogConfig::default()).await,
+            Some(file) => {
+                Survivor::open_file_with(file, &self.data_dir, LogConfig::default(), self.as_new_cluster && self.yes)
+                    .await
+            }
         };
         let survivor = match opened.map_err(Failure::of_recovery)? {
             RecoverySource::Survivor(survivor) => survivor,

@@ -4,7 +4,7 @@
 //! [`StateMachine::open`](super::StateMachine::open) treats an engine without a marker as empty. Queues and buffers take
 //! about 60 MiB for any state size, unless single values have several MiB.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::ops::Bound;
 use std::path::Path;
@@ -348,7 +348,9 @@ struct PendingPointers<'a> {
     /// The engine, once this load has written pointers to it. Until then there are none to look up.
     written_to: Option<&'a dyn Engine>,
     /// The keys are copies, because a record's key keeps its whole block in memory.
-    buffered: BTreeMap<Box<[u8]>, Vec<u8>>,
+    buffered: Vec<(Box<[u8]>, Vec<u8>)>,
+    /// The hash and index of each buffered key. A tree of the keys would miss the CPU cache at every comparison.
+    by_hash: BTreeSet<(u64, usize)>,
     bytes: usize,
     seen: KeyFilter,
 }
@@ -378,8 +380,10 @@ impl PendingPointers<'_> {
     /// Makes a record the newest version of its key, and returns its row.
     fn add<'r>(&mut self, loaded: &'r LocatedRecord, level: Level) -> Result<RecordRow<'r>, LayerError> {
         let (key, change) = (loaded.record.key.as_bytes(), &loaded.record.change);
-        let is_new = self.seen.insert(xxh3_64(key));
-        let buffered = if is_new { None } else { self.buffered.get_mut(&key[..]) };
+        let hash = xxh3_64(key);
+        let is_new = self.seen.insert(hash);
+        let index = if is_new { None } else { self.index_of(hash, key) };
+        let buffered = index.map(|index| &mut self.buffered[index].1);
         let mut chain = match (&buffered, self.written_to) {
             (Some(pointer), _) => Pointer::decode(pointer)?.chain,
             (None, Some(engine)) if !is_new => history::chain_at(engine, key, Revision::new(u64::MAX))?,
@@ -392,13 +396,22 @@ impl PendingPointers<'_> {
             self.bytes -= std::mem::replace(buffered, pointer).len();
         } else {
             self.bytes += key.len() + POINTER_EXTRA_BYTES;
-            self.buffered.insert(key[..].into(), pointer);
+            self.by_hash.insert((hash, self.buffered.len()));
+            self.buffered.push((key[..].into(), pointer));
         }
         Ok(row)
     }
 
+    fn index_of(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        let mut indexes = self.by_hash.range((hash, 0)..=(hash, usize::MAX)).map(|(_, index)| *index);
+        indexes.find(|index| *self.buffered[*index].0 == *key)
+    }
+
+    /// Removes all pointers, and returns them in key order.
     fn take(&mut self) -> impl Iterator<Item = (Box<[u8]>, Vec<u8>)> + use<> {
         self.bytes = 0;
+        self.by_hash.clear();
+        self.buffered.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         std::mem::take(&mut self.buffered).into_iter()
     }
 }

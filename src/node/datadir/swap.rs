@@ -70,6 +70,11 @@ pub(in crate::node) fn is_not_data(dir: &Path, name: &str) -> bool {
         || parts::is_empty_part(dir, name)
 }
 
+/// Whether hard links between the new state and its snapshot survive the swap. An external part gets copies.
+pub(in crate::node) fn keeps_links(dir: &Path) -> bool {
+    !["snapshots", "state"].iter().any(|part| parts::is_external(&dir.join(part)))
+}
+
 /// Removes what a crash left while a swap was prepared, or at its very end.
 pub(in crate::node) fn remove_leftovers(dir: &Path) -> Result<(), DirectoryError> {
     for leftover in names(dir)?.iter().filter(|name| is_leftover(name)) {

@@ -174,7 +174,19 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError`]. Nothing is changed, except that the directory may have been created.
     pub async fn open_file(file: &Path, data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
-        let survey = raft::survey(DataSource::File(file.to_owned()), log.clone()).await?;
+        Self::open_file_with(file, data_dir, log, false).await
+    }
+
+    /// Like [`Self::open_file`]. If the recovery `follows_at_once`, only the header is read here, and the recovery
+    /// verifies the rest.
+    pub(crate) async fn open_file_with(
+        file: &Path,
+        data_dir: &Path,
+        log: LogConfig,
+        follows_at_once: bool,
+    ) -> Result<RecoverySource, RecoverError> {
+        let skipped = follows_at_once.then(|| file.to_owned());
+        let survey = raft::survey_except(DataSource::File(file.to_owned()), skipped, log.clone()).await?;
         let directory = Directory::open(data_dir)?;
         if let Some(swap) = swap::unfinished(data_dir)? {
             return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, swap }));
@@ -274,7 +286,8 @@ impl Survivor {
         let founder = self.founder(options)?;
         let preparation = swap::begin(self.directory.path())?;
         let member_dir = preparation.path();
-        let made = raft::recover_with(&self.survey, &founder, skipped, &member_dir, self.log.clone());
+        let may_link = swap::keeps_links(self.directory.path());
+        let made = raft::recover_with(&self.survey, &founder, skipped, &member_dir, may_link, self.log.clone());
         let made = made.await.inspect_err(|_| {
             // Best effort, to free disk space. The next attempt also removes this folder.
             let _ = std::fs::remove_dir_all(&member_dir);

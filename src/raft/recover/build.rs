@@ -1,7 +1,8 @@
 //! Builds the log, the snapshot and the state store of the recovered cluster's only member.
 //!
 //! The state is built in the engine that the member will start with. The snapshot is written at the same time: loaded
-//! records are copied, and applied records are appended.
+//! records are copied, and applied records are appended. A large state of long values gets a shared snapshot instead,
+//! so that each value is written once. The member replaces it by an independent copy in the background.
 //!
 //! On success, everything is on disk and the snapshot has been verified. The engine's applied marker equals the
 //! snapshot's last entry, or startup would not use the engine. After an error, the directory is unusable.
@@ -15,7 +16,7 @@ use std::thread;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
-use super::source::{OpenSource, blocking, unreadable};
+use super::source::{OpenSource, blocking, unreadable, unusable};
 use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
 use crate::clock;
 use crate::raft::log_store::{LogConfig, LogStore};
@@ -24,7 +25,7 @@ use crate::raft::store::membership::{decode_membership, encode_membership};
 use crate::raft::store::snapshot_store::{file_name, file_name_at};
 use crate::raft::store::startup::load_from;
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
-use crate::state::snapshot::{self, Draft, SnapshotMeta, SnapshotReader, SnapshotSummary};
+use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotReader, SnapshotSummary};
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
 use crate::storage::{self, Values as _};
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -54,24 +55,26 @@ pub async fn recover(
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    recover_with(survey, initial_member, Some(skipped), into, config).await
+    recover_with(survey, initial_member, Some(skipped), into, true, config).await
 }
 
-/// Like [`recover`]. Without `skipped`, revisions continue above all that clients can have seen.
+/// Like [`recover`]. Without `skipped`, revisions continue above all that clients can have seen. Without
+/// `may_link`, the new snapshot is always self-contained.
 pub(crate) async fn recover_with(
     survey: &Survey,
     initial_member: &InitialMember,
     skipped: Option<u64>,
     into: &Path,
+    may_link: bool,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    // The survey has verified the snapshot, and loading verifies it again.
+    // Loading verifies the snapshot.
     let verified = survey.snapshot.as_ref().map(|file| file.path.clone());
     let source = OpenSource::open(&survey.source, verified, config.clone()).await?;
     if source.last != survey.last {
         return Err(RecoverError::Changed);
     }
-    let (mut machine, draft) = load_initial_state(&source, into).await?;
+    let (mut machine, draft) = load_initial_state(&source, into, may_link).await?;
     source.each_entry(|entry| replay(&mut machine, entry)).await?;
     drop(source);
     let position = LogPosition { term: survey.term.next(), leader: initial_member.id, index: survey.last.index.next() };
@@ -212,7 +215,11 @@ fn joined<T>(thread: thread::Result<T>) -> T {
 }
 
 /// Loads the source's snapshot, if any, and copies its records into a draft of the new snapshot.
-async fn load_initial_state(source: &OpenSource, into: &Path) -> Result<(StateMachine, Draft), RecoverError> {
+async fn load_initial_state(
+    source: &OpenSource,
+    into: &Path,
+    may_link: bool,
+) -> Result<(StateMachine, Draft), RecoverError> {
     let (generations, mut draft) = (Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
     let snapshot = source.snapshot.clone();
     let loaded = blocking(move || {
@@ -222,9 +229,17 @@ async fn load_initial_state(source: &OpenSource, into: &Path) -> Result<(StateMa
         let Some(snapshot) = snapshot else {
             return Ok((StateMachine::open(generation, config)?, draft));
         };
-        let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
-        reader.copy_to(draft);
-        let machine = load_from(generation, &mut reader, None, &config)?.machine;
+        let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_unused_sha256();
+        reader.copy_to(draft.unless_shareable(may_link));
+        let machine = match load_from(generation, &mut reader, None, &config) {
+            Err(LoadError::Records(error)) if !matches!(error, snapshot::SnapshotError::Io { .. }) => {
+                return Err(unusable(snapshot.path(), error.into()));
+            }
+            Err(LoadError::Records(error)) => {
+                return Err(RecoverError::io("load", snapshot.path())(std::io::Error::other(error)));
+            }
+            loaded => loaded?.machine,
+        };
         draft = reader.into_draft().expect("the loaded snapshot was read to its end");
         Ok((machine, draft))
     });
@@ -303,12 +318,30 @@ fn write_snapshot(
     cluster: ClusterId,
     keys: impl FnOnce() -> Result<u64, storage::Error>,
 ) -> Result<SnapshotSummary, RecoverError> {
+    let meta = SnapshotMeta::of(cluster, pinned.applied(), clock::wall());
+    let path = folder.join(file_name(&meta));
+    if draft.is_abandoned() {
+        drop(draft);
+        return write_shared(pinned, &meta, &path, keys()?);
+    }
     for record in pinned.records_from(draft.next_revision()) {
         draft.push::<storage::Error>(&record?)?;
     }
-    let meta = SnapshotMeta::of(cluster, pinned.applied(), clock::wall());
-    let path = folder.join(file_name(&meta));
     Ok(draft.finish_with::<storage::Error>(&path, &meta, keys()?, SnapshotReader::without_sha256)?)
+}
+
+/// Writes a snapshot that links the state's value files, or a full one if they can't be linked.
+fn write_shared(
+    pinned: &PinnedState,
+    meta: &SnapshotMeta,
+    path: &Path,
+    keys: u64,
+) -> Result<SnapshotSummary, RecoverError> {
+    // No temporary name is needed, because the whole directory is not in use yet.
+    Ok(match SharedWriter::begin(pinned, meta, path, None) {
+        Ok(writer) => writer.write(|_| Ok(()))?.0,
+        Err(_) => snapshot::write(path, meta, keys, pinned.records())?,
+    })
 }
 
 /// Creates a log that starts after `position`, in which its leader has voted for itself in that term.

@@ -41,6 +41,7 @@ use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallT
 pub use build::{begin_snapshot, create_cluster, first_engine, recover};
 pub(crate) use build::{create_cluster_of, recover_with};
 pub use source::survey;
+pub(crate) use source::survey_except;
 
 /// Where the data comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -33,7 +33,16 @@ pub(super) struct OpenSource {
 /// # Errors
 /// [`RecoverError`].
 pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, RecoverError> {
-    let opened = OpenSource::open(&source, None, config).await?;
+    survey_except(source, None, config).await
+}
+
+/// Like [`survey`], but reads only the header of the snapshot file `skipped`. A recovery verifies it while it loads it.
+pub(crate) async fn survey_except(
+    source: DataSource,
+    skipped: Option<PathBuf>,
+    config: LogConfig,
+) -> Result<Survey, RecoverError> {
+    let opened = OpenSource::open(&source, skipped, config).await?;
     let mut committed = opened.snapshot.as_ref().and_then(|file| file.meta().position);
     let mut term = opened.last.term;
     if let Some(log) = &opened.log {
@@ -63,7 +72,7 @@ pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, Rec
     })
 }
 
-fn unusable(path: &Path, error: SnapshotStoreError) -> RecoverError {
+pub(super) fn unusable(path: &Path, error: SnapshotStoreError) -> RecoverError {
     match error {
         SnapshotStoreError::File(SnapshotError::Io { source, .. }) => RecoverError::io("read", path)(source),
         source => RecoverError::Snapshot { path: path.to_owned(), source },

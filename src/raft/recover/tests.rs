@@ -13,7 +13,9 @@ use tempfile::TempDir;
 use self::fixture::{OLD, StoppedMember, TERM, VOTED, leave, log_id, lose_end, member, put, snapshot};
 use super::*;
 use crate::clock;
+use crate::encryption::{self, Keyring};
 use crate::raft::{Fatal, LogConfig, OpenError, RaftConfig, RaftIdentity, RaftNode};
+use crate::state::Level;
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
 use crate::types::Key;
@@ -286,5 +288,42 @@ async fn the_old_cluster_can_not_be_opened_with_the_new_data_or_the_other_way_ro
     for (data, cluster) in [(into.path(), OLD), (dir.path(), NEW)] {
         let refused = open(data, cluster).await.map(drop).unwrap_err().to_string();
         assert!(refused.contains("the snapshot is from cluster"), "{refused}");
+    }
+}
+
+#[tokio::test]
+async fn long_values_are_written_once_if_the_format_level_has_shared_snapshots() {
+    let shared = Level::SHARED_SNAPSHOTS;
+    for (level, is_encrypted, skipped) in [(shared, false, 0), (shared, true, 1_000), (Level::VALUE_FILES, false, 0)] {
+        let (dir, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        if is_encrypted {
+            encryption::unlock(into.path(), Keyring::ephemeral());
+        }
+        let file = fixture::snapshot_of_long_values(dir.path(), level, 20).path().to_owned();
+        let surveyed = survey(DataSource::File(file), LogConfig::default()).await.unwrap();
+        let made = recover(&surveyed, &initial_member(), skipped, into.path(), LogConfig::default()).await.unwrap();
+        assert_eq!((made.keys, made.snapshot_bytes < 10_000), (20, level == shared));
+        // The snapshot alone is enough for another recovery.
+        let source = DataSource::File(into.path().join("snapshots/3-22.snapshot"));
+        let (again, made_again) = recover_new(&survey(source, LogConfig::default()).await.unwrap(), 0).await;
+        assert_serves(again.path(), &made_again, 20).await;
+        assert_serves(into.path(), &made, 20).await;
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_the_survey_has_skipped_is_verified_while_it_is_loaded() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = fixture::snapshot_of_long_values(dir.path(), Level::NEWEST, 20).path().to_owned();
+    let whole = fs::read(&file).unwrap();
+    let mut wrong_etcd_digest = whole.clone();
+    wrong_etcd_digest.resize(whole.len().next_multiple_of(512) + 32, 0);
+    corrupt(&file);
+    for bytes in [fs::read(&file).unwrap(), whole[..whole.len() - 1].to_vec(), wrong_etcd_digest] {
+        fs::write(&file, bytes).unwrap();
+        let (source, into) = (DataSource::File(file.clone()), tempfile::tempdir().unwrap());
+        let surveyed = survey_except(source, Some(file.clone()), LogConfig::default()).await.unwrap();
+        let refused = recover(&surveyed, &initial_member(), 0, into.path(), LogConfig::default()).await.unwrap_err();
+        assert!(matches!(refused, RecoverError::Snapshot { .. }) && refused.is_damage(), "{refused}");
     }
 }

@@ -118,6 +118,9 @@ pub(in crate::raft) enum Request {
     WatchLeader { hold_ms: u64 },
     /// Asks a voter to withhold its vote for a fixed time, so that the leader holds a read lease.
     LeasePromise { leader: Vote },
+    /// Announces the export of a shared snapshot, whose length and SHA-256 are not known yet. The offer has an
+    /// estimated length, and a `Fingerprint::Header`. [`Self::SnapshotEnd`] has the length. From format level 10 on.
+    SnapshotStreamBegin(SnapshotOffer),
 }
 
 impl Request {
@@ -165,12 +168,13 @@ pub(in crate::raft) struct SnapshotOffer {
 /// A piece of a snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct SnapshotPart {
-    /// The SHA-256 of the whole file, which identifies it.
+    /// The SHA-256 in the offer, which identifies the file.
     pub(in crate::raft) sha256: [u8; 32],
     /// The part's offset in the file.
     pub(in crate::raft) offset: u64,
     /// CRC-32C of the bytes.
     pub(in crate::raft) crc: u32,
+    #[serde(deserialize_with = "shared::bytes")]
     pub(in crate::raft) bytes: Bytes,
 }
 
@@ -562,6 +566,14 @@ mod tests {
         for (name, response) in responses {
             assert_eq!(format!("{:?}", decode_response(&stored[name]).unwrap()), format!("{response:?}"), "{name}");
         }
+    }
+
+    #[test]
+    fn the_bytes_of_a_stream_announcement_differ_from_those_for_a_file_only_in_the_variant() {
+        let offer = SnapshotOffer { vote: vote(), meta: SnapshotMeta::default(), file_bytes: 300, sha256: [7; 32] };
+        let file = encode_request(ENVELOPE, &Request::SnapshotBegin(offer.clone())).unwrap();
+        let stream = encode_request(ENVELOPE, &Request::SnapshotStreamBegin(offer)).unwrap();
+        assert_eq!(stream, [&file[..5], &[14], &file[6..]].concat());
     }
 
     #[test]

@@ -155,6 +155,7 @@ impl PeerServer {
                 Response::TransferLeader(result.map_err(|error| error.to_string()))
             }
             Request::SnapshotBegin(offer) => Box::pin(self.begin_snapshot(offer)).await?,
+            Request::SnapshotStreamBegin(offer) => Box::pin(self.begin_snapshot_stream(offer)).await?,
             Request::SnapshotPart(part) => {
                 self.leadership.heard();
                 self.state.snapshots.disk.check_snapshot(self.state.snapshots.dir(), 0)?;

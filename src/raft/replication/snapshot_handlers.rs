@@ -10,10 +10,10 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::messages::{Response, SnapshotOffer};
 use super::server::PeerServer;
-use super::snapshot_transfer::{ReceivedFile, Receiver};
+use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
 use crate::host;
 use crate::raft::background;
-use crate::raft::store::snapshot_store::SnapshotStore;
+use crate::raft::store::snapshot_store::{Fingerprint, SnapshotStore};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{Snapshot, TypeConfig};
 use crate::types::LogPosition;
@@ -29,10 +29,27 @@ impl PeerServer {
         if self.has_applied(&offer) {
             return Ok(Response::SnapshotProgress { received: offer.file_bytes });
         }
-        let snapshots = &self.state.snapshots;
-        self.leadership.note_disk_check(snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes))?;
+        self.check_space(&offer)?;
         let received = self.receiver.lock().await.begin(offer).await.map_err(io::Error::other)?;
         Ok(Response::SnapshotProgress { received })
+    }
+
+    pub(super) async fn begin_snapshot_stream(&self, offer: SnapshotOffer) -> io::Result<Response> {
+        // Locked first, so that an installation in progress is awaited and not repeated.
+        let mut receiver = self.receiver.lock().await;
+        if self.has_applied(&offer) {
+            return Ok(Response::SnapshotProgress { received: ALREADY_APPLIED });
+        }
+        // The space that the load has taken so far must not be demanded again. Each part checks the disk reserve.
+        if !receiver.is_receiving(&offer) {
+            self.check_space(&offer)?;
+        }
+        Ok(Response::SnapshotProgress { received: receiver.begin_stream(offer).await.map_err(io::Error::other)? })
+    }
+
+    fn check_space(&self, offer: &SnapshotOffer) -> io::Result<()> {
+        let snapshots = &self.state.snapshots;
+        self.leadership.note_disk_check(snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes))
     }
 
     /// When this returns, the snapshot's state is durable here, which the leader relies on. The log is synced because
@@ -71,15 +88,16 @@ async fn install(
     mut receiver: OwnedMutexGuard<Receiver>,
     offer: SnapshotOffer,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let ReceivedFile { path: incoming, preload } = receiver.end(&offer).await.map_err(io::Error::other)?;
+    let ReceivedFile { path: incoming, fingerprint, preload } = receiver.end(&offer).await.map_err(io::Error::other)?;
     let preloaded = match preload {
         Some(preload) => preload.finish().await,
         None => None,
     };
-    let (path, sha256, is_preloaded) = (incoming.clone(), offer.sha256, preloaded.is_some());
-    let adopt = move || match preloaded {
-        Some(state) => snapshots.adopt_preloaded(&path, sha256, state),
-        None => snapshots.adopt_copy(&path, sha256),
+    let (path, is_preloaded) = (incoming.clone(), preloaded.is_some());
+    let adopt = move || match (preloaded, fingerprint) {
+        (Some(state), _) => snapshots.adopt_preloaded(&path, fingerprint, state),
+        (None, Fingerprint::File(sha256)) => snapshots.adopt_copy(&path, sha256),
+        (None, Fingerprint::Header(_)) => snapshots.verify_and_adopt(&path, fingerprint),
     };
     let handle = match background::run("snapshot-check", adopt).await? {
         Ok(handle) => handle,

@@ -1,12 +1,12 @@
 //! Verifies and loads a snapshot while it is received from the leader.
 //!
 //! The records go to a temporary directory that startup never opens. It becomes a generation only when Raft installs
-//! the snapshot, after the whole file has matched the leader's SHA-256. Until then, the current state is untouched.
+//! the snapshot, after the whole file is verified as the announced one. Until then, the current state is untouched.
 //!
 //! This is only an optimization. If it fails for any reason, the complete file is verified and loaded as usual. A
 //! simulation has no thread that could wait for the file, so it always does that.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::generations::{Generations, TemporaryState};
+use super::snapshot_store::Fingerprint;
 use super::startup::StartedMachine;
 use crate::encryption::DataFile;
 use crate::host;
@@ -24,6 +25,28 @@ use crate::state::snapshot::{SnapshotError, SnapshotReader, SnapshotSummary};
 use crate::state::{self, LoadError, StateConfig, StateMachine};
 use crate::storage::growing_file::GrowingFile;
 use crate::storage::{self, Values};
+
+/// The loaded part of the file is evicted from the page cache after each this many bytes.
+const EVICT_EVERY_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Evicts what it has read from the page cache. The file is not read again, and would displace the new state's values.
+struct EvictingReader<R> {
+    stream: R,
+    file: Arc<DataFile>,
+    at: u64,
+    evicted: u64,
+}
+
+impl<R: Read> Read for EvictingReader<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.at - self.evicted >= EVICT_EVERY_BYTES {
+            // This evicts only clean pages, so it starts at the beginning each time.
+            self.file.write_back(0..self.at);
+            self.evicted = self.at;
+        }
+        self.stream.read(out).inspect(|len| self.at += *len as u64)
+    }
+}
 
 /// Starts the preloads of one node.
 pub(in crate::raft) struct Preloader {
@@ -63,14 +86,15 @@ impl Preloader {
         })
     }
 
-    /// Starts to load a file that was announced with this length and SHA-256.
-    pub(in crate::raft) fn start(&self, file: &Arc<DataFile>, file_bytes: u64, sha256: [u8; 32]) -> Preload {
+    /// Starts to load a file that was announced with this fingerprint.
+    pub(in crate::raft) fn start(&self, file: &Arc<DataFile>, announced: Fingerprint) -> Preload {
         let ((growing, stream), (loaded, result)) = (GrowingFile::pair(), oneshot::channel());
         let (generations, shutdown, abort) =
             (Arc::clone(&self.generations), self.shutdown.clone(), growing.abort_guard());
+        let stream = EvictingReader { stream, file: Arc::clone(file), at: 0, evicted: 0 };
         let work = move || {
             let mut generations = generations.lock();
-            match load(generations.as_ref()?, stream, (file_bytes, sha256)) {
+            match load(generations.as_ref()?, stream, announced) {
                 // If the transfer is gone, the state is removed here.
                 Ok(state) => return loaded.send(state).ok(),
                 Err(LoadError::Engine(error)) => {
@@ -97,9 +121,12 @@ impl Preloader {
 fn load(
     generations: &Generations,
     stream: impl Read,
-    announced: (u64, [u8; 32]),
+    announced: Fingerprint,
 ) -> Result<PreloadedState, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::from_stream(stream).map_err(LoadError::Records)?;
+    if matches!(announced, Fingerprint::Header(_)) {
+        reader = reader.without_sha256();
+    }
     let (directory, engine) = generations.open_temporary()?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
     let filled = state::fill_from(&*engine, &mut reader);
@@ -109,10 +136,7 @@ fn load(
     flushed?;
     filled?;
     let summary = reader.finish().map_err(LoadError::Records)?;
-    if (summary.file_bytes, summary.sha256) != announced {
-        let what = "the file is not the announced one".into();
-        return Err(LoadError::Records(SnapshotError::Damaged { at_byte: 0, what }));
-    }
+    announced.check(&summary.meta, summary.sha256).map_err(LoadError::Records)?;
     Ok(PreloadedState { directory, summary })
 }
 

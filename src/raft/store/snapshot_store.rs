@@ -16,6 +16,9 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 pub(crate) use self::export::ExportReader;
+pub(in crate::raft) use self::export::Fingerprint;
+#[cfg(test)]
+pub(in crate::raft) use self::export::header_sha256;
 pub(in crate::raft) use self::sharing::SnapshotSizes;
 use self::sharing::{LinkedFolder, Sharing};
 use super::copy_marker::CopyMarker;
@@ -127,6 +130,9 @@ struct SnapshotFile {
     /// `None` if the file is self-contained.
     folder: Option<LinkedFolder>,
     sha256: OnceLock<[u8; 32]>,
+    estimated_value_bytes: OnceLock<Option<u64>>,
+    /// The length of a shared snapshot's export, once it was read to its end.
+    exported_bytes: OnceLock<u64>,
     corrupt: AtomicBool,
     /// Whether the next snapshot replaces it even at the same log position.
     outgrown: AtomicBool,
@@ -170,6 +176,8 @@ impl SnapshotHandle {
             file_bytes,
             folder,
             sha256,
+            estimated_value_bytes: OnceLock::new(),
+            exported_bytes: OnceLock::new(),
             corrupt,
             outgrown,
             preloaded,
@@ -206,7 +214,8 @@ impl SnapshotHandle {
     /// # Errors
     /// The file is corrupt or can't be read.
     pub(in crate::raft) fn verify_again(&self) -> Result<(), SnapshotError> {
-        snapshot::verify(&self.0.path).map(drop).inspect_err(|error| self.mark_corrupt(error))
+        let verified = SnapshotReader::open(&self.0.path).and_then(|reader| reader.without_unused_sha256().finish());
+        verified.map(drop).inspect_err(|error| self.mark_corrupt(error))
     }
 
     /// Marks the file as corrupt, so that it is skipped from now on.
@@ -461,8 +470,17 @@ impl SnapshotStore {
     /// # Errors
     /// The file is corrupt, belongs to another cluster, or does not match the announced digest.
     pub fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
+        self.verify_and_adopt(incoming, Fingerprint::File(sha256))
+    }
+
+    /// Like [`Self::adopt`], for either kind of announcement.
+    pub(in crate::raft) fn verify_and_adopt(
+        &self,
+        incoming: &Path,
+        announced: Fingerprint,
+    ) -> Result<SnapshotHandle, SnapshotStoreError> {
         let summary = snapshot::verify(incoming)?;
-        self.adopt_with(incoming, summary.meta, (summary.file_bytes, summary.sha256), sha256)
+        self.adopt_with(incoming, summary.meta, (summary.file_bytes, summary.sha256), announced)
     }
 
     /// Like [`Self::adopt`], for the copy of a file that a member has verified. The same SHA-256 proves it valid, so
@@ -473,18 +491,23 @@ impl SnapshotStore {
         sha256: [u8; 32],
     ) -> Result<SnapshotHandle, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
-        self.adopt_with(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
+        self.adopt_with(
+            incoming,
+            snapshot::inspect(incoming)?,
+            digest_of(incoming).map_err(io)?,
+            Fingerprint::File(sha256),
+        )
     }
 
     /// Like [`Self::adopt`], for a file that was verified while it was loaded. The handle holds the loaded state.
     pub(in crate::raft) fn adopt_preloaded(
         &self,
         incoming: &Path,
-        sha256: [u8; 32],
+        announced: Fingerprint,
         state: PreloadedState,
     ) -> Result<SnapshotHandle, SnapshotStoreError> {
         let found = state.summary();
-        let handle = self.adopt_with(incoming, found.meta.clone(), (found.file_bytes, found.sha256), sha256)?;
+        let handle = self.adopt_with(incoming, found.meta.clone(), (found.file_bytes, found.sha256), announced)?;
         *handle.0.preloaded.lock() = Some(state);
         Ok(handle)
     }
@@ -528,14 +551,12 @@ impl SnapshotStore {
         incoming: &Path,
         meta: snapshot::SnapshotMeta,
         (file_bytes, sha256): (u64, [u8; 32]),
-        announced: [u8; 32],
+        announced: Fingerprint,
     ) -> Result<SnapshotHandle, SnapshotStoreError> {
-        if sha256 != announced {
-            return Err(SnapshotError::Damaged { at_byte: 0, what: "the file is not the announced one".into() }.into());
-        }
+        let sha256 = announced.check(&meta, sha256)?;
         let path = self.dir.join(file_name(&meta));
         // Check the cluster id before the rename. Under a final name, another cluster's file would prevent startup.
-        let handle = SnapshotHandle::new(path.clone(), meta, None, file_bytes, Some(sha256), self.cluster)?;
+        let handle = SnapshotHandle::new(path.clone(), meta, None, file_bytes, sha256, self.cluster)?;
         let io = |source| SnapshotStoreError::Dir { path: path.display().to_string(), source };
         self.copy_marker.set(handle.meta().position.unwrap_or_default().index).map_err(io)?;
         std::fs::rename(incoming, &path).map_err(io)?;

@@ -24,9 +24,10 @@ use super::totals::{RecordOrder, RecordTotals};
 use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
-use crate::state::VersionedRecord;
 use crate::state::backup_targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
 use crate::state::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
+use crate::state::rows::{FILE_VALUE_BYTES_MIN, ShallowRecord};
+use crate::state::{Change, VersionedRecord};
 use crate::types::Revision;
 
 /// The bytes reserved in the header for the membership and all short fields. That is ample for one member.
@@ -39,6 +40,9 @@ const HEADER_RESERVED_BYTES: usize =
 const _: () =
     assert!(PREAMBLE_BYTES + MEMBERSHIP_RESERVED_BYTES + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX <= HEADER_BYTES_MAX);
 const _: () = assert!(HEADER_RESERVED_BYTES <= BLOCK_BYTES_MAX, "the padding is one block");
+
+/// Fewer bytes of long values than this are copied in any case.
+const SHAREABLE_BYTES_MIN: u64 = if cfg!(test) { 256 * 1024 } else { 32 * 1024 * 1024 };
 
 /// A snapshot file that is being written. Dropping it before it is finished removes the file.
 pub struct Draft {
@@ -57,6 +61,15 @@ pub struct Draft {
     section: u16,
     totals: RecordTotals,
     copied: Box<CopiedBlocks>,
+    /// `None` if the draft is never abandoned.
+    seen: Option<PayloadBytes>,
+}
+
+/// The bytes of the source's records so far.
+#[derive(Default)]
+struct PayloadBytes {
+    all: u64,
+    long_values: u64,
 }
 
 /// The blocks copied from another file. Their records were verified during the copy, so the read-back only hashes them.
@@ -91,7 +104,32 @@ impl Draft {
                 digest: Xxh3::new(),
                 totals: RecordTotals::new(RecordOrder::Revision),
             }),
+            seen: None,
         })
+    }
+
+    /// Stops the copy once the source turns out to be large, and to consist mostly of long values. A shared snapshot
+    /// does not write those a second time. The owner must check [`Self::is_abandoned`].
+    pub(crate) fn unless_shareable(mut self, may_link: bool) -> Self {
+        self.seen = may_link.then(PayloadBytes::default);
+        self
+    }
+
+    /// Whether the copy has stopped. The draft can then only be dropped.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.seen.as_ref().is_some_and(|seen| seen.long_values >= SHAREABLE_BYTES_MIN.max(seen.all / 4 * 3))
+    }
+
+    /// Counts a record of the source.
+    pub(super) fn count(&mut self, ShallowRecord { record, file_ref }: &ShallowRecord) {
+        let is_abandoned = self.is_abandoned();
+        let Some(seen) = self.seen.as_mut().filter(|_| !is_abandoned) else { return };
+        let referenced = file_ref.map_or(0, |file_ref| u64::from(file_ref.location.len));
+        seen.all += record.payload_len() as u64 + referenced;
+        seen.long_values += match &record.change {
+            Change::Put { value, .. } if value.len() >= FILE_VALUE_BYTES_MIN => value.len() as u64,
+            Change::Put { .. } | Change::Delete => referenced,
+        };
     }
 
     /// Copies a block of user records from another file. [`Self::resume`] supplies the totals of its records.

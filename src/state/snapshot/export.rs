@@ -1,7 +1,8 @@
 //! Streams a snapshot in its self-contained form, for everything that leaves the node.
 //!
-//! The export of a shared snapshot is never stored. The same program produces the same bytes each time, so a first
-//! pass can compute the length and SHA-256 that a transfer announces. Every value is verified in each pass.
+//! The export of a shared snapshot is never stored. The same program produces the same bytes each time, so a transfer
+//! can resume, and a first pass can compute the length and SHA-256 that a download announces. Every value is verified
+//! in each pass.
 
 use std::convert::Infallible;
 use std::io::{self, Read};

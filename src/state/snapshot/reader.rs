@@ -23,8 +23,8 @@ use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
 use crate::codec::sha256::Sha256;
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
-use crate::state::VersionedRecord;
 use crate::state::rows::{LocatedRecord, ShallowRecord};
+use crate::state::{Level, VersionedRecord};
 use crate::storage::{self, SharedValues};
 
 /// The size of the read buffer. It is smaller than a block of records, so that most of a block bypasses it, and no
@@ -41,9 +41,8 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     meta: SnapshotMeta,
     /// `None` if the snapshot is self-contained.
     folder: Option<ValueFolder>,
-    /// The files in that folder, if the snapshot's path is known, and the bytes read from them.
+    /// The files in that folder, if the snapshot's path is known.
     values: Option<Box<SharedValues>>,
-    value_bytes_read: u64,
     decompressor: Decompressor<'static>,
     /// A reusable buffer for the compressed block.
     stored: Vec<u8>,
@@ -82,6 +81,12 @@ impl SnapshotReader {
         reader.values = reader.folder.map(|folder| Box::new(SharedValues::new(folder.path(path, &reader.meta))));
         Ok(reader)
     }
+
+    /// Like [`Self::without_sha256`], but still verifies the digest that ends a file from `etcdctl snapshot save`.
+    pub(crate) fn without_unused_sha256(self) -> Self {
+        let has_none = self.source.stream.get_ref().size().is_ok_and(|bytes| bytes % super::ETCD_SECTOR_BYTES != 32);
+        if has_none { self.without_sha256() } else { self }
+    }
 }
 
 impl<R: Read> SnapshotReader<R> {
@@ -100,7 +105,6 @@ impl<R: Read> SnapshotReader<R> {
             meta,
             folder,
             values: None,
-            value_bytes_read: 0,
             decompressor,
             stored: Vec::new(),
             block: OpenBlock::default(),
@@ -147,11 +151,6 @@ impl<R: Read> SnapshotReader<R> {
     /// The folder of value files, if the snapshot is shared.
     pub(crate) fn value_folder(&self) -> Option<ValueFolder> {
         self.folder
-    }
-
-    /// Bytes of the file and of referenced values that were read so far.
-    pub(crate) fn total_bytes_read(&self) -> u64 {
-        self.source.at + self.value_bytes_read
     }
 
     /// Whether the blocks are valid in a new, self-contained file.
@@ -231,7 +230,6 @@ impl<R: Read> SnapshotReader<R> {
             let why = "its values are in a folder beside it; give it by its path, or use 'quorate snapshot save'";
             return Err(self.source.failed(io::Error::other(why)));
         };
-        self.value_bytes_read += file_ref.location.stored_bytes();
         match resolve(values, shallow) {
             Ok(record) => Ok(Some(LocatedRecord { record, hash, file_ref: Some(file_ref) })),
             Err(storage::Error::Io { action, source }) => Err(SnapshotError::Io { action, source }),
@@ -273,6 +271,10 @@ impl<R: Read> SnapshotReader<R> {
             .totals
             .add_hashed(record, shallow.hash())
             .map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
+        if let Some(draft) = self.draft.as_mut().filter(|_| self.meta.targets.extended.level >= Level::SHARED_SNAPSHOTS)
+        {
+            draft.count(&shallow);
+        }
         Ok(Some((shallow, hash)))
     }
 
@@ -333,7 +335,7 @@ impl<R: Read> SnapshotReader<R> {
         body: &Bytes,
     ) -> Result<(), SnapshotError> {
         let is_wanted = self.has_copyable_blocks() && head.section == SECTION_RECORDS;
-        let Some(draft) = self.draft.as_mut().filter(|_| is_wanted) else {
+        let Some(draft) = self.draft.as_mut().filter(|draft| is_wanted && !draft.is_abandoned()) else {
             return Ok(());
         };
         let stored = if head.flags & FLAG_ZSTD == 0 { body } else { &self.stored[..] };

@@ -41,10 +41,11 @@ impl OverlappedRestore {
         fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
         let preparation = swap::begin(directory.0.path())?;
         let (member_dir, (snapshot, mut stream)) = (preparation.path(), GrowingFile::pair());
+        let may_link = swap::keeps_links(directory.0.path());
         let loading = tokio::task::spawn_blocking(move || {
             // The stream is empty if an earlier attempt has already downloaded the snapshot.
             stream.fill_buf().ok()?;
-            let loaded = load(stream, cluster, &stage, &member_dir);
+            let loaded = load(stream, cluster, &stage, &member_dir, may_link);
             loaded.inspect_err(|error| tracing::debug!(%error, "stopped loading the snapshot during its download")).ok()
         });
         Ok((Self { directory, preparation, loading, abort: snapshot.abort_guard() }, snapshot))
@@ -108,6 +109,7 @@ fn load(
     cluster: ClusterId,
     stage: &Path,
     member_dir: &Path,
+    may_link: bool,
 ) -> Result<(StateMachine, Draft), RestoreError> {
     let unreadable =
         |error| RebuildError::Snapshot { path: stage.to_owned(), source: Box::new(LoadError::Records(error)) };
@@ -115,6 +117,7 @@ fn load(
     let (folder, draft) = (raft::first_engine(member_dir)?, raft::begin_snapshot(member_dir)?);
     let (engine, config) = BuildMemory::AMPLE.open_engine(&folder)?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
-    let (machine, draft) = rebuild::load_from(engine, config, cluster, (reader, stage), Some(draft))?;
+    let (machine, draft) =
+        rebuild::load_from(engine, config, cluster, (reader, stage), Some(draft.unless_shareable(may_link)))?;
     Ok((machine, draft.expect("the snapshot was read to its end")))
 }

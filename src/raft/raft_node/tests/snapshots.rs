@@ -139,6 +139,38 @@ async fn an_interrupted_transfer_resumes() {
     cluster.stop_all().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_transfer_of_a_shared_snapshot_resumes_after_a_restart() {
+    let mut cluster = Cluster::start_limited(3, 3 * 1024 * 1024, 2 * 1024 * 1024, steady()).await;
+    let (leader, lagging) = (cluster.leader().await, cluster.follower().await);
+    let (node, operation) = (cluster.node(leader), Operation::Raise(crate::state::Level::SHARED_SNAPSHOTS));
+    let raise = Command { principal: Principal::System, operation, ..put("k", "") };
+    node.submit(raise, soon(20_000)).await.unwrap().unwrap();
+    cluster.stop(lagging).await;
+    let value: Vec<u8> = (0..28_000_u32).flat_map(|at| Sha256::digest(at.to_le_bytes())).collect();
+    for key in ["a", "b"] {
+        node.submit(put(key, value.clone()), soon(20_000)).await.unwrap().unwrap();
+    }
+    until("the values are in files", || node.reader().pin().request_checkpoint().is_none()).await;
+    let file = node.snapshot(soon(20_000)).await.unwrap();
+    assert!(file.is_shared());
+    purge(&node, &file).await;
+
+    cluster.network.cut(&address(leader), &address(lagging));
+    cluster.open(lagging).await;
+    cluster.gate(lagging).hold_after(Channel::Snapshot, 16);
+    cluster.network.heal(&address(leader), &address(lagging));
+    until("half of the parts have arrived", || cluster.gate(lagging).calls(Channel::Snapshot) >= 15).await;
+    cluster.network.cut(&address(leader), &address(lagging));
+    cluster.gate(lagging).release();
+    cluster.stop(lagging).await;
+    cluster.network.heal(&address(leader), &address(lagging));
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
+    assert!(cluster.gate(lagging).calls(Channel::Snapshot) < 28, "the whole file has 28 parts");
+    cluster.stop_all().await;
+}
+
 /// The inodes of the state directories of a member whose names end with `suffix`.
 fn states(cluster: &Cluster, id: u64, suffix: &str) -> Vec<u64> {
     let entries = std::fs::read_dir(cluster.config(id).data_dir.join("state")).unwrap().map(Result::unwrap);

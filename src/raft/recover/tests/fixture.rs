@@ -14,7 +14,7 @@ use crate::raft::store::membership::encode_membership;
 use crate::raft::store::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
 use crate::state::command::{Command, Operation};
-use crate::state::{Batch, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use crate::state::{Batch, Level, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;
 use crate::types::{ClusterId, Key, LeaseId, LogPosition, Member, NodeId, Term, WallTime};
 
@@ -123,4 +123,22 @@ pub(crate) fn snapshot(dir: &Path, cluster: ClusterId, last: u64, voters: u64) -
         }
     }
     SnapshotStore::open(dir, cluster).unwrap().write(&machine.pin()).unwrap()
+}
+
+/// Like [`snapshot`], at this format level and with values of 32 KiB that don't compress.
+pub(crate) fn snapshot_of_long_values(dir: &Path, level: Level, keys: u64) -> SnapshotHandle {
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+    let stored = StoredMembership::new(Some(log_id(0)), membership(3));
+    machine.apply_membership(log_id(0).into(), encode_membership(&stored));
+    let puts = (1..=keys).map(|index| {
+        let (key, mut value) = (Key::new(format!("key-{index}")).unwrap(), vec![0_u8; 32 * 1024]);
+        rand::fill(&mut value[..]);
+        let success = vec![TxnOp::Put { key, value: value.into(), lease: LeaseId::ZERO }];
+        Operation::Txn(Txn { success, ..Txn::default() })
+    });
+    for (index, operation) in (1..).zip([Operation::Raise(level)].into_iter().chain(puts)) {
+        let command = Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
+        assert!(machine.apply_entry(log_id(index).into(), &[command]).unwrap()[0].is_ok());
+    }
+    SnapshotStore::open(dir, OLD).unwrap().write(&machine.pin()).unwrap()
 }

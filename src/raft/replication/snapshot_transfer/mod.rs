@@ -7,7 +7,8 @@
 //! - All transfers of a node share one bandwidth limit.
 //! - Parts use their own channel, and are read, checksummed and written off the serving threads.
 //! - The receiver loads the file while it arrives (`store::preload`).
-//! - A file is installed only if its SHA-256 matches that of the file the sender verified.
+//! - A file is installed only if its SHA-256 matches that of the file the sender verified. A shared snapshot is
+//!   announced by its header instead, and the receiver verifies every record against the state hash in that header.
 //!
 //! Parts are not compressed, because the file already consists of zstd frames (`state::snapshot`). The test
 //! `a_part_does_not_shrink_by_compressing_it_once_more` checks that.
@@ -26,6 +27,9 @@ pub(in crate::raft) use sender::send;
 use throttle::Throttle;
 
 use crate::raft::integrity::Integrity;
+
+/// The progress that a member reports for a stream whose entries it has already applied.
+pub(in crate::raft) const ALREADY_APPLIED: u64 = u64::MAX;
 
 /// The smallest part, in bytes. Below it, the overhead per call dominates.
 const PART_BYTES_MIN: usize = 64 * 1024;

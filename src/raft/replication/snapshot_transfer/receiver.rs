@@ -1,7 +1,7 @@
 //! Receives a snapshot file from the leader. `snapshot_handlers` then verifies and installs it.
 //!
 //! Each part is checked before it is stored. A partial file is kept if the same snapshot is offered again, even across
-//! a restart. If a power loss corrupted it, the final SHA-256 check fails.
+//! a restart. If a power loss corrupted it, the final verification fails.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -15,6 +15,7 @@ use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
 use crate::raft::store::preload::{Preload, Preloader};
+use crate::raft::store::snapshot_store::Fingerprint;
 use crate::types::LogPosition;
 
 /// If no part arrives for this long, the preload is aborted to free its threads and memory. The next part restarts it.
@@ -55,6 +56,9 @@ pub(in crate::raft) struct Receiver {
 
 struct Incoming {
     offer: SnapshotOffer,
+    fingerprint: Fingerprint,
+    /// The announced length; `None` for a stream.
+    file_bytes: Option<u64>,
     path: PathBuf,
     file: Arc<DataFile>,
     received: u64,
@@ -67,6 +71,7 @@ struct Incoming {
 /// A complete file that is on disk, and not verified yet.
 pub(in crate::raft) struct ReceivedFile {
     pub(in crate::raft) path: PathBuf,
+    pub(in crate::raft) fingerprint: Fingerprint,
     pub(in crate::raft) preload: Option<Preload>,
 }
 
@@ -121,20 +126,38 @@ impl Receiver {
 
     /// Begins a transfer, or resumes an interrupted one. Returns the number of bytes already stored.
     pub(in crate::raft) async fn begin(&mut self, offer: SnapshotOffer) -> Result<u64, ReceiveError> {
+        self.open(Fingerprint::File(offer.sha256), Some(offer.file_bytes), offer).await
+    }
+
+    /// Like [`Self::begin`], for a file whose length is known only at its end.
+    pub(in crate::raft) async fn begin_stream(&mut self, offer: SnapshotOffer) -> Result<u64, ReceiveError> {
+        self.open(Fingerprint::Header(offer.sha256), None, offer).await
+    }
+
+    pub(in crate::raft) fn is_receiving(&self, offer: &SnapshotOffer) -> bool {
+        self.current.as_ref().is_some_and(|current| current.offer.sha256 == offer.sha256)
+    }
+
+    async fn open(
+        &mut self,
+        fingerprint: Fingerprint,
+        file_bytes: Option<u64>,
+        offer: SnapshotOffer,
+    ) -> Result<u64, ReceiveError> {
         if let Some(current) = &self.current
             && current.offer.sha256 == offer.sha256
         {
             return Ok(current.received);
         }
         (self.current, self.swept) = (None, true);
-        let (dir, name, file_bytes) = (self.dir.clone(), incoming_name(&offer), offer.file_bytes);
+        let (dir, name) = (self.dir.clone(), incoming_name(&offer));
         let open = move || {
             remove_others(&dir, &name)?;
             let path = dir.join(name);
             // A part that a crash left half written is still usable, because its checksum was verified before the
             // write.
             let mut file = DataFile::resume(&path)?;
-            if file.size()? > file_bytes {
+            if file.size()? > file_bytes.unwrap_or(u64::MAX) {
                 file = DataFile::create(&path)?;
             }
             let received = file.size()?;
@@ -143,6 +166,8 @@ impl Receiver {
         let (path, file, received) = run_blocking(open).await?;
         self.current = Some(Incoming {
             offer,
+            fingerprint,
+            file_bytes,
             path,
             file: Arc::new(file),
             received,
@@ -161,7 +186,7 @@ impl Receiver {
             return Err(ReceiveError::NotAnnounced);
         }
         let end = part.offset.checked_add(part.bytes.len() as u64).ok_or(ReceiveError::Beyond(part.offset))?;
-        if part.offset == current.received && end > current.offer.file_bytes {
+        if part.offset == current.received && end > current.file_bytes.unwrap_or(u64::MAX) {
             return Err(ReceiveError::Beyond(part.offset));
         }
         let (file, offset) = (Arc::clone(&current.file), part.offset);
@@ -192,8 +217,8 @@ impl Receiver {
             current.synced = if syncs { end } else { current.synced };
             self.metrics.received.inc_by(end - offset);
             if let Some(preloader) = &self.preloader {
-                let Incoming { preload, file, offer, .. } = current;
-                preload.get_or_insert_with(|| preloader.start(file, offer.file_bytes, offer.sha256)).extend_to(end);
+                let Incoming { preload, file, fingerprint, .. } = current;
+                preload.get_or_insert_with(|| preloader.start(file, *fingerprint)).extend_to(end);
             }
         }
         Ok(current.received)
@@ -201,14 +226,15 @@ impl Receiver {
 
     /// Ends the transfer: fsyncs the file and returns it. The caller must verify it.
     pub(in crate::raft) async fn end(&mut self, offer: &SnapshotOffer) -> Result<ReceivedFile, ReceiveError> {
-        let complete =
-            |current: &Incoming| current.offer.sha256 == offer.sha256 && current.received == current.offer.file_bytes;
+        let complete = |current: &Incoming| {
+            current.offer.sha256 == offer.sha256 && current.received == current.file_bytes.unwrap_or(offer.file_bytes)
+        };
         let Some(current) = self.current.take_if(|current| complete(current)) else {
             return Err(ReceiveError::NotAnnounced);
         };
         let file = current.file;
         run_blocking(move || file.sync_all()).await?;
-        Ok(ReceivedFile { path: current.path, preload: current.preload })
+        Ok(ReceivedFile { path: current.path, fingerprint: current.fingerprint, preload: current.preload })
     }
 }
 
@@ -271,6 +297,18 @@ mod tests {
         receiver.part(part(&bytes, 1, at + 500, bytes.len())).await.unwrap();
         let path = receiver.end(&offer(&bytes, 1)).await.unwrap().path;
         assert_eq!(std::fs::read(path).unwrap(), bytes);
+    }
+
+    #[tokio::test]
+    async fn a_stream_resumes_beyond_its_estimate_and_ends_only_at_the_final_length() {
+        let (dir, bytes, estimate) = (tempfile::tempdir().unwrap(), [7; 300], offer(&[7; 100], 1));
+        let (mut first, mut restarted) = (receiver(dir.path()), receiver(dir.path()));
+        first.begin_stream(estimate.clone()).await.unwrap();
+        first.part(part(&bytes, 1, 0, 200)).await.unwrap();
+        assert_eq!(restarted.begin_stream(estimate).await.unwrap(), 200);
+        assert!(matches!(restarted.end(&offer(&bytes, 1)).await, Err(ReceiveError::NotAnnounced)));
+        restarted.part(part(&bytes, 1, 200, 300)).await.unwrap();
+        assert_eq!(std::fs::read(restarted.end(&offer(&bytes, 1)).await.unwrap().path).unwrap(), bytes);
     }
 
     #[tokio::test]

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 
 use super::OutgoingTransfers;
 use super::holds::Hold;
-use super::{PART_BYTES_MAX, PART_BYTES_MIN};
+use super::{ALREADY_APPLIED, PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::background;
 use crate::raft::replication::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::replication::network::{PeerClient, PeerError, unexpected};
 use crate::raft::store::snapshot_store::{ExportReader, SnapshotHandle};
-use crate::raft::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::transport::Channel;
 
 /// The timeout for one part, and for the announcement.
@@ -134,6 +134,8 @@ struct Transfer<'a> {
     peer: &'a PeerClient,
     outgoing: &'a OutgoingTransfers,
     offer: SnapshotOffer,
+    /// Whether the length in the offer is an estimate.
+    is_stream: bool,
     file: Arc<Mutex<ExportReader>>,
     /// Retains the log that the member will need after the snapshot, from its first response on.
     hold: Option<Hold>,
@@ -157,18 +159,9 @@ impl<'a> Transfer<'a> {
         snapshot: &Snapshot<SnapshotHandle>,
     ) -> Result<Self, SendError> {
         let handle = snapshot.snapshot.clone();
-        let hold = if handle.is_shared() {
-            // The digest reads every value, so first check that the member responds. It ignores an empty snapshot.
-            let empty = SnapshotOffer { vote, meta: SnapshotMeta::default(), file_bytes: 0, sha256: [0; 32] };
-            peer.call(Channel::Snapshot, &Request::SnapshotBegin(empty), PART_TIMEOUT).await?;
-            outgoing.metrics.begun.inc();
-            Some(outgoing.holds.hold(peer.target(), snapshot.meta.last_log_id.map_or(0, |id| id.index)))
-        } else {
-            None
-        };
+        let is_stream = handle.is_shared();
         let opened = move || {
-            // For a full snapshot from before a restart, this reads the whole file too.
-            let digest = handle.export_digest().map_err(std::io::Error::other)?;
+            let digest = handle.announcement().map_err(std::io::Error::other)?;
             std::io::Result::Ok((digest, ExportReader::open(handle)?))
         };
         let ((file_bytes, sha256), file) = background::run("snapshot-open", opened).await??;
@@ -177,7 +170,8 @@ impl<'a> Transfer<'a> {
             outgoing,
             offer: SnapshotOffer { vote, meta: snapshot.meta.clone(), file_bytes, sha256 },
             file: Arc::new(Mutex::new(file)),
-            hold,
+            is_stream,
+            hold: None,
             sent_to: 0,
             progressed_at: clock::now(),
             part_bytes_max: PART_BYTES_MAX,
@@ -206,11 +200,15 @@ impl<'a> Transfer<'a> {
     async fn attempt(&mut self) -> Result<SnapshotResponse<TypeConfig>, SendError> {
         // A member that is installing the file responds only afterwards.
         let timeout = if self.ended { INSTALL_TIMEOUT } else { PART_TIMEOUT };
-        let mut received = progress(self.call(&Request::SnapshotBegin(self.offer.clone()), timeout).await?)?;
+        let (begin, bytes_max) = match self.is_stream {
+            true => (Request::SnapshotStreamBegin(self.offer.clone()), ALREADY_APPLIED),
+            false => (Request::SnapshotBegin(self.offer.clone()), self.offer.file_bytes),
+        };
+        let mut received = progress(self.call(&begin, timeout).await?)?;
         self.hold_log();
         let part_bytes = self.outgoing.throttle.part_bytes(self.peer.rtt()).min(self.part_bytes_max);
         let mut ahead = None;
-        while received < self.offer.file_bytes {
+        while received < bytes_max {
             if self.hold.as_ref().is_some_and(Hold::is_lost) {
                 return Err(SendError::Overtaken);
             }
@@ -218,6 +216,9 @@ impl<'a> Transfer<'a> {
                 Some(part) => part,
                 None => self.read(received, part_bytes).await?,
             };
+            if part.bytes.is_empty() {
+                break;
+            }
             let waited = self.outgoing.throttle.take(part.bytes.len()).await;
             self.outgoing.metrics.limited.inc_by(waited.as_secs_f64());
             self.count(&part);
@@ -236,11 +237,12 @@ impl<'a> Transfer<'a> {
             }
         }
         self.ended = true;
-        self.end().await
+        self.end(received).await
     }
 
-    async fn end(&mut self) -> Result<SnapshotResponse<TypeConfig>, SendError> {
-        match self.call(&Request::SnapshotEnd(self.offer.clone()), INSTALL_TIMEOUT).await {
+    async fn end(&mut self, file_bytes: u64) -> Result<SnapshotResponse<TypeConfig>, SendError> {
+        let request = Request::SnapshotEnd(SnapshotOffer { file_bytes, ..self.offer.clone() });
+        match self.call(&request, INSTALL_TIMEOUT).await {
             Ok(Response::SnapshotInstalled(response)) => {
                 self.outgoing.metrics.finished.inc();
                 Ok(response)
@@ -270,9 +272,9 @@ impl<'a> Transfer<'a> {
 
     async fn read(&self, offset: u64, part_bytes: usize) -> Result<SnapshotPart, SendError> {
         let (file, sha256) = (Arc::clone(&self.file), self.offer.sha256);
-        let rest = usize::try_from(self.offer.file_bytes - offset).unwrap_or(usize::MAX);
+        let rest = if self.is_stream { u64::MAX } else { self.offer.file_bytes - offset };
         let read = move || {
-            let bytes = file.lock().part(offset, rest.min(part_bytes))?;
+            let bytes = file.lock().part(offset, rest.min(part_bytes as u64) as usize)?;
             let crc = crc32c::crc32c(&bytes);
             std::io::Result::Ok(SnapshotPart { sha256, offset, crc, bytes })
         };

@@ -8,7 +8,7 @@ use super::*;
 use crate::codec::sha256::Sha256;
 use crate::encryption::{self, Keyring};
 use crate::raft::store::membership::encode_membership;
-use crate::raft::store::snapshot_store::SnapshotStore;
+use crate::raft::store::snapshot_store::{SnapshotStore, header_sha256};
 use crate::state::command::{Command, Operation};
 use crate::state::{Level, Principal, Txn, TxnOp, VersionedRecord};
 use crate::storage::MemoryEngine;
@@ -74,8 +74,12 @@ impl Fixture {
 
     /// Announces the snapshot, and receives `bytes`.
     fn receive(&self, bytes: &[u8]) -> Preload {
+        self.receive_as(Fingerprint::File(sha256(&self.snapshot)), bytes)
+    }
+
+    fn receive_as(&self, announced: Fingerprint, bytes: &[u8]) -> Preload {
         let file = Arc::new(DataFile::create(&self.dir.path().join("incoming")).unwrap());
-        let preload = self.preloader.start(&file, self.snapshot.len() as u64, sha256(&self.snapshot));
+        let preload = self.preloader.start(&file, announced);
         for (offset, part) in (0..).step_by(1_000).zip(bytes.chunks(1_000)) {
             file.write_all_at(part, offset).unwrap();
             preload.extend_to(offset + part.len() as u64);
@@ -125,12 +129,18 @@ async fn corruption_found_late_in_a_snapshot_discards_the_preloaded_state() {
         ("a trailing byte", [whole, &[0][..]].concat()),
         ("a valid snapshot that was not announced", other.snapshot.clone()),
     ];
+    let header = Fingerprint::Header(header_sha256(SnapshotReader::from_stream(&whole[..]).unwrap().meta()));
+    let store = SnapshotStore::open(&fixture.dir.path().join("snapshots"), ClusterId::new(7)).unwrap();
+    let adopt = || store.verify_and_adopt(&fixture.dir.path().join("incoming"), header);
     for (what, bytes) in cases {
+        assert!(fixture.receive_as(header, &bytes).finish().await.is_none() && adopt().is_err(), "{what}");
         assert!(fixture.receive(&bytes).finish().await.is_none(), "{what}");
         assert_eq!(fixture.states(), ["1"], "{what}");
     }
     // The next transfer is still preloaded, and a state that is not installed is removed.
     drop(fixture.receive(whole).finish().await.unwrap());
+    drop(fixture.receive_as(header, whole).finish().await.unwrap());
+    assert_eq!(adopt().unwrap().sha256().unwrap(), sha256(whole));
     assert_eq!(fixture.states(), ["1"]);
 }
 

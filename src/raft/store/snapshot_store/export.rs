@@ -7,11 +7,40 @@ use std::os::unix::fs::FileExt as _;
 use bytes::Bytes;
 
 use super::SnapshotHandle;
+use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
-use crate::state::snapshot::{self, SnapshotError};
+use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
 
 /// The parts that can be read again without restarting the export: the one in transit, and the one read ahead.
 const PARTS_KEPT: usize = 2;
+
+/// The SHA-256 by which a snapshot is announced to another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::raft) enum Fingerprint {
+    /// Of the whole file.
+    File([u8; 32]),
+    /// Of its header. It proves a file valid only after the records were verified against the header's state hash.
+    Header([u8; 32]),
+}
+
+impl Fingerprint {
+    /// Checks a received file, given its header and SHA-256. Returns the SHA-256 if it was compared.
+    pub(in crate::raft) fn check(
+        self,
+        meta: &SnapshotMeta,
+        sha256: [u8; 32],
+    ) -> Result<Option<[u8; 32]>, SnapshotError> {
+        match self {
+            Self::File(announced) if announced == sha256 => Ok(Some(sha256)),
+            Self::Header(announced) if announced == header_sha256(meta) => Ok(None),
+            _ => Err(SnapshotError::Damaged { at_byte: 0, what: "the file is not the announced one".into() }),
+        }
+    }
+}
+
+pub(in crate::raft) fn header_sha256(meta: &SnapshotMeta) -> [u8; 32] {
+    postcard::to_io(meta, Sha256::new()).expect("a header always serializes").finalize()
+}
 
 /// An export that marks its snapshot if that turns out to be corrupt.
 struct CheckedExport(Box<dyn Read + Send>, SnapshotHandle);
@@ -32,6 +61,21 @@ impl SnapshotHandle {
         Ok(Box::new(CheckedExport(snapshot::export(self.path())?, self.clone())))
     }
 
+    /// What the referenced values take in the export, by estimate. The first call blocks on the disk.
+    pub(super) fn estimated_value_bytes(&self) -> Option<u64> {
+        *self.0.estimated_value_bytes.get_or_init(|| snapshot::export_bytes_estimate(self.path()))
+    }
+
+    /// The length and SHA-256 that a transfer announces. A shared snapshot has an estimate and a
+    /// [`Fingerprint::Header`], so that its values are read only once. A full one from before a restart is read here.
+    pub(in crate::raft) fn announcement(&self) -> Result<(u64, [u8; 32]), SnapshotError> {
+        if !self.is_shared() {
+            return self.export_digest();
+        }
+        let estimated = || self.estimated_value_bytes().map_or(self.data_bytes(), |values| values + self.file_bytes());
+        Ok((self.0.exported_bytes.get().copied().unwrap_or_else(estimated), header_sha256(self.meta())))
+    }
+
     /// The length and SHA-256 of the self-contained form. For a shared snapshot, the first call reads all values.
     pub(crate) fn export_digest(&self) -> Result<(u64, [u8; 32]), SnapshotError> {
         let Some(folder) = &self.0.folder else { return Ok((self.file_bytes(), self.sha256()?)) };
@@ -45,6 +89,7 @@ impl SnapshotHandle {
                 self.mark_corrupt(error);
             }
         })?;
+        self.0.exported_bytes.get_or_init(|| summary.file_bytes);
         Ok(*digest.insert((summary.file_bytes, summary.sha256)))
     }
 }
@@ -74,25 +119,35 @@ impl ExportReader {
         Ok(Self { snapshot, source, recent: VecDeque::new() })
     }
 
-    /// Reads `len` bytes, which must exist. It may return fewer of a part that was read before. Blocks on the disk.
+    /// Reads `len` bytes, which must exist in a full snapshot. It returns fewer at the end of a stream, and may do so
+    /// for a part that was read before. Blocks on the disk.
     pub(crate) fn part(&mut self, offset: u64, len: usize) -> io::Result<Bytes> {
         let contains = |(start, part): &&(u64, Bytes)| (*start..*start + part.len() as u64).contains(&offset);
         if let Some((start, part)) = self.recent.iter().find(contains) {
             let from = (offset - start) as usize;
             return Ok(part.slice(from..part.len().min(from + len)));
         }
-        let mut part = vec![0; len];
         let open = match &mut self.source {
-            ExportSource::File(file) => return file.read_exact_at(&mut part, offset).map(|()| part.into()),
+            ExportSource::File(file) => {
+                let mut part = vec![0; len];
+                return file.read_exact_at(&mut part, offset).map(|()| part.into());
+            }
             ExportSource::Stream(open) => open,
         };
         let (mut stream, at) = match open.take().filter(|(_, at)| *at <= offset) {
             Some(open) => open,
             None => (self.snapshot.export()?, 0),
         };
-        io::copy(&mut stream.by_ref().take(offset - at), &mut io::sink())?;
-        stream.read_exact(&mut part)?;
-        *open = Some((stream, offset + len as u64));
+        let skipped = io::copy(&mut stream.by_ref().take(offset - at), &mut io::sink())?;
+        let mut part = Vec::with_capacity(len);
+        let end = at + skipped + stream.by_ref().take(len as u64).read_to_end(&mut part)? as u64;
+        if part.len() < len {
+            self.snapshot.0.exported_bytes.get_or_init(|| end);
+        }
+        *open = Some((stream, end));
+        if part.is_empty() {
+            return Ok(Bytes::new());
+        }
         let part = Bytes::from(part);
         self.recent.truncate(PARTS_KEPT - 1);
         self.recent.push_front((offset, part.clone()));

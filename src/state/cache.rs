@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use quick_cache::sync::Cache;
-use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
+use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter};
 
 use super::record::RecordMeta;
 use crate::storage::Spill;
@@ -39,6 +39,11 @@ const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// The entry size for which the table is first allocated, in bytes.
 const ENTRY_EXPECTED_BYTES: usize = 1024;
+
+/// The largest shard of a large cache, in bytes. Writes wait while a shard grows its table, and the checkpointer does that
+/// with low priority.
+const SHARD_BYTES_MAX: usize = 8 * 1024 * 1024;
+const SHARDS_MAX: usize = 1024;
 
 /// A cache with fewer lookups than this between two checks is not worth its memory.
 const LOOKUPS_MIN: u32 = 1_000;
@@ -101,9 +106,13 @@ impl LatestCache {
     pub(super) fn new(bytes: usize, spill: impl FnOnce(u64) -> Option<Spill>) -> Self {
         let items = (bytes / ENTRY_EXPECTED_BYTES).max(1);
         let spill = spill(SPILL_FACTOR.saturating_mul(bytes as u64)).map(Arc::new);
-        let cache = Cache::with(
-            items,
-            bytes as u64,
+        let mut options = OptionsBuilder::new();
+        options.estimated_items_capacity(items).weight_capacity(bytes as u64);
+        if bytes > 8 * SHARD_BYTES_MAX {
+            options.shards(bytes.div_ceil(SHARD_BYTES_MAX).min(SHARDS_MAX));
+        }
+        let cache = Cache::with_options(
+            options.build().expect("both capacities are set"),
             ByteWeighter,
             DefaultHashBuilder::default(),
             SpillOnEviction(spill.clone()),

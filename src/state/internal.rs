@@ -110,6 +110,23 @@ pub(super) fn page(
     Ok(found)
 }
 
+/// Whether more than `count` records have a key prefix at an internal revision. Reads none of their values.
+pub(super) fn has_more_than(
+    space: &RecordSpace,
+    prefix: &[u8],
+    at: InternalRevision,
+    count: usize,
+) -> Result<bool, Error> {
+    let range = KeyRange::prefix(prefix.to_vec()).map_err(|error| Error::Damaged(error.to_string()))?;
+    let mut scan = LiveScan::new(space, &range, revision_of(at), Order::Ascending, count);
+    for _ in 0..=count {
+        if scan.next()?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// The changes to records of one kind after `after`, up to and including `to`. The newest change of each record is
 /// always included.
 pub(super) fn changes(

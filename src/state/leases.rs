@@ -35,7 +35,7 @@ pub(super) const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
 
 /// From [`Level::SMALL_REVOCATIONS`] on, each command deletes only this many keys of a lease that had more than
 /// [`KEYS_AT_ONCE`]. That revocation is not atomic anyway, and other writes wait for each command.
-const PART_KEYS: usize = if cfg!(test) { 8 } else { 1_000 };
+const PART_KEYS: usize = if cfg!(test) { 8 } else { 250 };
 
 /// A lease in the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,9 +265,13 @@ fn keys_of(
     if let Some(key) = &lease.key {
         return Ok(vec![key.as_bytes().clone()]);
     }
+    Ok(internal::page(space, &attached_prefix(id), None, at, limit)?.into_iter().map(|(_, key)| key).collect())
+}
+
+/// The prefix of the records that attach keys to a lease.
+fn attached_prefix(id: LeaseId) -> Vec<u8> {
     let first = InternalKey::Attached(id, 0).encode();
-    let prefix = &first[..first.len() - size_of::<u128>()];
-    Ok(internal::page(space, prefix, None, at, limit)?.into_iter().map(|(_, key)| key).collect())
+    first[..first.len() - size_of::<u128>()].to_vec()
 }
 
 impl Txn {

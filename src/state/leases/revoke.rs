@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{KEYS_AT_ONCE, Lease, keys_of};
+use super::{KEYS_AT_ONCE, Lease, LeaseChanges, attached_prefix, keys_of};
 use crate::state::command::OpReply;
 use crate::state::internal;
 use crate::state::internal_keys::InternalKey;
@@ -33,11 +33,15 @@ impl TxnContext<'_> {
     /// remain.
     fn end(&mut self, id: LeaseId) -> Result<(u64, bool), TxnAbort> {
         let Some(lease) = self.leases.find(id)? else { return Ok((0, false)) };
-        let limit = if lease.is_ending() { self.leases.part_keys } else { KEYS_AT_ONCE };
-        let mut stored = keys_of(self.leases.internal, id, &lease, self.leases.internal_revision, limit + 1)?;
-        let more = stored.len() > limit;
+        let LeaseChanges { internal: space, internal_revision: at, part_keys, .. } = self.leases;
+        let mut stored = keys_of(space, id, &lease, at, part_keys + 1)?;
+        // Counting keys is much faster than reading them, which takes a page for each.
+        let more = stored.len() > part_keys
+            && (lease.is_ending() || internal::has_more_than(space, &attached_prefix(id), at, KEYS_AT_ONCE)?);
         if more {
-            stored.truncate(self.leases.part_keys);
+            stored.truncate(part_keys);
+        } else if stored.len() > part_keys {
+            stored = keys_of(space, id, &lease, at, KEYS_AT_ONCE)?;
         }
         let own = self.changes.iter().filter(|(_, change)| matches!(change, Change::Put { lease, .. } if *lease == id));
         let keys: BTreeSet<Bytes> = stored.into_iter().chain(own.map(|(key, _)| key.clone())).collect();

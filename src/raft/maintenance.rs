@@ -229,6 +229,9 @@ impl LogKeeper {
         let measure = move || {
             let (overlay, state) = (reader.overlay_bytes() as u64, reader.engine_bytes().unwrap_or(0));
             let rows = reader.row_bytes().unwrap_or(state);
+            // Copies in progress already occupy some of the space reserved for them.
+            let unfinished = snapshots.unfinished_copy_bytes();
+            let (state, next_snapshot) = (state + unfinished, next_snapshot.saturating_sub(unfinished));
             let sizes =
                 DataSizes { log, state: state + snapshots.retained_value_bytes(), rows, overlay, next_snapshot };
             let data_dir = space::data_dir_of(snapshots.dir());

@@ -14,6 +14,8 @@ pub(crate) struct WriteBacklog {
     pub(crate) records: usize,
     /// See [`Checkpointer::compaction_lag_percent`].
     pub(crate) compaction_lag_percent: u32,
+    /// Above zero while value files grow although they hold too much garbage.
+    pub(crate) garbage_lag_percent: u32,
 }
 
 impl StateReader {
@@ -21,11 +23,16 @@ impl StateReader {
     pub(crate) fn write_backlog(&self) -> WriteBacklog {
         let store = &self.store;
         let records = store.spaces().map(|space| space.layers().newest_first().map(Layer::len).sum::<usize>());
+        let (compaction_lag_percent, garbage_lag_percent) = {
+            let mut compaction = store.compaction.lock();
+            (compaction.compaction_lag_percent(), compaction.files.garbage_lag_percent())
+        };
         WriteBacklog {
             bytes: store.overlay_bytes(),
             bytes_max: store.config.overlay_bytes_hard,
             records: records.iter().sum(),
-            compaction_lag_percent: store.compaction.lock().compaction_lag_percent(),
+            compaction_lag_percent,
+            garbage_lag_percent,
         }
     }
 

@@ -5,7 +5,7 @@
 //! and freed bytes with compaction's removals. A crash therefore leaves at most values that are neither referenced nor
 //! counted.
 //!
-//! A file without live bytes is removed after the next flush. The live values of a file that is mostly garbage are
+//! A file without live bytes is removed after the next flush. The live values of the file with the most garbage are
 //! moved, a few at a time; a reader with the old location finds the new one in the record (`history`). From
 //! [`Level::LINKED_VALUES`] on, a log chunk can serve as a value file; everything in it except its long values is
 //! garbage.
@@ -45,6 +45,17 @@ const WASTE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1024 * 1024 };
 /// Garbage collection is urgent once it could free this much, and the live bytes divided by [`URGENT_WASTE_DIVISOR`].
 const URGENT_WASTE_BYTES_MIN: u64 = if cfg!(test) { 1024 } else { 256 * 1024 * 1024 };
 const URGENT_WASTE_DIVISOR: u64 = 4;
+
+/// With a garbage budget, it is urgent once the budget is exceeded by the live bytes divided by this.
+const URGENT_EXCESS_DIVISOR: u64 = 64;
+
+/// Within the budget, a file is collected only if its garbage exceeds this percentage of its live bytes.
+const CHEAP_GARBAGE_PERCENT: u64 = 700;
+
+/// Files that exceed their budget may grow by the budget divided by this, and by at least the minimum, before writes
+/// slow down. The minimum covers a checkpoint and the values of one file.
+const OVERRUN_DIVISOR: u64 = 16;
+const OVERRUN_BYTES_MIN: u64 = if cfg!(test) { 1024 * 1024 } else { 96 * 1024 * 1024 };
 
 /// The usage of one value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +138,11 @@ pub(super) struct FileTable {
     walk: Option<(u64, u64)>,
     /// The files that are log chunks, at the last check. The log extends and unlinks them without notice.
     linked: BTreeMap<u64, LinkedFile>,
+    /// The garbage that all files together may hold, in percent of the live bytes. Without a budget, each file is
+    /// collected once it is less than half live.
+    budget_percent: Option<u64>,
+    /// How much the files have grown while they exceeded that budget. Deletes add garbage but no overrun.
+    overrun_bytes: u64,
 }
 
 impl FileTable {
@@ -147,7 +163,7 @@ impl FileTable {
             // The rest of a linked chunk belongs to the log, so only the recorded length counts here.
             *found = FileUsage { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
         }
-        Ok(Self { files, walk: None, linked })
+        Ok(Self { files, linked, ..Self::default() })
     }
 
     /// The usage after these changes.
@@ -165,7 +181,19 @@ impl FileTable {
 
     /// Records usage that was committed to the engine.
     pub(super) fn note(&mut self, UpdatedUsage(usage): UpdatedUsage) {
-        self.files.extend(usage);
+        for (file, used) in usage {
+            let before = self.files.insert(file, used).unwrap_or_default();
+            self.overrun_bytes += used.bytes.saturating_sub(before.bytes);
+        }
+        self.overrun_bytes =
+            self.budget_percent.map_or(0, |percent| self.excess_bytes(percent).min(self.overrun_bytes));
+    }
+
+    /// By how many percent the files have outgrown their allowed overrun. Above zero, writes should slow down.
+    pub(super) fn garbage_lag_percent(&self) -> u32 {
+        let Some(percent) = self.budget_percent.filter(|_| self.overrun_bytes > OVERRUN_BYTES_MIN) else { return 0 };
+        let allowed = OVERRUN_BYTES_MIN.max(self.live_bytes() * percent / 100 / OVERRUN_DIVISOR);
+        u32::try_from(self.overrun_bytes.saturating_sub(allowed) * 100 / allowed).unwrap_or(u32::MAX)
     }
 
     /// The bytes of all values that a record refers to.
@@ -180,7 +208,7 @@ impl FileTable {
 
     /// Whether a file can be removed, or has garbage to collect.
     pub(super) fn has_work(&self) -> bool {
-        self.has_empty() || self.mostly_garbage().is_some()
+        self.has_empty() || self.collectable().next().is_some()
     }
 
     /// Whether a file can be removed after the next flush.
@@ -189,34 +217,55 @@ impl FileTable {
     }
 
     fn take_empty(&mut self) -> Vec<u64> {
-        let empty = self.files.iter().filter(|(_, used)| used.live == 0).map(|(file, _)| *file).collect();
-        self.files.retain(|_, used| used.live > 0);
-        empty
+        let empty: BTreeMap<_, _>;
+        (empty, self.files) = std::mem::take(&mut self.files).into_iter().partition(|(_, used)| used.live == 0);
+        self.overrun_bytes = self.overrun_bytes.saturating_sub(empty.values().map(|used| used.bytes).sum());
+        empty.into_keys().collect()
     }
 
-    /// The number, live bytes and garbage bytes of each file that is less than half live. Files that the log still uses
-    /// are excluded, because moving their values would free nothing.
-    fn collectable(&self) -> impl Iterator<Item = (u64, u64, u64)> {
+    /// The number, live bytes and garbage bytes of each file with garbage. Files that the log still uses are excluded,
+    /// because moving their values would free nothing.
+    fn with_garbage(&self) -> impl Iterator<Item = (u64, u64, u64)> {
         self.files.iter().filter_map(|(file, used)| {
             let own =
                 self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
             let waste = own.saturating_sub(used.live);
-            (used.live > 0 && waste > used.live && waste >= WASTE_BYTES_MIN).then_some((*file, used.live, waste))
+            (used.live > 0 && waste >= WASTE_BYTES_MIN).then_some((*file, used.live, waste))
         })
+    }
+
+    /// The garbage beyond a budget, in bytes.
+    fn excess_bytes(&self, budget_percent: u64) -> u64 {
+        let waste: u64 = self.with_garbage().map(|(.., waste)| waste).sum();
+        waste.saturating_sub(self.live_bytes() * budget_percent / 100)
+    }
+
+    /// The files of [`Self::with_garbage`] that are due for collection.
+    fn collectable(&self) -> impl Iterator<Item = (u64, u64, u64)> {
+        let percent = match self.budget_percent {
+            None => 100,
+            Some(percent) if self.excess_bytes(percent) > 0 => percent,
+            Some(_) => CHEAP_GARBAGE_PERCENT,
+        };
+        self.with_garbage().filter(move |(_, live, waste)| waste * 100 > live * percent)
     }
 
     /// Whether collection is urgent, and its next file has at most `bytes_max` to move.
     pub(super) fn has_urgent_file(&self, bytes_max: u64) -> bool {
-        self.is_collection_urgent() && self.collectable().any(|(_, live, _)| live <= bytes_max)
+        self.is_collection_urgent() && self.next_to_collect(bytes_max).is_some()
     }
 
-    /// The collectable file with the least to move.
-    fn mostly_garbage(&self) -> Option<u64> {
-        self.collectable().min_by_key(|(_, live, _)| *live).map(|(file, ..)| file)
+    /// The collectable file that frees the most for each byte moved, among those with at most `bytes_max` to move.
+    fn next_to_collect(&self, bytes_max: u64) -> Option<u64> {
+        let fitting = self.collectable().filter(|(_, live, _)| *live <= bytes_max);
+        fitting.min_by_key(|(_, live, waste)| (u128::from(*live) << 64) / u128::from(*waste)).map(|(file, ..)| file)
     }
 
     /// Whether so much garbage waits that its collection must neither pause nor wait for the engine to shrink.
     pub(super) fn is_collection_urgent(&self) -> bool {
+        if let Some(percent) = self.budget_percent {
+            return self.excess_bytes(percent) > self.live_bytes() / URGENT_EXCESS_DIVISOR;
+        }
         let waste: u64 = self.collectable().map(|(.., waste)| waste).sum();
         waste > URGENT_WASTE_BYTES_MIN.max(self.live_bytes() / URGENT_WASTE_DIVISOR)
     }
@@ -287,4 +336,49 @@ fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<RecordId, Fi
         file_refs.extend(run.iter().map(|(long, _)| *long).zip(locations).map(file_ref_at));
     }
     Ok(file_refs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Updates all values uniformly, five times on average. Returns the peak size of the files in percent of the live
+    /// bytes, and the bytes moved in percent of the bytes updated.
+    fn cost_of_updates(budget_percent: Option<u64>) -> (u64, u64) {
+        const FILES: u64 = 100;
+        const BYTES: u64 = 1 << 20;
+        let full = |bytes| FileUsage { live: bytes, bytes };
+        let files = (0..FILES).map(|file| (file, full(BYTES))).collect();
+        let (mut table, mut peak, mut moved) = (FileTable { files, budget_percent, ..FileTable::default() }, 0, 0);
+        for file in FILES..6 * FILES {
+            table.files.values_mut().for_each(|used| used.live -= used.live / FILES);
+            let mut appended = BYTES;
+            table.files.insert(file, full(appended));
+            while let Some(collected) = table.next_to_collect(u64::MAX) {
+                appended += table.files.remove(&collected).unwrap().live;
+                table.files.insert(file, full(appended));
+            }
+            moved += appended - BYTES;
+            peak = table.files.values().map(|used| used.bytes).sum::<u64>().max(peak);
+        }
+        (peak * 100 / (FILES * BYTES), moved * 100 / (5 * FILES * BYTES))
+    }
+
+    #[test]
+    fn collection_lags_only_while_files_grow_beyond_their_budget() {
+        let mut table = FileTable { budget_percent: Some(25), ..FileTable::default() };
+        // A load, a large delete, two writes, and the removal of a file.
+        let lags = [(1, 40, 40), (1, 10, 40), (2, 1, 1), (3, 2, 2), (3, 0, 2)].map(|(file, live, bytes)| {
+            table.note(UpdatedUsage([(file, FileUsage { live: live << 20, bytes: bytes << 20 })].into()));
+            table.take_empty();
+            table.garbage_lag_percent()
+        });
+        assert_eq!(lags, [0, 0, 0, 200, 0]);
+    }
+
+    #[test]
+    fn a_garbage_budget_bounds_the_files_and_a_larger_one_moves_fewer_values() {
+        let costs = [Some(25), None, Some(75)].map(cost_of_updates);
+        assert!(matches!(costs, [(..=125, ..=180), (160.., 80..), (..=175, ..=45)]), "{costs:?}");
+    }
 }

@@ -73,6 +73,16 @@ const SHARED_DIVISOR: u64 = 2;
 /// number if disk space is tight.
 const RETAINED_DIVISORS: (u64, u64) = (4, 64);
 
+/// The garbage that a large store's value files may hold, in percent of the live values. Uniform updates then move 0.4
+/// bytes for each byte updated.
+const GARBAGE_PERCENT: u64 = 75;
+
+/// The same for a sole voter, which stores its garbage twice. Uniform updates then move 1.7 bytes for each byte.
+const COPIED_GARBAGE_PERCENT: u64 = 25;
+
+/// A sole voter's snapshot may keep the live values divided by this, beside one copy of the state's files.
+const SURPLUS_COPIES_DIVISOR: u64 = 32;
+
 /// How urgently a node needs disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::raft) enum Pressure {
@@ -174,6 +184,18 @@ pub(in crate::raft) fn retained_bytes_max(configured: u64, value_bytes: u64, pre
         Pressure::None => (value_bytes / RETAINED_DIVISORS.0).saturating_add(configured.saturating_mul(LOG_SIZES_KEPT)),
         Pressure::Tight | Pressure::Overdue => value_bytes / RETAINED_DIVISORS.1,
     }
+}
+
+/// Like [`retained_bytes_max`], for what a sole voter's snapshot keeps beside one copy of the state's files.
+pub(in crate::raft) fn surplus_copy_bytes_max(configured: u64, value_bytes: u64, pressure: Pressure) -> u64 {
+    (value_bytes / SURPLUS_COPIES_DIVISOR).max(configured).min(retained_bytes_max(configured, value_bytes, pressure))
+}
+
+/// The garbage budget of value files that snapshots link or copy, in percent of their live `value_bytes`.
+pub(in crate::raft) fn garbage_percent(configured: u64, value_bytes: u64, is_copying: bool) -> u64 {
+    let least = if is_copying { COPIED_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+    // Saving less space than the log takes is not worth more writes.
+    (configured.saturating_mul(100) / value_bytes.max(1)).clamp(least, GARBAGE_PERCENT)
 }
 
 /// When the log last grew notably, and how many bytes had been written to it by then.

@@ -1,4 +1,5 @@
-//! Slows writes down gradually while checkpoints or compaction lag, so that a full write buffer never stops them.
+//! Slows writes down gradually while checkpoints, compaction or garbage collection lag, so that a full write buffer
+//! never stops them.
 //!
 //! After the leader has applied writes, it pauses in proportion to their size before it applies more. The pause starts
 //! from zero when the buffer is half full, and grows as the free part shrinks. A follower never pauses: no writer waits
@@ -14,11 +15,16 @@ use crate::state::WriteBacklog;
 /// With a nearly full buffer, writes are admitted at the rate at which its free part would last this long.
 const HORIZON: Duration = Duration::from_secs(2);
 
-/// The longest pause. Only large batches or a nearly full buffer reach it.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// The longest pause as a rule. A write can wait for three: there are two rounds in flight before its own.
+const USUAL_PAUSE_MAX: Duration = Duration::from_millis(60);
 
-/// The longest pause for compaction. A write can wait for three: there are two rounds in flight before its own.
-const LAG_PAUSE_MAX: Duration = Duration::from_millis(60);
+/// The longest pause once less than the buffer divided by [`NEARLY_FULL_DIVISOR`] is free. A full buffer would stop
+/// writes for longer.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+const NEARLY_FULL_DIVISOR: usize = 8;
+
+/// The pause for each byte, for each percent by which garbage collection lags. At 100 %, that admits 10 MB a second.
+const GARBAGE_PAUSE: Duration = Duration::from_nanos(1);
 
 /// The pause for each record, for each percent by which compaction exceeds its allowed lag, up to [`EXCESS_LAG_MAX`].
 const LAG_PAUSE: Duration = Duration::from_nanos(200);
@@ -31,7 +37,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The least pause between two parts of bulk work. Followers catch up in it, and clients have the log to themselves.
-const BULK_PAUSE_MIN: Duration = Duration::from_millis(10);
+const BULK_PAUSE_MIN: Duration = Duration::from_millis(4);
 
 /// Bulk work pauses for [`BULK_PAUSE_STEP`] more for each percent of the write buffer that is in use above this.
 const BULK_PERCENT: usize = 35;
@@ -48,7 +54,7 @@ fn excess_lag(backlog: WriteBacklog) -> u32 {
 }
 
 fn is_high(backlog: WriteBacklog) -> bool {
-    backlog.bytes > backlog.bytes_max / 2 || excess_lag(backlog) > 0
+    backlog.bytes > backlog.bytes_max / 2 || excess_lag(backlog) > 0 || backlog.garbage_lag_percent > 0
 }
 
 /// The pause for the writes that took the backlog from `before` to `after`. The time that they `took` counts toward it.
@@ -57,9 +63,12 @@ fn pause(before: WriteBacklog, after: WriteBacklog, took: Duration) -> Duration 
     let ramp = after.bytes.saturating_sub(half) as f64 / half.max(1) as f64;
     let share = after.bytes.saturating_sub(before.bytes) as f64 / free.max(1) as f64;
     let records = u32::try_from(after.records.saturating_sub(before.records)).unwrap_or(u32::MAX);
+    let bytes = u32::try_from(after.bytes.saturating_sub(before.bytes)).unwrap_or(u32::MAX);
     let for_buffer = HORIZON.mul_f64((ramp * share).min(1.0)).saturating_sub(took);
-    let for_compaction = (LAG_PAUSE * excess_lag(after) * records).saturating_sub(took);
-    for_buffer.min(PAUSE_MAX).max(for_compaction.min(LAG_PAUSE_MAX))
+    let for_garbage = GARBAGE_PAUSE * after.garbage_lag_percent.min(EXCESS_LAG_MAX) * bytes;
+    let for_lag = (LAG_PAUSE * excess_lag(after) * records).max(for_garbage).saturating_sub(took);
+    let buffer_max = if free < after.bytes_max / NEARLY_FULL_DIVISOR { PAUSE_MAX } else { USUAL_PAUSE_MAX };
+    for_buffer.min(buffer_max).max(for_lag.min(USUAL_PAUSE_MAX))
 }
 
 /// The pause between two parts of bulk work, such as the revocation of a large lease.
@@ -140,7 +149,19 @@ mod tests {
     }
 
     #[test]
+    fn writes_slow_down_by_their_size_while_garbage_collection_lags() {
+        let after = |garbage_lag_percent| WriteBacklog { garbage_lag_percent, ..filled(100_000) };
+        let pauses = [0, 10, 100, u32::MAX].map(|lag| pause(filled(0), after(lag), Duration::ZERO).as_millis());
+        assert_eq!((pauses, is_high(after(1))), ([0, 1, 10, 60], true));
+    }
+
+    #[test]
+    fn a_large_batch_gets_the_longest_pause_only_if_the_buffer_is_nearly_full() {
+        assert_eq!([110, 120].map(|mib| pause(filled(0), filled(mib * MIB), Duration::ZERO).as_millis()), [60, 200]);
+    }
+
+    #[test]
     fn bulk_work_slows_down_before_clients_do_and_never_stops() {
-        assert_eq!([0, 32, 64, 999].map(|mib| bulk_pause(filled(mib * MIB)).as_millis()), [10, 10, 85, 335]);
+        assert_eq!([0, 32, 64, 999].map(|mib| bulk_pause(filled(mib * MIB)).as_millis()), [4, 4, 79, 329]);
     }
 }

@@ -1,8 +1,9 @@
-//! Garbage collection of value files: removes empty files, and moves the live values out of mostly empty ones.
+//! Garbage collection of value files: removes empty files, and moves the live values out of the emptiest ones.
 
 use bytes::Bytes;
 
 use super::UsageDeltas;
+use crate::state::reader::StateReader;
 use crate::state::rows::{decode_file_ref, relocate};
 use crate::state::schema::{StorageKey, decode_owner};
 use crate::state::store::Store;
@@ -13,6 +14,15 @@ use crate::types::Revision;
 /// a file's usage record to the batch.
 const STEP_VALUES: usize = if cfg!(test) { 3 } else { 250 };
 const STEP_BYTES: u64 = 8 * 1024 * 1024;
+
+impl StateReader {
+    /// Sets how much garbage the value files may hold together, in percent of their live bytes. With `None`, each file
+    /// is collected once it is less than half live.
+    pub(crate) fn set_garbage_budget(&self, percent: Option<u64>) {
+        self.store.compaction.lock().files.budget_percent = percent;
+        self.store.wake();
+    }
+}
 
 impl Store {
     fn refresh_linked_files(&self) -> Result<(), Error> {
@@ -34,7 +44,7 @@ impl Store {
         self.refresh_linked_files()
     }
 
-    /// Moves a few values out of a file that is mostly garbage. `durable` is the revision of the engine's marker, whose
+    /// Moves a few values out of a file with much garbage. `durable` is the revision of the engine's marker, whose
     /// lock the caller holds. Returns `false` if its live values exceed `bytes_max`: moving only some frees nothing.
     pub(in crate::state) fn collect_file_garbage(
         &self,
@@ -48,10 +58,9 @@ impl Store {
         let engine = &*self.engine;
         let (file, from) = {
             let compaction = self.compaction.lock();
-            let Some(file) = compaction.files.mostly_garbage() else { return Ok(true) };
-            if compaction.files.files[&file].live > bytes_max {
-                return Ok(false);
-            }
+            let Some(file) = compaction.files.next_to_collect(bytes_max) else {
+                return Ok(compaction.files.collectable().next().is_none());
+            };
             (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(0, |walk| walk.1))
         };
         let Some(values) = engine.values() else { return Ok(true) };

@@ -11,16 +11,23 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+use crate::clock;
 use crate::host;
 use crate::raft::store::membership::decode_membership;
 use crate::raft::store::retention::{self, Pressure};
-use crate::state::snapshot::{self, SharedWriter, SnapshotMeta, ValueFolder, folder_index};
+use crate::raft::store::space::DiskUsage;
+use crate::state::snapshot::{SharedWriter, SnapshotMeta, ValueFolder, folder_index};
 use crate::state::{Applied, PinnedState, StateReader};
 use crate::types::LogIndex;
+
+/// The shortest and the longest pause after the removal of a value file.
+const REMOVAL_PAUSE_MIN: Duration = Duration::from_millis(5);
+const REMOVAL_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Whether a store's snapshots are shared, and what they retain.
 #[derive(Debug, Default)]
@@ -52,6 +59,14 @@ pub(in crate::raft) struct SnapshotSizes {
     pub(in crate::raft) data: u64,
 }
 
+/// The size of the retained value files in one folder.
+#[derive(Clone, Copy, Default)]
+struct RetainedBytes {
+    all: u64,
+    /// The part that no other snapshot links.
+    exclusive: u64,
+}
+
 /// The folder of a shared snapshot.
 #[derive(Debug)]
 pub(super) struct LinkedFolder {
@@ -77,10 +92,22 @@ impl Drop for LinkedFolder {
         }
         // Sync first, or a power cut could bring the snapshot back without its values.
         let synced = self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all());
-        if let Err(error) = synced.and_then(|()| fs::remove_dir_all(&self.path)) {
+        if let Err(error) = synced.and_then(|()| remove_gradually(&self.path)) {
             tracing::warn!(folder = %self.path.display(), %error, "can't remove the folder of an old snapshot");
         }
     }
+}
+
+/// Removes a folder, and pauses after each file for as long as its removal took. The log's fsyncs wait while the disk
+/// discards a file, and a write that needs several would otherwise wait for a file at each.
+fn remove_gradually(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let started = clock::now();
+        if fs::remove_file(entry?.path()).is_ok() && started.elapsed() >= REMOVAL_PAUSE_MIN {
+            std::thread::sleep(started.elapsed().min(REMOVAL_PAUSE_MAX));
+        }
+    }
+    fs::remove_dir_all(folder)
 }
 
 impl SnapshotHandle {
@@ -152,14 +179,14 @@ impl SnapshotStore {
     /// Samples the newest snapshot, if it is shared. Blocks on the disk.
     pub(super) fn estimate_export(&self) {
         let shared = self.newest().filter(SnapshotHandle::is_shared);
-        let estimate = shared.and_then(|file| snapshot::export_bytes_estimate(file.path()));
+        let estimate = shared.and_then(|file| file.estimated_value_bytes());
         *self.sharing.estimated_bytes.lock() = estimate;
     }
 
     /// The expected length of the newest snapshot's export.
     fn export_bytes(&self, newest: &SnapshotHandle) -> u64 {
-        let exported = |file: &SnapshotHandle| *file.0.folder.as_ref()?.export_digest.try_lock()?;
-        if let Some((bytes, _)) = self.files.lock().iter().find_map(exported) {
+        let exported = |file: &SnapshotHandle| file.0.exported_bytes.get().copied();
+        if let Some(bytes) = self.files.lock().iter().find_map(exported) {
             self.sharing.exported_bytes.store(bytes, Ordering::Relaxed);
         }
         let estimate = self.sharing.estimated_bytes.lock().unwrap_or(u64::MAX).saturating_add(newest.file_bytes());
@@ -202,6 +229,41 @@ impl SnapshotStore {
             .is_some_and(|configured| shareable_bytes > retention::shared_bytes_min(configured))
     }
 
+    /// Whether a sole voter's next snapshot should hold copies. A full snapshot is compressed, so it and its reserve
+    /// may fit where copies do not. The thresholds for the two directions differ, so that the kinds do not alternate.
+    fn has_space_for_copies(&self, previous: Option<&SnapshotHandle>, value_bytes: u64) -> bool {
+        let fits = |bytes| self.disk.check_snapshot(&self.dir, bytes).is_ok();
+        let Some((previous, disk)) = previous.zip(self.disk.usage()) else { return fits(value_bytes) };
+        let full_bytes = self.export_bytes(previous);
+        if previous.has_copies() {
+            let is_compressible = full_bytes < value_bytes.min(previous.data_bytes()) / 4 * 3;
+            return !(disk.is_tight() && is_compressible && fits(full_bytes));
+        }
+        // The copies with their garbage, and the reserve for them.
+        let with_copies = DiskUsage { reserve: disk.reserve + 2 * value_bytes, ..disk };
+        fits(value_bytes) && !(with_copies.is_tight() && full_bytes < value_bytes / 8 * 7)
+    }
+
+    /// The bytes that a sole voter has copied for a snapshot that is not complete yet. Blocks on the disk.
+    pub(in crate::raft) fn unfinished_copy_bytes(&self) -> u64 {
+        if !self.sharing.is_copying.load(Ordering::Relaxed) {
+            return 0;
+        }
+        let (complete, entries) = (self.folders(), |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten());
+        let newest = self.newest().and_then(|file| file.meta().position).unwrap_or_default().index;
+        entries(&self.dir)
+            .filter(|entry| entry.file_name().to_str().and_then(folder_index) >= Some(newest))
+            .filter(|folder| !complete.contains(&folder.path()))
+            .flat_map(|folder| entries(&folder.path()))
+            .filter_map(|file| file.metadata().ok().filter(|file| file.nlink() == 1))
+            .map(|file| file.len())
+            .sum()
+    }
+
+    fn folders(&self) -> Vec<PathBuf> {
+        self.files.lock().iter().filter_map(|file| Some(file.folder()?.into())).collect()
+    }
+
     /// Begins a shared snapshot; `None` if it must be a full one.
     pub(super) fn begin_shared<'a>(
         &self,
@@ -215,10 +277,7 @@ impl SnapshotStore {
             let previous = self.newest().filter(|_| !self.any_corrupt());
             let mut begun = SharedWriter::begin(pinned, meta, path, previous.as_ref().map(SnapshotHandle::path));
             if has_one_voter(pinned.applied()) {
-                // A full snapshot is compressed, and may fit where the first copies do not.
-                let fits = previous.is_some_and(|previous| previous.has_copies())
-                    || self.disk.check_snapshot(&self.dir, pinned.shareable_bytes()).is_ok();
-                begun = if fits {
+                begun = if self.has_space_for_copies(previous.as_ref(), pinned.shareable_bytes()) {
                     begun.and_then(SharedWriter::copying)
                 } else {
                     Err(io::Error::other("little disk space is free"))
@@ -237,7 +296,8 @@ impl SnapshotStore {
     }
 
     /// Measures what the snapshots take beside the state's files, and removes older ones that take too much. Returns
-    /// whether the newest does, or lacks a sole voter's copies, so that it should be replaced. Blocks on the disk.
+    /// whether the newest does, or is of the wrong kind for a sole voter, so that it should be replaced. Also sets the
+    /// state's garbage budget. Blocks on the disk.
     pub(in crate::raft) fn review(&self, state: &StateReader, pressure: Pressure) -> bool {
         let Some(configured) = self.sharing.snapshot_log_bytes else { return false };
         let value_bytes = state.shareable_bytes();
@@ -249,45 +309,61 @@ impl SnapshotStore {
         }
         let is_copying = has_one_voter(&state.applied());
         self.sharing.is_copying.store(is_copying, Ordering::Relaxed);
+        // The larger budget trades disk space for fewer writes, so it needs free space.
+        let has_budget = self.is_sharing() && (is_copying || pressure == Pressure::None);
+        let log_bytes = if pressure == Pressure::None { configured } else { 0 };
+        state.set_garbage_budget(has_budget.then(|| retention::garbage_percent(log_bytes, value_bytes, is_copying)));
         let copied = if is_copying { state.value_file_bytes().unwrap_or(u64::MAX) } else { 0 };
         let retained = self.measure_retained();
-        let is_wasteful = |file: &SnapshotHandle| {
-            let duplicated = match file.folder() {
-                Some(folder) => retained.get(folder).map_or(0, |bytes| bytes.saturating_sub(copied)),
-                None if self.is_sharing() => file.file_bytes().min(value_bytes),
-                None => 0,
-            };
-            duplicated > retention::retained_bytes_max(configured, value_bytes, pressure)
+        let is_wasteful = |file: &SnapshotHandle, is_older: bool| {
+            let bytes_max = retention::retained_bytes_max(configured, value_bytes, pressure);
+            match file.folder().map(|folder| retained.get(folder).copied().unwrap_or_default()) {
+                Some(RetainedBytes { all, exclusive }) if is_copying && file.has_copies() => {
+                    let surplus = if is_older { exclusive } else { all.saturating_sub(copied) };
+                    surplus > retention::surplus_copy_bytes_max(configured, value_bytes, pressure)
+                }
+                Some(bytes) => bytes.all > bytes_max,
+                None => self.is_sharing() && file.file_bytes().min(value_bytes) > bytes_max,
+            }
         };
         let mut has_newer = false;
-        if self.remove_unused(|file| !file.is_corrupt() && std::mem::replace(&mut has_newer, true) && is_wasteful(file))
-        {
+        let is_unwanted = |file: &SnapshotHandle| {
+            !file.is_corrupt() && std::mem::replace(&mut has_newer, true) && is_wasteful(file, true)
+        };
+        if self.remove_unused(is_unwanted) {
             self.measure_retained();
         }
-        self.newest().is_some_and(|newest| {
-            if is_copying && !newest.has_copies() { newest.is_shared() } else { is_wasteful(&newest) }
+        self.newest().is_some_and(|newest| match (is_copying, newest.has_copies()) {
+            (true, false) => newest.is_shared(),
+            (true, true) if !self.has_space_for_copies(Some(&newest), value_bytes) => true,
+            _ => is_wasteful(&newest, false),
         })
     }
 
     /// The size of the retained value files in each folder. Also records their total.
-    fn measure_retained(&self) -> BTreeMap<PathBuf, u64> {
+    fn measure_retained(&self) -> BTreeMap<PathBuf, RetainedBytes> {
         // In a simulation, the files are copies.
         if host::is_simulated() {
             return BTreeMap::new();
         }
-        let folders: Vec<PathBuf> = self.files.lock().iter().filter_map(|file| Some(file.folder()?.into())).collect();
-        let mut inodes = BTreeMap::new();
+        let (folders, mut inodes) = (self.folders(), BTreeMap::new());
         for folder in &folders {
-            for file in fs::read_dir(folder).into_iter().flatten().filter_map(|file| file.ok()?.metadata().ok()) {
-                inodes.entry(file.ino()).or_insert((file, Vec::new())).1.push(folder);
+            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+                let (Ok(file), is_heads) = (entry.metadata(), entry.path().extension().is_some()) else { continue };
+                inodes.entry(file.ino()).or_insert((file, is_heads, Vec::new())).2.push(folder);
             }
         }
-        let (mut by_folder, mut total) = (BTreeMap::new(), 0);
-        for (file, folders) in inodes.into_values().filter(|(file, folders)| file.nlink() <= folders.len() as u64) {
-            total += file.len();
-            folders.into_iter().for_each(|folder| *by_folder.entry(folder.clone()).or_default() += file.len());
+        inodes.retain(|_, (file, _, folders)| file.nlink() <= folders.len() as u64);
+        self.sharing.retained_bytes.store(inodes.values().map(|(file, ..)| file.len()).sum(), Ordering::Relaxed);
+        let mut by_folder = BTreeMap::<_, RetainedBytes>::new();
+        // The state's size omits the heads files too. A current copy would otherwise seem to have a surplus.
+        for (file, _, folders) in inodes.into_values().filter(|(_, is_heads, _)| !is_heads) {
+            for folder in folders {
+                let bytes = by_folder.entry(folder.clone()).or_default();
+                bytes.all += file.len();
+                bytes.exclusive += if file.nlink() == 1 { file.len() } else { 0 };
+            }
         }
-        self.sharing.retained_bytes.store(total, Ordering::Relaxed);
         by_folder
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of shared snapshots, with a state store on disk.
 
+mod scrub;
+
 use std::io::Read as _;
 use std::ops::Bound::Unbounded;
 use std::ops::Range;
@@ -204,6 +206,65 @@ fn a_sole_voter_copies_each_value_once_and_rebuilds_a_corrupt_state_from_the_cop
         fixture.set_voters(3);
         assert!(fixture.review() && !fixture.write().unwrap().has_copies(), "copies are replaced by links");
     }
+}
+
+#[test]
+fn a_sole_voter_collects_garbage_sooner_and_removes_the_snapshot_with_its_old_copy() {
+    let mut fixture = Fixture::new();
+    fixture.put(0..20);
+    fixture.put(0..10);
+    fixture.apply(Operation::Compact(fixture.machine.applied().revision));
+    fixture.put(20..21);
+    fixture.review();
+    fixture.compact_while(|| true);
+    assert!(fixture.first_value_file().exists(), "a third of the file is garbage");
+    fixture.set_voters(1);
+    fixture.write().unwrap();
+    assert!(!fixture.review());
+    fixture.compact_while(|| true);
+    assert!(!fixture.first_value_file().exists() && fixture.review());
+    fixture.put(21..22);
+    fixture.write().unwrap();
+    assert!(!fixture.review() && fixture.store.size_on_disk() < 25 * VALUE_BYTES);
+}
+
+#[test]
+fn a_sole_voter_replaces_its_copies_by_a_full_snapshot_only_while_that_saves_scarce_space() {
+    for is_compressible in [false, true] {
+        let mut fixture = Fixture::new();
+        fixture.set_voters(1);
+        fixture.put(0..100);
+        if is_compressible {
+            let value = vec![b'='; 200_000].into();
+            let put = TxnOp::Put { key: Key::new("plain").unwrap(), value, lease: LeaseId::ZERO };
+            fixture.apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() }));
+        }
+        let steps = [10_000_000, 400_000, 800_000, 10_000_000].map(|free| {
+            let disk = DiskUsage { space: host::DiskSpace { free, size: 20_000_000 }, reserve: 300_000, stored: 0 };
+            fixture.store.disk.set(disk, Default::default(), 0);
+            fixture.put(0..1);
+            (fixture.review(), fixture.write().unwrap().has_copies())
+        });
+        assert_eq!(
+            steps,
+            [(false, true), (is_compressible, !is_compressible), (false, !is_compressible), (false, true)]
+        );
+    }
+}
+
+#[test]
+fn heads_files_are_no_surplus_and_only_new_copies_count_as_unfinished() {
+    let mut fixture = Fixture::new();
+    fixture.set_voters(1);
+    fixture.put(0..20);
+    let (folder, next) =
+        (fixture.write().unwrap().folder().unwrap().to_owned(), fixture.store.dir().join("9-1.values"));
+    fs::write(folder.join("1.heads"), [0; 400]).unwrap();
+    assert!(!fixture.store.review(&fixture.machine.reader(), Pressure::Tight));
+    fs::create_dir(&next).unwrap();
+    fs::hard_link(folder.join("1"), next.join("1")).unwrap();
+    fs::write(next.join("2"), [0; 70]).unwrap();
+    assert_eq!(fixture.store.unfinished_copy_bytes(), 70);
 }
 
 #[test]

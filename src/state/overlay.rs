@@ -1,12 +1,14 @@
 //! The overlay: applied records that are not in the engine yet.
 //!
 //! One [`Layer`] receives new records. At most one more is frozen while the checkpointer writes it. A layer finds
-//! records by key at any revision, and by revision. An insert costs one tree descent. Locking is in `space`.
+//! records by key at any revision, and by revision. Locking is in `space`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use indexmap::IndexMap;
+use indexmap::map::Entry;
 
 use super::interval::Interval;
 use super::record::{Change, VersionedRecord};
@@ -16,9 +18,9 @@ use super::version_chain::RecordId;
 use crate::storage::{LogOrigin, Order};
 use crate::types::Revision;
 
-/// The memory overhead of one record, in bytes: tree node, version, index row and reference counts (measured: 190 to
-/// 230), plus 80 while a checkpoint writes it.
-const RECORD_OVERHEAD_BYTES: usize = 320;
+/// The memory overhead of one record, in bytes: about 280 for its version, three index entries and reference counts,
+/// plus 80 while a checkpoint writes it.
+const RECORD_OVERHEAD_BYTES: usize = 360;
 
 /// Bounds of a range of plain keys.
 pub(super) type Bounds = (Bound<Bytes>, Bound<Bytes>);
@@ -93,7 +95,11 @@ impl Versions {
 /// One layer of the overlay: records indexed by key and by revision.
 #[derive(Debug, Default)]
 pub(super) struct Layer {
-    keys: BTreeMap<Bytes, Versions>,
+    /// Every request looks up its key here, and a tree would cost a cache miss for each comparison. The positions do not
+    /// depend on the random hash seed.
+    keys: IndexMap<Bytes, Versions>,
+    /// The position of each key in `keys`.
+    sorted: BTreeMap<Bytes, usize>,
     /// The id and key of each record, in insertion order.
     changes: Vec<(RecordId, Bytes)>,
     /// The values that are long enough for a value file, in insertion order.
@@ -128,10 +134,11 @@ impl Layer {
         }
         let version = Version { revision, sub, change };
         match self.keys.entry(key) {
-            std::collections::btree_map::Entry::Vacant(entry) => {
+            Entry::Vacant(entry) => {
+                self.sorted.insert(entry.key().clone(), entry.index());
                 entry.insert(Versions::One(version));
             }
-            std::collections::btree_map::Entry::Occupied(mut entry) => entry.get_mut().push(version),
+            Entry::Occupied(mut entry) => entry.get_mut().push(version),
         }
     }
 
@@ -161,7 +168,7 @@ impl Layer {
         if self.keys.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let range = self.keys.range::<[u8], _>(interval.bounds());
+        let range = self.sorted.range::<[u8], _>(interval.bounds()).map(|(key, position)| (key, &self.keys[*position]));
         match order {
             Order::Ascending => Box::new(range),
             Order::Descending => Box::new(range.rev()),
@@ -170,7 +177,7 @@ impl Layer {
 
     /// Every key with its versions, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Versions)> {
-        self.keys.iter()
+        self.sorted.iter().map(|(key, position)| (key, &self.keys[*position]))
     }
 
     /// The keys in the order of their records, starting at `from`.

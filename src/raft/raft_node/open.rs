@@ -27,6 +27,7 @@ use crate::raft::maintenance::{Maintenance, watch_leadership};
 use crate::raft::metrics::{LatencyMetrics, ProposerMetrics, StateMetrics};
 use crate::raft::proposer::Proposer;
 use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
+use crate::raft::read::confirmation::LastFailure;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
@@ -323,7 +324,7 @@ fn read_index_source(
     let commands = counters.early_commit_commands.clone();
     let early_commit =
         EarlyCommit::new(raft.clone(), peers.clone(), leadership.clone(), timers, state.clone(), commands);
-    ReadIndexSource { raft, peers, leadership, timers, early_commit, lease }
+    ReadIndexSource { raft, peers, leadership, timers, early_commit, lease, last_failure: LastFailure::default() }
 }
 
 /// Starts the quorum watch, early commit, the renewal of read leases, and fast failover. Returns the flag that allows

@@ -8,8 +8,7 @@
 //! ended.
 //!
 //! A follower gets the index from the leader and reads locally. It collects the confirmation itself in the same round
-//! trip (`confirmation`), or leaves that to the leader. A leader asks openraft, or on a high-latency network the
-//! members directly. A leader with a read lease (`lease`) sends no request.
+//! trip (`confirmation`), or leaves that to the leader. A leader with a read lease (`lease`) sends no request.
 //!
 //! Staleness is bounded without comparing clocks. Data applied up to a read index is at least as new as the moment when
 //! the request for it was *sent*, on this node's monotonic clock.
@@ -25,7 +24,7 @@ use openraft::error::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::confirmation::Witnesses;
+use super::confirmation::{LastFailure, Witnesses};
 use super::lease::ReadLease;
 use crate::clock::{self, Instant};
 use crate::latest_value;
@@ -222,6 +221,7 @@ pub(in crate::raft) struct ReadIndexSource {
     pub(in crate::raft) timers: Timers,
     pub(in crate::raft) early_commit: EarlyCommit,
     pub(in crate::raft) lease: ReadLease,
+    pub(in crate::raft) last_failure: LastFailure,
 }
 
 impl ReadIndexSource {
@@ -272,6 +272,9 @@ impl ReadIndexSource {
         // confirmation at a time.
         if self.timers.far() {
             return self.confirmed_by_members(timeout).await;
+        }
+        if let Some(index) = self.confirmed_by_nearest().await {
+            return Ok(index);
         }
         // A zero age asks for a confirmation that was sent after this call: ReadIndex, not a lease.
         let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);

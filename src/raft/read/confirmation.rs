@@ -13,8 +13,10 @@
 //! That index must include an entry of the leader's own, which shows that it knows its predecessors' commits. The
 //! quorum is counted in the membership that the leader used at that moment.
 //!
-//! If this fails, the follower leaves the confirmation to the leader, which retries until its deadline. On a
-//! high-latency network, a leader confirms its own reads only in this way.
+//! If this fails, the follower leaves the confirmation to the leader, which retries until its deadline.
+//!
+//! A leader confirms its own reads in the same way, because openraft would send a heartbeat to every voter. On a local
+//! network it falls back to openraft.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,9 +26,10 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::RaftState;
 use openraft::error::Fatal;
+use parking_lot::Mutex;
 
 use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::raft::quorum;
 use crate::raft::replication::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
 use crate::raft::replication::network::{PeerError, unexpected};
@@ -38,6 +41,17 @@ use crate::types::{LogIndex, Member, NodeId};
 /// to them, whichever is greater. After it, a follower leaves the confirmation to the leader, and a leader asks all
 /// voters.
 const WITNESS_TIMEOUT_FACTOR: u32 = 2;
+
+/// That timeout for a leader on a local network, where a busy voter often takes several round trips.
+const LOCAL_TIMEOUT: Duration = Duration::from_millis(10);
+
+/// After a failed confirmation, a leader on a local network uses openraft's for this long. So a slow voter delays few
+/// reads.
+const FALLBACK_TIME: Duration = Duration::from_secs(1);
+
+/// When the nearest voters last failed to confirm this node's leadership.
+#[derive(Clone, Default)]
+pub(in crate::raft) struct LastFailure(Arc<Mutex<Option<Instant>>>);
 
 /// Which voters to ask in addition to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +108,18 @@ impl ReadIndexSource {
         tokio::time::timeout(timeout, asking).await.unwrap_or(Err(ReadIndexRefusal::NoQuorum))
     }
 
+    /// The read index of this node, if it leads and the nearest voters confirm that at once.
+    pub(super) async fn confirmed_by_nearest(&self) -> Option<LogIndex> {
+        if self.last_failure.0.lock().is_some_and(|at| at.elapsed() < FALLBACK_TIME) {
+            return None;
+        }
+        let index = self.confirm_leadership(self.peers.me, None, Witnesses::Needed).await.ok().flatten();
+        if index.is_none() {
+            *self.last_failure.0.lock() = Some(clock::now());
+        }
+        index
+    }
+
     /// The leader's read index, once a quorum has confirmed the leadership to this node; `None` if that fails. `member`
     /// is `None` if this node is the leader.
     pub(in crate::raft) async fn confirm_leadership(
@@ -141,6 +167,7 @@ impl ReadIndexSource {
             Witnesses::Needed => began.elapsed().max(far_witness.unwrap_or(self.timers.rtt)) * WITNESS_TIMEOUT_FACTOR,
             Witnesses::All => self.timers.heartbeat,
         };
+        let timeout = if member.is_none() && !self.timers.far() { LOCAL_TIMEOUT } else { timeout };
         while !is_quorum(&confirmed) {
             match tokio::time::timeout_at(began + timeout, others.next()).await {
                 Ok(Some((id, Ok(status)))) if status.vote.leader_id == leader_id => confirmed.insert(id),

@@ -21,6 +21,34 @@ async fn concurrent_reads_are_batched_into_few_read_index_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_confirms_a_read_with_one_follower_and_does_not_depend_on_it() {
+    const READS: u64 = 20;
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    cluster.write(leader, "first").await;
+    let followers: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != leader).collect();
+    let calls = || followers.iter().map(|id| cluster.gate(*id).calls(Channel::Heartbeat)).sum::<u64>();
+    let deadline = soon(60_000);
+    for hanging in &followers {
+        // Regular heartbeats add calls, and so does the fallback after a slow response.
+        loop {
+            let before = calls();
+            for _ in 0..READS {
+                cluster.barrier(leader).await;
+            }
+            if calls() - before == READS {
+                break;
+            }
+            assert!(clock::now() < deadline, "{READS} reads took {} calls", calls() - before);
+        }
+        cluster.gate(*hanging).hold(Channel::Heartbeat);
+        cluster.node(leader).read_barrier(soon(20_000)).await.unwrap();
+        cluster.release_all();
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_does_not_use_a_read_index_requested_before_it_began() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);

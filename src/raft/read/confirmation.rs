@@ -42,8 +42,9 @@ use crate::types::{LogIndex, Member, NodeId};
 /// voters.
 const WITNESS_TIMEOUT_FACTOR: u32 = 2;
 
-/// That timeout for a leader on a local network, where a busy voter often takes several round trips.
-const LOCAL_TIMEOUT: Duration = Duration::from_millis(10);
+/// A leader on a local network waits for two round trips of `--rtt` instead, and at least this long. A busy voter often
+/// takes several measured round trips there.
+const LOCAL_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
 /// After a failed confirmation, a leader on a local network uses openraft's for this long. So a slow voter delays few
 /// reads.
@@ -164,10 +165,12 @@ impl ReadIndexSource {
         let far_witness =
             witnesses.iter().filter_map(|(_, witness)| self.peers.transport.rtt(&witness.peer_addr)).max();
         let timeout = match selection {
+            Witnesses::Needed if member.is_none() && !self.timers.far() => {
+                (self.timers.rtt * WITNESS_TIMEOUT_FACTOR).max(LOCAL_TIMEOUT_MIN)
+            }
             Witnesses::Needed => began.elapsed().max(far_witness.unwrap_or(self.timers.rtt)) * WITNESS_TIMEOUT_FACTOR,
             Witnesses::All => self.timers.heartbeat,
         };
-        let timeout = if member.is_none() && !self.timers.far() { LOCAL_TIMEOUT } else { timeout };
         while !is_quorum(&confirmed) {
             match tokio::time::timeout_at(began + timeout, others.next()).await {
                 Ok(Some((id, Ok(status)))) if status.vote.leader_id == leader_id => confirmed.insert(id),

@@ -86,12 +86,11 @@ impl Recover {
         let writes = self.as_new_cluster && self.from.clone().unwrap_or_else(|| self.data_dir.join("LOCK")).exists();
         let read: Vec<_> = self.from.as_deref().into_iter().chain([&*self.data_dir]).collect();
         let encryption = self.encryption.unlock(&read, writes.then_some(&*self.data_dir))?;
+        // A corrupt file must not leave a keyring behind, so it is verified first if there is a key.
+        let follows_at_once = self.as_new_cluster && self.yes && self.encryption.source()?.is_none();
         let opened = match &self.from {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
-            Some(file) => {
-                Survivor::open_file_with(file, &self.data_dir, LogConfig::default(), self.as_new_cluster && self.yes)
-                    .await
-            }
+            Some(file) => Survivor::open_file_with(file, &self.data_dir, LogConfig::default(), follows_at_once).await,
         };
         let survivor = match opened.map_err(Failure::of_recovery)? {
             RecoverySource::Survivor(survivor) => survivor,

@@ -178,7 +178,9 @@ impl SnapshotFile {
     /// Returns a snapshot that contains at least everything applied before the call. Read it with [`Self::reader`]:
     /// the file at its path may be a shared snapshot.
     pub(super) async fn take(raft: &RaftNode, deadline: Instant) -> Result<Self, ReadError> {
-        let handle = raft.snapshot(deadline).await.map_err(|error| match error {
+        let stuck = "this node can't build a snapshot; check its free disk space and its log, or use another node";
+        let built = raft.snapshot_unless_stuck(deadline).await.ok_or_else(|| ReadError::NotReady(stuck.into()))?;
+        let handle = built.map_err(|error| match error {
             BarrierError::Lagging => {
                 ReadError::NotReady("the snapshot was not finished within the deadline; allow more time".into())
             }

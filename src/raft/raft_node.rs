@@ -332,6 +332,18 @@ impl RaftNode {
         self.snapshot_of(wanted, deadline).await
     }
 
+    /// Like [`Self::snapshot`], but returns `None` before the deadline if the build is stuck.
+    pub(crate) async fn snapshot_unless_stuck(
+        &self,
+        deadline: Instant,
+    ) -> Option<Result<SnapshotHandle, BarrierError>> {
+        tokio::select! {
+            biased;
+            built = self.snapshot(deadline) => Some(built),
+            () = self.0.state.snapshots.progress.stuck() => None,
+        }
+    }
+
     /// A snapshot that covers at least the position `wanted`.
     pub(crate) async fn snapshot_of(
         &self,

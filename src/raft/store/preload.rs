@@ -20,7 +20,6 @@ use super::snapshot_store::Fingerprint;
 use super::startup::StartedMachine;
 use crate::encryption::DataFile;
 use crate::host;
-use crate::raft::background;
 use crate::state::snapshot::{SnapshotError, SnapshotReader, SnapshotSummary};
 use crate::state::{self, LoadError, StateConfig, StateMachine};
 use crate::storage::growing_file::GrowingFile;
@@ -106,7 +105,8 @@ impl Preloader {
             None
         };
         host::spawn(&self.tasks, async move {
-            let mut loading = pin!(background::run("snapshot-load", work));
+            // At normal priority, because this member is of little use until the load ends.
+            let mut loading = pin!(host::spawn_blocking(work));
             if shutdown.run_until_cancelled(&mut loading).await.is_none() {
                 drop(abort);
                 // Shutdown waits for this task, and thus until the load has closed its engine.

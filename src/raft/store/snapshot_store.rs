@@ -5,6 +5,7 @@
 //! holds it. The format is in `state::snapshot`. A large store's snapshots share its value files (`sharing`).
 
 mod export;
+mod progress;
 mod sharing;
 
 use std::fs::File;
@@ -295,6 +296,7 @@ pub struct SnapshotStore {
     /// file can't be read.
     unread: Option<(LogIndex, String)>,
     sharing: Sharing,
+    pub(in crate::raft) progress: progress::BuildProgress,
     /// Snapshots are timestamped like commands, because point-in-time recovery uses both.
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) disk: DiskGauge,
@@ -340,7 +342,8 @@ impl SnapshotStore {
         sharing::remove_orphaned_folders(dir, &files, &skipped).map_err(io)?;
         let (sharing, clocks, disk) = (Sharing::default(), Clocks::default(), DiskGauge::default());
         let copy_marker = CopyMarker::open(dir).map_err(io)?;
-        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, sharing, clocks, disk, copy_marker })
+        let (files, progress) = (Mutex::new(files), progress::BuildProgress::default());
+        Ok(Self { dir: dir.to_owned(), cluster, files, unread, sharing, progress, clocks, disk, copy_marker })
     }
 
     /// Why a snapshot that covers `purged` was skipped, if it may be intact and is unreadable only for this version or
@@ -406,11 +409,13 @@ impl SnapshotStore {
         let meta = snapshot::SnapshotMeta::of(self.cluster, pinned.applied(), self.clocks.stamp());
         let path = self.dir.join(file_name(&meta));
         let temporary = path.with_extension(format!("{EXTENSION}.tmp"));
+        self.progress.begin();
         let written = self.write_temporary(pinned, &meta, &temporary).and_then(|(summary, folder)| {
             let handle =
                 SnapshotHandle::new(path, meta, folder, summary.file_bytes, Some(summary.sha256), self.cluster)?;
             self.publish(&temporary, handle)
         });
+        self.progress.end(written.is_ok());
         // Best effort, to free the space: startup removes it too.
         written.inspect_err(|_| drop(std::fs::remove_file(&temporary)))
     }

@@ -109,7 +109,14 @@ pub(in crate::raft) async fn send(
             }
             Err(RPCError::from(error).into())
         }
-        Err(SendError::Peer(error)) => Err(RPCError::from(error).into()),
+        Err(SendError::Peer(error)) => {
+            // The member may lack disk space only by the estimate. The next attempt announces the real length.
+            if handle.is_shared() && matches!(error, PeerError::Refused(_)) {
+                let handle = handle.clone();
+                let _ = background::run("snapshot-open", move || handle.export_digest()).await;
+            }
+            Err(RPCError::from(error).into())
+        }
     }
 }
 

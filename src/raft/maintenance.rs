@@ -128,10 +128,9 @@ impl LogKeeper {
         let (mut written_at_trigger, mut state_checked_at) = (None, clock::now());
         let found = self.log.size_on_disk();
         let written = || found + self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
-        let mut written_at_check = written();
-        let mut activity = LogActivity { at: clock::now(), written: written() };
-        let (mut newest_since, mut was_freeing) = (clock::now(), false);
-        self.review_snapshots(Pressure::None).await;
+        let (mut written_at_check, mut activity) = (written(), LogActivity { at: clock::now(), written: written() });
+        let (mut newest_since, mut was_freeing, mut pressure) = (clock::now(), false, Pressure::None);
+        self.review_snapshots(pressure).await;
         loop {
             ticks.tick().await;
             let written_before = std::mem::replace(&mut written_at_check, written());
@@ -139,13 +138,14 @@ impl LogKeeper {
             if newest_position != position {
                 (position, newest_since) = (newest_position, clock::now());
                 covered = written_at_trigger.take().unwrap_or(written_before);
+                self.review_older_snapshots(pressure).await;
             }
             // After a restart, the newest snapshot may already cover the whole log. Taking it again would free nothing.
             let is_current = newest_position == Some(self.state.applied().borrow().position);
             let uncovered = if is_current { 0 } else { written().saturating_sub(covered) };
             let disk = self.measure_disk(reserve, uncovered).await;
             let is_short = self.state.snapshots.disk.report().is_short;
-            let pressure = pressure_of(disk.as_ref(), is_short, newest_since.elapsed());
+            pressure = pressure_of(disk.as_ref(), is_short, newest_since.elapsed());
             let mut due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
             let is_idle = activity.is_idle(clock::now(), written(), self.snapshot_log_bytes);
             let idle_bytes_max = is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, newest_bytes));
@@ -214,6 +214,13 @@ impl LogKeeper {
     async fn review_snapshots(&self, pressure: Pressure) -> bool {
         let (reader, snapshots) = (self.state.reader(), Arc::clone(&self.state.snapshots));
         host::blocking(move || snapshots.review(&reader, pressure)).await.unwrap_or(false)
+    }
+
+    /// Runs after each snapshot, so that an older one's value files are gone before the next adds more.
+    async fn review_older_snapshots(&self, pressure: Pressure) {
+        if self.state.snapshots.is_sharing() {
+            self.review_snapshots(pressure).await;
+        }
     }
 
     /// Measures the disk, and removes older snapshots if space is tight. `None` if its size is unknown, as in a

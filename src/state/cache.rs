@@ -40,8 +40,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 192;
 /// The entry size for which the table is first allocated, in bytes.
 const ENTRY_EXPECTED_BYTES: usize = 1024;
 
-/// The largest shard of a large cache, in bytes. Writes wait while a shard grows its table, and the checkpointer does that
-/// with low priority.
+/// The largest shard of a large cache, in bytes. Writes wait while a shard grows its table, and the checkpointer does
+/// that with low priority.
 const SHARD_BYTES_MAX: usize = 8 * 1024 * 1024;
 const SHARDS_MAX: usize = 1024;
 

@@ -77,8 +77,8 @@ const RETAINED_DIVISORS: (u64, u64) = (4, 64);
 /// bytes for each byte updated.
 const GARBAGE_PERCENT: u64 = 75;
 
-/// The same for a sole voter, which stores its garbage twice. Uniform updates then move 1.7 bytes for each byte.
-const COPIED_GARBAGE_PERCENT: u64 = 25;
+/// The same for a sole voter, which stores its garbage twice. Uniform updates then move 2.2 bytes for each byte.
+const COPIED_GARBAGE_PERCENT: u64 = 20;
 
 /// A sole voter's snapshot may keep the live values divided by this, beside one copy of the state's files.
 const SURPLUS_COPIES_DIVISOR: u64 = 32;

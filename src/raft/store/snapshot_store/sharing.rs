@@ -29,6 +29,9 @@ use crate::types::LogIndex;
 const REMOVAL_PAUSE_MIN: Duration = Duration::from_millis(5);
 const REMOVAL_PAUSE_MAX: Duration = Duration::from_millis(50);
 
+/// A removal stops pausing after this long, because disk measurements and purges of the log may wait for it.
+const GRADUAL_REMOVAL_MAX: Duration = Duration::from_secs(3);
+
 /// Whether a store's snapshots are shared, and what they retain.
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
@@ -36,7 +39,7 @@ pub(super) struct Sharing {
     snapshot_log_bytes: Option<u64>,
     /// Whether the next snapshot is expected to be shared.
     is_expected: AtomicBool,
-    /// Whether this member was the only voter at the last review.
+    /// Whether this member was the only voter at the last review or snapshot.
     is_copying: AtomicBool,
     /// Whether the last attempt to link a value file failed.
     has_failed: AtomicBool,
@@ -101,7 +104,8 @@ impl Drop for LinkedFolder {
 /// Removes a folder, and pauses after each file for as long as its removal took. The log's fsyncs wait while the disk
 /// discards a file, and a write that needs several would otherwise wait for a file at each.
 fn remove_gradually(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+    let deadline = clock::now() + GRADUAL_REMOVAL_MAX;
+    for entry in fs::read_dir(folder)?.take_while(|_| clock::now() < deadline) {
         let started = clock::now();
         if fs::remove_file(entry?.path()).is_ok() && started.elapsed() >= REMOVAL_PAUSE_MIN {
             std::thread::sleep(started.elapsed().min(REMOVAL_PAUSE_MAX));
@@ -276,7 +280,9 @@ impl SnapshotStore {
             // Corruption in one snapshot may be in a file that all of them link. Every value is verified again then.
             let previous = self.newest().filter(|_| !self.any_corrupt());
             let mut begun = SharedWriter::begin(pinned, meta, path, previous.as_ref().map(SnapshotHandle::path));
-            if has_one_voter(pinned.applied()) {
+            let is_copying = has_one_voter(pinned.applied());
+            self.sharing.is_copying.store(is_copying, Ordering::Relaxed);
+            if is_copying {
                 begun = if self.has_space_for_copies(previous.as_ref(), pinned.shareable_bytes()) {
                     begun.and_then(SharedWriter::copying)
                 } else {

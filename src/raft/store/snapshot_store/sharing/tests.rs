@@ -253,6 +253,14 @@ fn a_sole_voter_replaces_its_copies_by_a_full_snapshot_only_while_that_saves_sca
 }
 
 #[test]
+fn a_sole_voter_reserves_space_for_copies_from_its_first_snapshot_on() {
+    let mut fixture = Fixture::new();
+    fixture.set_voters(1);
+    fixture.put(0..20);
+    assert!(fixture.store.sizes_of(&fixture.write().unwrap()).reserve > 20 * VALUE_BYTES);
+}
+
+#[test]
 fn heads_files_are_no_surplus_and_only_new_copies_count_as_unfinished() {
     let mut fixture = Fixture::new();
     fixture.set_voters(1);

@@ -96,8 +96,9 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     let record = if dataref.is_some() {
         Box::pin(dataref::read(api, call, &key, freshness)).await?
     } else {
+        let deadline = call.deadline(api)?;
         let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
-        api.service().keys.get(view, key, call.deadline(api)?).await?
+        api.service().keys.get(view, key, deadline).await?
     };
     let record = record.ok_or(HttpError::KeyNotFound)?;
     if let Some(Dataref::Data { key }) = dataref {

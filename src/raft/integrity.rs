@@ -60,6 +60,7 @@ struct IntegrityState {
     is_fenced: AtomicBool,
     status: latest_value::Sender<IntegrityStatus>,
     state_dir: Mutex<PathBuf>,
+    is_state_new: AtomicBool,
     /// Sorted by index.
     marks: Mutex<VecDeque<StateMark>>,
     /// Held while a snapshot of the local state is written, and while a refill replaces the snapshots.
@@ -163,7 +164,13 @@ impl Integrity {
         self.0.state_dir.lock().clone()
     }
 
-    pub(super) fn set_state_dir(&self, dir: &Path) {
+    /// Whether this process has created the present state store, and filled it from a snapshot or the log.
+    pub(crate) fn is_state_new(&self) -> bool {
+        self.0.is_state_new.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_state_dir(&self, dir: &Path, is_new: bool) {
+        self.0.is_state_new.store(is_new, Ordering::Release);
         *self.0.state_dir.lock() = dir.to_owned();
     }
 

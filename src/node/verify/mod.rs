@@ -132,6 +132,8 @@ struct State {
     last_scrub: Option<ScrubSummary>,
     /// What the last scrub of the log or the snapshots has found, by alarm subject.
     corrupt_files: BTreeMap<&'static str, String>,
+    /// Whether the startup has rebuilt the state during the present quarantine.
+    is_rebuilt: bool,
     /// Why the last attempt at a repair failed.
     repair_error: Option<String>,
     /// The last repair, while its quarantined data exists.
@@ -177,6 +179,7 @@ impl Verifier {
         let state = State {
             served_wrong: fault_record::served_before_restart(&raft, quarantined.as_ref().or(repaired.as_ref())),
             differing,
+            is_rebuilt: quarantined.is_some() && raft.integrity().is_state_new(),
             needs_narrowing: quarantined.as_ref().is_some_and(|report| report.ranges.is_empty()),
             report: quarantined.or_else(|| repaired.clone()),
             repaired,
@@ -289,6 +292,11 @@ impl Verifier {
             };
             if self.is_fenced() {
                 Box::pin(self.repair()).await;
+                tokio::select! {
+                    biased;
+                    () = Box::pin(self.scrub_log()) => {}
+                    () = self.urgent_work() => {}
+                }
                 continue;
             }
             let job = async {

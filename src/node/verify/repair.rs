@@ -155,6 +155,10 @@ impl Verifier {
     }
 
     async fn rebuild(&self, quarantine: &Path) -> io::Result<()> {
+        // The startup has used the same sources. Unlike a rebuild here, it needs no space for a second state.
+        if std::mem::take(&mut self.state().is_rebuilt) {
+            return Ok(());
+        }
         let (path, reader) = (self.raft.refill_path(), self.raft.reader());
         host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await??;
         self.raft.rebuild_state(quarantine).await
@@ -208,6 +212,7 @@ impl Verifier {
         (state.finding, state.repair_error, state.progress, state.needs_narrowing) = (None, None, None, false);
         (state.report, state.repaired) = (Some(report.clone()), Some(report));
         state.differing.clear();
+        state.is_rebuilt = false;
         self.metrics.repairs.inc();
         self.metrics.quarantined.set(0);
         self.raft.integrity().set_fenced(false);

@@ -114,16 +114,8 @@ struct Scrub<'a> {
 }
 
 impl Verifier {
-    /// Runs one scrub, and records its result. Cancel-safe.
-    pub(super) async fn scrub(&self, speed: ScrubSpeed) {
-        let started = clock::now();
-        let rounds = {
-            let mut state = self.state();
-            state.wants_comparison = true;
-            state.rounds
-        };
-        self.wake_comparison.notify_one();
-        let mut scrub = Scrub {
+    fn new_scrub(&self, speed: ScrubSpeed) -> Scrub<'_> {
+        Scrub {
             verifier: self,
             is_throttled: speed == ScrubSpeed::Throttled,
             limiter: ByteRateLimiter::new(Some(self.config.scrub_bytes_per_second)),
@@ -134,7 +126,27 @@ impl Verifier {
             verified: Arc::default(),
             records: 0,
             bytes: 0,
+        }
+    }
+
+    /// Scrubs only the log, after a repair: a corrupt value file may also be a chunk of the log. Cancel-safe.
+    pub(super) async fn scrub_log(&self) {
+        let mut scrub = self.new_scrub(ScrubSpeed::Full);
+        if let Err(Fault::Corrupt(what)) = scrub.check_log().await {
+            scrub.note_files(LOG, &ScrubResult::Corrupt(what));
+        }
+    }
+
+    /// Runs one scrub, and records its result. Cancel-safe.
+    pub(super) async fn scrub(&self, speed: ScrubSpeed) {
+        let started = clock::now();
+        let rounds = {
+            let mut state = self.state();
+            state.wants_comparison = true;
+            state.rounds
         };
+        self.wake_comparison.notify_one();
+        let mut scrub = self.new_scrub(speed);
         let mut seen = self.raft.integrity().status();
         let result = tokio::select! {
             biased;

@@ -66,6 +66,8 @@ pub(in crate::raft) struct Generations {
 pub(in crate::raft) struct Generation {
     pub(in crate::raft) path: PathBuf,
     number: u64,
+    /// Whether opening it has created its directory.
+    is_new: bool,
     retired: AtomicBool,
     /// Where its directory is moved, instead of being removed.
     quarantine: OnceLock<PathBuf>,
@@ -201,10 +203,12 @@ impl Generations {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(self.error("check for a corruption marker in", error)),
         }
+        let is_new = matches!(path.try_exists(), Ok(false));
         let engine = Some(self.engine_at(&path)?);
         Ok(Arc::new(Generation {
             path,
             number,
+            is_new,
             retired: AtomicBool::default(),
             quarantine: OnceLock::new(),
             corruption_marker: AtomicBool::default(),
@@ -340,7 +344,7 @@ impl Generation {
 
     /// Registers this generation as the present state, so that corruption which a read finds starts a repair.
     pub(super) fn report_to(&self, integrity: &Integrity) {
-        integrity.set_state_dir(&self.path);
+        integrity.set_state_dir(&self.path, self.is_new);
         *self.integrity.lock() = Some((integrity.clone(), integrity.status().replacements));
     }
 

@@ -94,3 +94,42 @@ async fn a_read_of_a_corrupt_value_starts_a_repair_whose_report_names_the_file()
         serves(node, KEY, &value()).await;
     }
 }
+
+#[apply(concurrent_test!)]
+async fn a_rebuild_at_startup_ends_a_sole_voters_quarantine_without_a_second_state() {
+    let mut cluster = with_shared_snapshots(1, &[]).await;
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    corrupt(node);
+    for marker in ["quarantined.json", "state/1.condemned"] {
+        fs::write(node.dir.join(marker), "for the test").unwrap();
+    }
+    node.start();
+    serves(node, KEY, &value()).await;
+    assert!(!node.dir.join("quarantined.json").exists());
+    // A second rebuild would have moved the first state there, or be about to.
+    assert!(files(&node.dir.join("diverged")).iter().all(|file| file.ends_with("report.json")));
+    assert_eq!(
+        fs::read_dir(node.dir.join("state")).unwrap().filter(|entry| entry.as_ref().unwrap().path().is_dir()).count(),
+        1
+    );
+}
+
+#[apply(concurrent_test!)]
+async fn a_repair_is_followed_by_a_scrub_of_the_log() {
+    let mut cluster = cluster_of(1, &["--snapshot-log-bytes", "256KiB", "--scrub-interval", "off"]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    until("the newest level", async || (quorate(node, "", "level raise").await.0 == 0).then_some(())).await;
+    // Enough to fill more than one log file, but too little to trigger a purge.
+    for at in 0..3 {
+        put(node, &format!("filler/{at}"), vec![b'x'; 30_000]).await;
+    }
+    fill(&cluster, 0).await;
+    let chunk = files(&node.dir).into_iter().find(|file| file.extension() == Some("wal".as_ref())).unwrap();
+    crate::rebuilding::flip(&chunk);
+    corrupt(node);
+    assert_ne!(get(node, "", "/v1/kv/filler/0").await.unwrap().0, 200);
+    alarms(node, &["replica_repaired", "scrub_corrupt_file"]).await;
+    until("the purge of the chunk", async || (!chunk.exists()).then_some(())).await;
+}

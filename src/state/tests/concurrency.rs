@@ -407,7 +407,7 @@ fn a_full_overlay_blocks_the_writer_until_a_checkpoint_or_a_close() {
         machine.apply_entry(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
         index += 1;
     }
-    assert_eq!(index, 4);
+    assert_eq!(index, 3);
     let checkpointer = machine.checkpointer();
     assert!(checkpointer.wait());
     checkpointer.run().unwrap();

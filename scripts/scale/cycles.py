@@ -36,6 +36,7 @@ def measure_updates(trial: Trial, cluster: Cluster, objects: Generator, kind: st
     """`cycles` is the fewest whole cycles of any member. With none, the figures are those of the whole run."""
     options, is_etcd = trial.options, trial.system.is_etcd
     samples: dict[str, list[Sample]] = {name: [] for name in cluster.members}
+    updates_min = options.turnover * objects.keys if kind == "cas" and trial.system.name == "quorate" else 0
     seconds = updates = longest = compactions = retries = 0.0
     with objects.start(kind, CLIENTS, "--compact-every", f"{round(options.compact_seconds * 1000)}ms") as load:
         for number in itertools.count(1):
@@ -50,7 +51,8 @@ def measure_updates(trial: Trial, cluster: Cluster, objects: Generator, kind: st
             ends = [snapshot_ends(own) for own in samples.values()]
             cycles = max(0, min(map(len, ends)) - 1)
             # etcd's snapshots copy no data, so it has no cycle.
-            if seconds >= options.update_seconds and (is_etcd or cycles >= options.cycles or seconds >= options.cycle_seconds):
+            has_cycles = is_etcd or cycles >= options.cycles or seconds >= options.cycle_seconds
+            if has_cycles and seconds >= options.update_seconds and updates >= updates_min:
                 break
             if number % PROGRESS_SAMPLES == 0:
                 say(f"      {seconds:.0f} s: {updates:,.0f} requests, longest {longest:,.0f} ms, snapshots {[*map(len, ends)]}")

@@ -54,11 +54,12 @@ def reads(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> N
 
 
 def mixed(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
+    if trial.system.name != "quorate":
+        return
     figures = measure_updates(trial, cluster, objects, "mixed")
     trial.record(f"{subject}: mixed requests/s", figures["rate"])
     trial.record(f"{subject}: CPU per mixed request, µs", figures["cpu"])
-    if not trial.system.is_etcd:
-        trial.record(f"{subject}: mixed load's whole snapshot cycles", figures["cycles"])
+    trial.record(f"{subject}: mixed load's whole snapshot cycles", figures["cycles"])
 
 
 def paged_list(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:

@@ -89,6 +89,8 @@ impl Verifier {
         }
         let status = self.raft.integrity().status();
         if status.has_fenced_state() || status.corruptions > 0 {
+            // Snapshots resume only after a replacement.
+            self.state().is_rebuilt = false;
             self.refill(attempt).await?;
         }
         Err(io::Error::other(format!(
@@ -156,11 +158,12 @@ impl Verifier {
 
     async fn rebuild(&self, quarantine: &Path) -> io::Result<()> {
         // The startup has used the same sources. Unlike a rebuild here, it needs no space for a second state.
-        if std::mem::take(&mut self.state().is_rebuilt) {
+        if self.raft.integrity().status().corruptions == 0 && self.state().is_rebuilt {
             return Ok(());
         }
         let (path, reader) = (self.raft.refill_path(), self.raft.reader());
         host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await??;
+        self.state().is_rebuilt = false;
         self.raft.rebuild_state(quarantine).await
     }
 

@@ -132,8 +132,10 @@ impl Verifier {
     /// Scrubs only the log, after a repair: a corrupt value file may also be a chunk of the log. Cancel-safe.
     pub(super) async fn scrub_log(&self) {
         let mut scrub = self.new_scrub(ScrubSpeed::Full);
-        if let Err(Fault::Corrupt(what)) = scrub.check_log().await {
-            scrub.note_files(LOG, &ScrubResult::Corrupt(what));
+        match scrub.check_log().await {
+            Ok(()) => {}
+            Err(Fault::Corrupt(what)) => scrub.note_files(LOG, &ScrubResult::Corrupt(what)),
+            Err(Fault::Incomplete(reason)) => tracing::warn!(reason, "can't scrub the log; run `quorate verify`"),
         }
     }
 

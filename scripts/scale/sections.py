@@ -72,7 +72,8 @@ def paged_list(trial: Trial, cluster: Cluster, objects: Generator, subject: str)
 
 
 def snapshot(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
-    if trial.system.is_etcd:
+    # 0.2.0 gives up after 60 s. Under these writes, each retry would start another snapshot until the disk is full.
+    if trial.system.name != "quorate":
         return
     with objects.start("cas", CLIENTS) as writes, concurrent.futures.ThreadPoolExecutor() as pool:
         # Without new writes, a member would return its last snapshot.

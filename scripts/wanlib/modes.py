@@ -1,4 +1,4 @@
-"""The options of scripts/wan --compare, --stress and --elections."""
+"""The options of scripts/wan --compare, --stress, --elections and --local-reads."""
 
 import argparse
 import sys
@@ -6,7 +6,7 @@ import sys
 from cluster import ROOT, Failure, build_quorate, names_of
 from etcd import find_etcd
 
-from wanlib import compare, elections, stress
+from wanlib import compare, elections, local_reads, stress
 from wanlib.stores import EtcdStore, QuorateStore, Store
 
 THREE, FIVE = (1, 1, 1), (2, 2, 1)
@@ -19,11 +19,12 @@ STRESS_KINDS = tuple(stress.MEASUREMENTS)
 READ_LEASES = {"off": [False], "on": [True], "both": [False, True]}
 # The options that only some modes take. None is the default mode, a demo cluster, with or without --check.
 MODES_OF: dict[str, tuple[str | None, ...]] = {
-    **dict.fromkeys(("only", "samples", "etcd", "require"), ("compare", "stress")),
+    **dict.fromkeys(("only", "samples", "etcd"), ("compare", "stress")),
     **dict.fromkeys(("check", "jitter", "namespaces"), (None,)),
+    "require": ("compare", "stress", "local-reads"),
     "repeat": ("compare",),
     "cuts": ("stress",),
-    "zones": (None, "compare", "elections"),
+    "zones": (None, "compare", "elections", "local-reads"),
     "read_leases": ("compare", "stress", "elections"),
     "loss": (None, "elections"),
 }
@@ -48,6 +49,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     mode.add_argument("--stress", action="store_true", help="measure leases, watches, a large put and cuts beside etcd, and exit")
     mode.add_argument("--elections", type=float, nargs="?", const=MINUTES, metavar="MINUTES",
                       help=f"count elections under full load and packet loss (default {MINUTES:g} minutes); exit code 1 if there is any")
+    mode.add_argument("--local-reads", action="store_true", help="measure latency and reader failures without and with local reads, and exit")
+    parser.add_argument("--require", action="store_true", help="exit with 1 if a goal of --compare, --stress or --local-reads is not met")
     parser.add_argument("--read-leases", choices=list(READ_LEASES), help="default: both for --compare, off otherwise")
     group = parser.add_argument_group("options of --compare and --stress")
     group.add_argument("--only", type=names_of(KINDS + STRESS_KINDS), metavar="KIND[,KIND]",
@@ -57,12 +60,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--repeat", type=count, metavar="N", help=f"failovers for each figure of --compare (default {REPEAT})")
     group.add_argument("--samples", type=count, metavar="N", help=f"requests for each figure (default {SAMPLES})")
     group.add_argument("--etcd", help="the etcd binary; found in the PATH otherwise")
-    group.add_argument("--require", action="store_true", help="exit with 1 if a goal is not met")
 
 
 def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Runs --compare, --stress or --elections and exits. Returns if none was given."""
-    mode = "compare" if options.compare else "stress" if options.stress else "elections" if options.elections is not None else None
+    """Runs --compare, --stress, --elections or --local-reads and exits. Returns if none was given."""
+    given = {"compare": options.compare, "stress": options.stress, "elections": options.elections is not None, "local-reads": options.local_reads}
+    mode = next((name for name, chosen in given.items() if chosen), None)
     for name, modes in MODES_OF.items():
         if mode not in modes and getattr(options, name) != parser.get_default(name):
             problem = f"cannot be used with --{mode}" if mode else "needs " + " or ".join(f"--{one}" for one in modes)
@@ -78,12 +81,14 @@ def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) 
     kinds = STRESS_KINDS if mode == "stress" else KINDS
     if not set(options.only or ()) <= set(kinds):
         parser.error(f"--only with --{mode} takes some of {','.join(kinds)}")
-    if mode == "stress" and options.rtt and not options.rtt[None]:
-        parser.error("--stress needs an --rtt above 0")
+    if mode in ("stress", "local-reads") and options.rtt and not options.rtt[None]:
+        parser.error(f"--{mode} needs an --rtt above 0")
     if mode == "compare":
         run_compare(options)
     elif mode == "stress":
         run_stress(options)
+    elif mode == "local-reads":
+        run_local_reads(options)
     else:
         run_elections(options)
     sys.exit(0)
@@ -116,6 +121,12 @@ def run_stress(options: argparse.Namespace) -> None:
         cut_seconds=options.cuts or list(stress.CUT_SECONDS), folder=ROOT / "target" / "wan-stress",
     )
     if not stress.run(plan) and options.require:
+        raise Failure("not every goal is met")
+
+
+def run_local_reads(options: argparse.Namespace) -> None:
+    binary, rtt_ms = build_quorate(options.quorate).resolve(), options.rtt[None] if options.rtt else FAR_MS
+    if not local_reads.run(binary, tuple(options.zones or THREE), rtt_ms, ROOT / "target" / "wan-local-reads") and options.require:
         raise Failure("not every goal is met")
 
 

@@ -74,18 +74,22 @@ class EtcdStore:
 class QuorateStore:
     launcher_class = QuorateLauncher
 
-    def __init__(self, binary: Path, read_leases: bool, extra_flags: Sequence[str] = ()) -> None:
+    def __init__(self, binary: Path, read_leases: bool, extra_flags: Sequence[str] = (), local_reads: bool = False) -> None:
         self.binary, self.read_leases, self.extra_flags = binary, read_leases, extra_flags
-        self.title = "Quorate, read leases" if read_leases else "Quorate"
+        self.local_reads = local_reads
+        self.title = "Quorate, local reads" if local_reads else "Quorate, read leases" if read_leases else "Quorate"
         self.version = output_of(binary, "--version").partition("\n")[0]
         if read_leases and "--read-leases" not in output_of(binary, "serve", "--help"):
             raise Failure(f"{binary} has no --read-leases; use a newer program, or --read-leases off")
+        if local_reads and "--local-reads" not in output_of(binary, "serve", "--help"):
+            raise Failure(f"{binary} has no --local-reads; use a newer program")
 
     def timers(self, rtt_ms: float) -> list[str]:
         return [f"--rtt={max(10, math.ceil(rtt_ms))}ms"]
 
     def flags(self, member: Member) -> list[object]:
-        return ["--zone", member.zone, *(["--read-leases"] if self.read_leases else []), *self.extra_flags]
+        reads = (["--read-leases"] if self.read_leases else []) + (["--local-reads"] if self.local_reads else [])
+        return ["--zone", member.zone, *reads, *self.extra_flags]
 
     def client(self, protocol: str, member: Member) -> Client:
         return Grpc(member.client) if protocol == "gRPC" else Http(member.client)

@@ -13,7 +13,7 @@ from collections import Counter
 from cluster import Failure, say
 from faultlib.judge import Load
 from faultlib.lab import SMALL_FILES, Lab, Violation
-from faultlib.variants import DEFAULT, Variant
+from faultlib.variants import DEFAULT, Variant, has_flag
 
 # Without a leader no longer than this many election timeouts; `--busy` is what a machine that does other work takes on top.
 ELECTION_TIMEOUTS_MAX = 3
@@ -37,6 +37,8 @@ class Row:
     short: tuple
     long: tuple
     unit: str = "faults"
+    # The row has local reads on in every variant.
+    local_reads: bool = False
 
 
 @dataclasses.dataclass
@@ -98,7 +100,7 @@ class Bench:
     """What the body of a row works with. Everything it starts ends with it."""
 
     def __init__(self, row, options, tools, folder, variant=Variant()):
-        self.variant = variant
+        self.variant = variant.with_local_reads() if row.local_reads else variant
         self.row, self.options, self.tools, self.folder = row, options, tools, folder
         trials, seconds = row.short if options.short else row.long
         self.goal = options.count or trials
@@ -213,6 +215,8 @@ def run_row(row, options, tools, folder, variant=Variant()):
         try:
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
+            if row.local_reads and not has_flag(options.quorate, "--local-reads"):
+                raise Skip("the program has no --local-reads")
             row.body(bench)
         finally:
             with undisturbed():

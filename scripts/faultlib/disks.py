@@ -32,13 +32,18 @@ SLOW_FACTOR_MAX, SLOW_SLACK_MS = 2.0, 25.0
 
 def shimmed_lab(bench, **options):
     """A cluster whose nodes run with the shim."""
-    library = bench.tools.shim()
-    lab, shims = bench.lab(flags=SMALL_FILES, **options), {}
+    lab = bench.lab(flags=SMALL_FILES, **options)
+    return lab, add_shims(bench, lab)
+
+
+def add_shims(bench, lab):
+    """Preloads the shim into each node from its next start. Returns the shims by node name."""
+    library, shims = bench.tools.shim(), {}
     for name, node in lab.nodes.items():
         shims[name] = Shim(library, lab.folder / f"{name}.control", node.data)
         bench.stack.callback(shims[name].close)
         node.env = shims[name].env()
-    return lab, shims
+    return shims
 
 
 def failing_calls(bench):
@@ -249,7 +254,9 @@ def slow_disks(bench):
                 if who == "leader" and lab.leader() == leader and slow * 1000 < SLOW_SYNC_US:
                     raise Violation(f"put p99 is {slow:.0f} ms at a leader whose syncs take {SLOW_SYNC_US // 1000} ms more: it does not wait for them")
                 bench.note(f"{who} slow: put p99 {slow:.0f} ms, before {quiet:.0f} ms{', it handed over' if lab.leader() != leader else ''}")
-                if who == "follower" and slow > SLOW_FACTOR_MAX * quiet + SLOW_SLACK_MS:
+                # A write waits for a reader that keeps its grant: for the fsync in progress, and for its own.
+                reader_ms = 2 * SLOW_SYNC_US / 1000 if bench.variant.local_reads else 0
+                if who == "follower" and slow > SLOW_FACTOR_MAX * quiet + SLOW_SLACK_MS + reader_ms:
                     raise Violation(f"a follower whose syncs take {SLOW_SYNC_US // 1000} ms more makes put p99 {slow:.0f} ms, {quiet:.0f} ms before")
                 bench.trial(**{who: 1})
 

@@ -72,8 +72,8 @@ class Group:
         shutil.rmtree(self.lab.nodes[name].data, ignore_errors=True)
 
 
-def changes(bench):
-    """Members are added, removed and replaced at random under load, and nodes are killed in the middle."""
+def changes(bench, trial=None):
+    """Members are added, removed and replaced at random under load, and nodes are killed in the middle. `trial` replaces `change`."""
     lab = bench.lab(POOL, flags=SMALL_FILES)
     lab.first = lab.names()[:FIRST]
     lab.start(*lab.first)
@@ -82,7 +82,7 @@ def changes(bench):
     while bench.more():
         with bench.round(lab, rate=200):
             for _ in bench.some(ROUND_TRIALS):
-                change(bench, lab, group)
+                (trial or change)(bench, lab, group)
             # The round ends with all of them, so that all can be compared.
             for name in lab.names():
                 if name not in (members := group.members()):

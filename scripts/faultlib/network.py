@@ -266,7 +266,7 @@ def bad_network(bench):
         bench.trial(**{kind.__name__: 1})
 
 
-def proxied_lab(bench, delay_seconds=0.0, jitter_seconds=0.0, rtt_ms=None):
+def proxied_lab(bench, delay_seconds=0.0, jitter_seconds=0.0, rtt_ms=None, start=True):
     """A cluster whose members reach each other through a proxy in front of each."""
     lab = bench.lab(flags=[*SMALL_FILES, *(["--rtt", f"{rtt_ms}ms"] if rtt_ms else [])])
     delays = {(one, other): delay_seconds for one in lab.names() for other in lab.names()}
@@ -276,8 +276,9 @@ def proxied_lab(bench, delay_seconds=0.0, jitter_seconds=0.0, rtt_ms=None):
     for name, node in lab.nodes.items():
         node.advertised = (node.address, PROXY_PORT)
         links.serve(node.advertised, (node.address, PEER_PORT), name, caller_of)
-    lab.start()
-    lab.ready()
+    if start:
+        lab.start()
+        lab.ready()
     return lab, links
 
 

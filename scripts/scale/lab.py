@@ -5,6 +5,7 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import json
+import mmap
 import threading
 import time
 import urllib.error
@@ -36,6 +37,8 @@ DISK_COPIES = 4
 SAMPLE_SECONDS = 0.5
 # A cluster that uses less than this share of a core has no background work.
 IDLE_CORES = 0.1
+# From Linux; the module `mmap` lacks it.
+MAP_LOCKED = 0x2000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -143,6 +146,17 @@ class Cluster:
             time.sleep(SAMPLE_SECONDS)
             if self.processes.cpu_seconds() - before < IDLE_CORES * SAMPLE_SECONDS:
                 return
+
+    @contextlib.contextmanager
+    def cached(self) -> Iterator[None]:
+        """Keeps the files of Quorate's state in the page cache. Some virtual machines evict idle pages within seconds."""
+        with contextlib.ExitStack() as mappings:
+            for name in self.members:
+                for path in (self.launcher.nodes[name].data / "state").rglob("*"):
+                    # An empty file can't be mapped.
+                    with contextlib.suppress(FileNotFoundError, IsADirectoryError, ValueError), path.open("rb") as file:
+                        mappings.enter_context(mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ))
+            yield
 
     @contextlib.contextmanager
     def peaks(self) -> Iterator[Figures]:

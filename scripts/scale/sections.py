@@ -101,6 +101,19 @@ def sized(trial: Trial, keys: int) -> None:
     trial.record(f"{subject}: peak disk, times the data", peaks["disk"] / (keys * OBJECT_BYTES))
 
 
+def cached(trial: Trial) -> None:
+    if trial.system.is_etcd:
+        return
+    for keys in trial.options.objects:
+        with trial.cluster(3, keys * OBJECT_BYTES) as cluster:
+            objects = cluster.objects(keys)
+            cluster.fill(objects)
+            cluster.settle()
+            with cluster.cached():
+                for step in (paged_list, reads):
+                    step(trial, cluster, objects, f"{keys:,} cached objects")
+
+
 def small(trial: Trial) -> None:
     with trial.cluster(3, SMALL_KEYS * SMALL_BYTES) as cluster:
         objects = cluster.objects(SMALL_KEYS, SMALL_BYTES)

@@ -45,8 +45,6 @@ def figures_table(results: Results, labels: dict[str, str]) -> str:
 
 
 def goals(results: Results, sizes: list[int], older: str) -> Iterator[list[str]]:
-    small, large = (f"{size:,} objects" for size in (min(sizes), max(sizes)))
-
     def row(text: str, bound: float, is_least: bool, *terms: tuple[str, str]) -> Iterator[list[str]]:
         """The row of one figure, or of the ratio of two, if they were measured."""
         values = [value for term in terms if (value := summary(results, *term))]
@@ -64,10 +62,12 @@ def goals(results: Results, sizes: list[int], older: str) -> Iterator[list[str]]
 
     linear = 1.2 * max(sizes) / min(sizes)
     growth = {"CPU per update, µs": 1.5, "CPU per read, µs": 1.5, "CPU per mixed request, µs": 1.5, "load, s": linear, "paged list, s": linear}
-    for figure, bound in growth.items() if small != large else ():
-        terms = (f"{large}: {figure}", "quorate"), (f"{small}: {figure}", "quorate")
-        yield from row(f"{large}: {figure.partition(',')[0]}, times that of {small}", bound, False, *terms)
-    for pattern, bound, is_least in ((f"^{large}: (updates|reads)/s", 2.5, True), ("clients: CPU", 0.6, False)):
+    for noun in ("objects", "cached objects"):
+        small, large = (f"{size:,} {noun}" for size in (min(sizes), max(sizes)))
+        for figure, bound in growth.items() if small != large else ():
+            terms = (f"{large}: {figure}", "quorate"), (f"{small}: {figure}", "quorate")
+            yield from row(f"{large}: {figure.partition(',')[0]}, times that of {small}", bound, False, *terms)
+    for pattern, bound, is_least in ((f"^{max(sizes):,} (cached )?objects: (updates|reads)/s", 2.5, True), ("clients: CPU", 0.6, False)):
         for title in filter(re.compile(pattern).search, results):
             yield from row(f"{title.removesuffix(', µs')}, times {older}", bound, is_least, (title, "quorate"), (title, "beside"))
     for pattern, bound, is_least in (

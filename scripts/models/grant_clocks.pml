@@ -1,5 +1,5 @@
 /*
- * Rule L3 of README.md, with drifting clocks. Local reads are not built yet.
+ * Rule L3 of README.md, with drifting clocks.
  *
  * Checks the order that local_reads.pml assumes: a grant expires at the reader no later than at the leader, and there
  * no later than the voter's promise. Times are in milliseconds. In each tick, a clock advances by 50 or by 55.

@@ -1,5 +1,5 @@
 /*
- * The grants of local reads. This feature is not built yet. L1 to L8 are the rules in README.md.
+ * The grants of local reads. L1 to L8 are the rules in README.md.
  *
  * Bounds, in addition to those of raft.pml:
  *   READERS   the members of which any one is the reader, as a bit set

@@ -25,6 +25,8 @@ use crate::wire::ClusterReply;
 /// Each member reports its round-trip times to the others, its fsync time, its clock and its Raft timers. COMMIT is the
 /// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
 /// member's clock minus this machine's, with the margin of error. Warnings do not change the exit code.
+///
+/// With the admin permission, it also checks --local-reads, and COMMIT includes the members that have that flag.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate doctor --output json\n  quorate doctor --bundle support.tar.gz")]
 pub(super) struct Doctor {
@@ -76,7 +78,11 @@ async fn fetch_reports(
         let status = client.status().await.ok()?.value;
         let took = sent.elapsed();
         let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
-        Some(MemberReport { status, local_time, clock_error: took / 2 })
+        // A denied request would appear in the audit log.
+        let is_admin = client.permissions().await.is_ok_and(|response| response.value.admin);
+        let text = if is_admin { client.document("/v1/settings", |_| Ok(())).await.ok() } else { None };
+        let settings = text.and_then(|text| serde_json::from_str(&text).ok());
+        Some(MemberReport { status, settings, local_time, clock_error: took / 2 })
     });
     let answered = join_all(requests).await.into_iter().flatten();
     let of_cluster = answered.filter(|report| report.status.cluster_id == cluster.cluster_id);

@@ -420,6 +420,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         syncs: config.syncs.into_iter().map(|sync| (sync.name, sync.declaration)).collect(),
         verify: Some(config.verify),
         read_leases: config.read_leases,
+        local_reads: config.local_reads,
         history: Some(config.history),
         advertised: Some(config.advertised),
         console_origins: config.console_origins,

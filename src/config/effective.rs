@@ -51,6 +51,7 @@ impl ResolvedConfig {
             ("remove_silent_floor", self.remove_silent_floor.into()),
             ("rtt", span(self.rtt)),
             ("read_leases", self.read_leases.into()),
+            ("local_reads", self.local_reads.into()),
         ]
     }
 

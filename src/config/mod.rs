@@ -205,6 +205,8 @@ pub(crate) struct ResolvedConfig {
     pub rtt: Duration,
     /// Whether the leader serves linearizable reads under a lease.
     pub read_leases: bool,
+    /// Whether this member serves linearizable reads under a grant from the leader.
+    pub local_reads: bool,
     /// TLS on both ports.
     pub tls: TlsSettings,
     /// Where the node behaves as etcd does.
@@ -277,6 +279,7 @@ impl ResolvedConfig {
             probe_listen: settings.probe_listen.clone(),
             rtt,
             read_leases: settings.read_leases.unwrap_or(false),
+            local_reads: settings.local_reads.unwrap_or(false),
             tls,
             listen,
             etcd: etcd_behaviour(&settings)?,

@@ -155,6 +155,10 @@ pub(crate) struct NodeSettings {
     /// within 10 % of each other [default: false]
     #[arg(long, env = "QUORATE_READ_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub read_leases: Option<bool>,
+    /// Serve linearizable reads at this member without a round trip, also as a follower. Every write then waits for
+    /// this member. Needs format level 10, --read-leases on every voter, and --rtt between sites [default: false]
+    #[arg(long, env = "QUORATE_LOCAL_READS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    pub local_reads: Option<bool>,
     /// Memory budget of this node; sizes its caches and buffers [default: the container's limit, or half of the
     /// machine's memory up to 4GiB]
     ///

@@ -58,9 +58,8 @@ pub(super) struct Context {
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
-    /// Whether read leases are enabled. `set_raft` holds the lock, so that a concurrent `enable_read_leases` is not
-    /// lost.
-    read_leases: Mutex<bool>,
+    /// The calls that wait for Raft to start. `set_raft` holds the lock, so that a concurrent one is not lost.
+    raft_settings: Mutex<Vec<fn(&RaftNode)>>,
 }
 
 impl Context {
@@ -82,23 +81,24 @@ impl Context {
             no_space: NoSpaceAlarm::default(),
             waits_for_peers_since: Mutex::default(),
             raft: OnceLock::new(),
-            read_leases: Mutex::default(),
+            raft_settings: Mutex::default(),
         }
     }
 
     /// Makes Raft available to all parts. A node is started only once.
     pub(super) fn set_raft(&self, raft: RaftNode) -> &RaftNode {
-        let read_leases = self.read_leases.lock();
-        if *read_leases {
-            raft.enable_read_leases();
-        }
+        let settings = self.raft_settings.lock();
+        settings.iter().for_each(|configure| configure(&raft));
         self.raft.get_or_init(|| raft)
     }
 
-    pub(super) fn enable_read_leases(&self) {
-        let mut read_leases = self.read_leases.lock();
-        *read_leases = true;
-        self.started().inspect(|raft| raft.enable_read_leases());
+    /// Calls `configure` now, or when Raft starts.
+    pub(super) fn configure_raft(&self, configure: fn(&RaftNode)) {
+        let mut settings = self.raft_settings.lock();
+        match self.started() {
+            Some(raft) => configure(raft),
+            None => settings.push(configure),
+        }
     }
 
     /// Raft once it has started, even if this node was removed since.

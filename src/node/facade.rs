@@ -339,8 +339,12 @@ impl Node {
     }
 
     /// If this node is the leader, transfers the leadership to another voter and waits until the members know. Call it
-    /// before [`Self::stop`], while clients and peers are still served.
+    /// before [`Self::stop`], while clients and peers are still served. It also ends local reads, so that writes do
+    /// not wait for the stopped node.
     pub async fn step_down(&self) {
+        if let Some(raft) = self.0.context.started() {
+            raft.disable_local_reads().await;
+        }
         if let Ok(transfers) = Transfers::of(&self.0.context, &self.0.prober) {
             transfers.step_down().await;
         }

@@ -210,6 +210,9 @@ impl Node {
         }
         let node = Self(Arc::new(parts), submitter);
         node.enable(NodeFeatures { audit, verify: options.verify, read_leases: options.read_leases });
+        if options.local_reads {
+            node.enable_local_reads();
+        }
         node
     }
 

@@ -4,6 +4,7 @@ use tokio::runtime::Handle;
 
 use super::{Node, VerifyConfig};
 use crate::audit::AuditLog;
+use crate::raft::RaftNode;
 use crate::tls::NodeTls;
 
 #[derive(Default)]
@@ -18,6 +19,7 @@ pub(crate) struct NodeOptions {
     pub(crate) audit_bytes_max: Option<u64>,
     pub(crate) verify: Option<VerifyConfig>,
     pub(crate) read_leases: bool,
+    pub(crate) local_reads: bool,
     /// The size of the cache of changes for watches; `None` for the default.
     pub(crate) watch_cache_bytes: Option<usize>,
     /// The memory for each upload or download of a backup; `None` for the default.
@@ -42,8 +44,14 @@ impl Node {
             let _ = self.0.verify_config.set(config);
         }
         if read_leases {
-            self.0.context.enable_read_leases();
+            self.0.context.configure_raft(RaftNode::enable_read_leases);
         }
+    }
+
+    /// Lets this node serve linearizable reads without a round trip while it follows a leader with read leases. Every
+    /// write then waits for this node.
+    pub fn enable_local_reads(&self) {
+        self.0.context.configure_raft(RaftNode::enable_local_reads);
     }
 
     pub(crate) fn audit_log(&self) -> Option<&AuditLog> {

@@ -16,6 +16,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use super::leadership::{Leader, Leadership};
+use super::read::grants::Grants;
 use super::store::state_store::StateStore;
 use super::types::TypeConfig;
 use crate::clock::Instant;
@@ -30,7 +31,7 @@ pub enum LeaderTransferError {
     /// Another transfer is in progress.
     #[error("another leadership transfer is in progress")]
     Busy,
-    /// The voters were notified, but no leader was elected within the deadline, as far as this node knows.
+    /// No leader was elected within the deadline, as far as this node knows.
     #[error("no leader was elected within the deadline")]
     Unknown,
     /// The node is stopping.
@@ -90,8 +91,16 @@ impl LeaderTransfer {
     }
 
     /// Transfers leadership to `to`, and waits for the election until `deadline`. Returns the elected leader.
-    pub(super) async fn transfer(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
+    pub(super) async fn transfer(
+        &self,
+        to: NodeId,
+        grants: &Grants,
+        deadline: Instant,
+    ) -> Result<NodeId, LeaderTransferError> {
         let guard = TransferGuard::take(&self.busy).ok_or(LeaderTransferError::Busy)?;
+        // The target's election ignores the promises that grants rest on. Writes continue during this wait.
+        let _pause =
+            tokio::time::timeout_at(deadline, grants.pause()).await.map_err(|_| LeaderTransferError::Unknown)?;
         let mut changes = self.leadership.subscribe();
         let leader = self.leadership.leader();
         if leader != Leader::Me {

@@ -16,6 +16,7 @@ use openraft::raft::Precondition;
 
 use tokio_util::task::TaskTracker;
 
+use super::read::grants::Grants;
 use super::store::state_store::StateStore;
 use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::clock::Instant;
@@ -79,6 +80,7 @@ type WriteFailure = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 pub(super) async fn change(
     raft: &openraft::Raft<TypeConfig, StateStore>,
     tasks: &TaskTracker,
+    grants: &Grants,
     seen: Option<LogPosition>,
     members: BTreeMap<NodeId, Member>,
     voters: BTreeSet<NodeId>,
@@ -89,9 +91,13 @@ pub(super) async fn change(
         ChangeMembers::Batch(vec![ChangeMembers::ReplaceAllNodes(members), ChangeMembers::ReplaceAllVoters(voters)]);
     let as_seen = Precondition::LastMembershipLogId { last_membership_log_id: seen.map(LogId::from) };
     // In a separate task, because cancelling it between two steps would leave a joint membership.
-    let changing = raft.clone();
-    // A demoted voter stays as a learner, so that it learns of the change.
-    let steps = tasks.spawn(async move { changing.change_membership_if(changes, true, [as_seen]).await });
+    let (changing, grants) = (raft.clone(), grants.clone());
+    let steps = tasks.spawn(async move {
+        // Grants rest on the promises of the present voters.
+        let _pause = grants.pause().await;
+        // A demoted voter stays as a learner, so that it learns of the change.
+        changing.change_membership_if(changes, true, [as_seen]).await
+    });
     match tokio::time::timeout_at(deadline, steps).await {
         Ok(Ok(Ok(_))) => Ok(()),
         Ok(Ok(Err(error))) => {

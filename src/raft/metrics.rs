@@ -61,6 +61,7 @@ pub(super) struct StateMetrics {
 pub(super) struct LatencyMetrics {
     pub(super) early_commit_commands: Counter,
     pub(super) lease_reads: Counter,
+    pub(super) local_reads: Counter,
     pub(super) fast_elections: Counter,
 }
 
@@ -71,6 +72,8 @@ impl LatencyMetrics {
         registry.register("raft_early_commit_commands", help, metrics.early_commit_commands.clone());
         let help = "Batches of linearizable reads that this leader served under its read lease";
         registry.register("raft_lease_reads", help, metrics.lease_reads.clone());
+        let help = "Batches of linearizable reads for which this follower used a grant from the leader";
+        registry.register("raft_local_reads", help, metrics.local_reads.clone());
         let help = "Elections that this node started because a quorum found that the leader had failed";
         registry.register("raft_fast_elections", help, metrics.fast_elections.clone());
         metrics

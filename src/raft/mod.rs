@@ -32,6 +32,7 @@ mod recover;
 mod replication;
 mod runtime;
 mod store;
+mod suspension;
 pub mod types;
 
 pub use background::lower_thread_priority;

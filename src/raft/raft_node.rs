@@ -34,6 +34,7 @@ use super::membership_change::{self, ChangeError, Roster};
 use super::proposer::Proposer;
 use super::proposer::clocks::Clocks;
 use super::read::barrier::{BarrierError, ReadBarrier};
+use super::read::grants::GrantPause;
 use super::replication::lost_entries::AckTracker;
 use super::replication::server::PeerServer;
 use super::store::snapshot_store::SnapshotHandle;
@@ -112,6 +113,22 @@ impl RaftNode {
     /// clocks run at rates within 10 % of each other.
     pub fn enable_read_leases(&self) {
         self.0.server.read_index.lease.enable();
+    }
+
+    /// Lets this node serve linearizable reads under a grant whenever it follows a leader with a read lease.
+    pub(crate) fn enable_local_reads(&self) {
+        self.0.server.read_index.local.enable();
+    }
+
+    /// Returns once commits no longer wait for this node as a reader.
+    pub(crate) async fn disable_local_reads(&self) {
+        self.0.server.read_index.local.disable().await;
+    }
+
+    /// Outwaits the grants of local reads, as a leadership transfer does anyway. Call it before checking the target,
+    /// so that the check is recent.
+    pub(crate) async fn pause_grants(&self) -> GrantPause {
+        self.0.server.read_index.lease.grants.pause().await
     }
 
     /// The readings of the members' clocks. As leader, this node uses them to timestamp commands.
@@ -215,7 +232,7 @@ impl RaftNode {
     /// # Errors
     /// [`LeaderTransferError`]; only [`LeaderTransferError::Unknown`] leaves open who leads.
     pub async fn transfer_leadership(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
-        self.0.leader_transfer.transfer(to, deadline).await
+        self.0.leader_transfer.transfer(to, &self.0.server.read_index.lease.grants, deadline).await
     }
 
     /// The newest membership in this node's log.
@@ -248,9 +265,10 @@ impl RaftNode {
         voters: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
+        let (Inner { raft, tasks, .. }, grants) = (&*self.0, &self.0.server.read_index.lease.grants);
         tokio::select! {
             biased;
-            result = membership_change::change(&self.0.raft, &self.0.tasks, seen, members, voters, deadline) => result,
+            result = membership_change::change(raft, tasks, grants, seen, members, voters, deadline) => result,
             () = self.cut_off() => Err(ChangeError::Unknown("the leader lost its quorum during the change".into())),
         }
     }

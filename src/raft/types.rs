@@ -6,6 +6,9 @@
 
 use std::fmt;
 
+use openraft::base::BoxStream;
+use openraft::error::RPCError;
+use openraft::raft::StreamAppendResult;
 use openraft::vote::{RaftTerm, leader_id_adv};
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +46,9 @@ pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
 pub type Snapshot<D> = openraft::Snapshot<LeaderId, NodeId, Member, D>;
 /// Where the log begins and ends.
 pub type LogState = openraft::LogState<TypeConfig>;
+
+/// A member's responses to a stream of appends.
+pub(super) type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// The result of applying one entry: one outcome per command, and none for blank and membership entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -55,6 +55,9 @@ pub struct MemberConfig {
     /// Whether the leader serves linearizable reads without a round trip. This assumes that the members' clocks run at
     /// rates within 10 % of each other.
     pub read_leases: bool,
+    /// Whether this member serves linearizable reads without a round trip while it follows. Every write then waits
+    /// for it. This needs [`Self::read_leases`] on every voter.
+    pub local_reads: bool,
     /// How much history this member keeps while it is the leader; `None` keeps all.
     pub history: Option<History>,
     /// The addresses and zone that replace those in the membership, once the member has started.
@@ -118,6 +121,7 @@ impl MemberConfig {
             syncs: Vec::new(),
             verify: None,
             read_leases: false,
+            local_reads: false,
             history: None,
             advertised: None,
             console_origins: Vec::new(),

@@ -267,6 +267,7 @@ impl Server {
             audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
             verify: config.verify,
             read_leases: config.read_leases,
+            local_reads: config.local_reads,
             watch_cache_bytes: config.watch_cache_bytes,
             backup_buffer_bytes: config.backup_buffer_bytes,
         };

@@ -249,3 +249,36 @@ async fn a_cluster_with_high_latency_links_survives_a_leader_that_is_killed_or_r
     registers.judge(&cluster).await;
     cluster.converged().await;
 }
+
+#[apply(concurrent_test!)]
+async fn local_reads_see_each_write_and_doctor_names_a_voter_without_read_leases() {
+    let settings = Settings::flags(&["--rtt", "80ms", "--local-reads", "--read-leases"]);
+    let (mut cluster, links) = Links::start_far(&settings, 3, DELAY).await;
+    let (client, deadline) = (client(), Instant::now() + PATIENCE);
+    let text = async |url: String| client.get(url).send().await.unwrap().text().await.unwrap();
+    let mut rounds_with_grant = 0;
+    for number in 0.. {
+        median(1, |_| client.put(cluster.nodes[number % 3].url("/v1/kv/far")).body(number.to_string())).await;
+        let reader = &cluster.nodes[cluster.follower().await];
+        assert_eq!(text(reader.url("/v1/kv/far")).await, number.to_string());
+        let metrics = text(reader.url("/metrics")).await;
+        let count = metrics.lines().find_map(|line| line.strip_prefix("quorate_raft_local_reads_total ")).unwrap();
+        rounds_with_grant += u32::from(count != "0");
+        if rounds_with_grant == 6 {
+            break;
+        }
+        assert!(Instant::now() < deadline, "no local read: {}", reader.logs());
+    }
+    let (at, endpoints) = (cluster.follower().await, cluster.endpoints().join(","));
+    let node = &mut cluster.nodes[at];
+    assert!(node.terminate().await.success());
+    node.settings.flags.retain(|flag| flag != "--read-leases");
+    node.start();
+    links.know(&cluster);
+    let node = &mut cluster.nodes[at];
+    node.ready().await;
+    let mut doctor = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let running = tokio::task::spawn_blocking(move || doctor.args(["doctor", "--endpoint", &endpoints]).output());
+    let output = String::from_utf8(running.await.unwrap().unwrap().stdout).unwrap();
+    assert!(output.contains(&format!("add --read-leases to {}\n", node.name)), "{output}");
+}

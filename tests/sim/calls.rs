@@ -22,9 +22,6 @@ const PATIENCE: Duration = Duration::from_millis(1_500);
 /// How many milliseconds a response may exceed its deadline, as when a node works through its queue on a slow disk.
 const ANSWER_SLACK: u64 = 1_000;
 
-/// A reader that learns of no new revision reads again after this many steps.
-const READ_INTERVAL: u64 = 100;
-
 /// What a client sends, and to which machine.
 #[derive(Clone, Copy)]
 enum Habit {
@@ -102,7 +99,7 @@ impl World {
                 continue;
             }
             let (floor, oldest) = (self.checks.floor(), self.checks.oldest());
-            let has_news = floor > client.last.1 || self.now >= client.last.0 + READ_INTERVAL;
+            let has_news = floor > client.last.1 || self.now >= client.last.0 + self.plan.read_interval;
             if matches!(client.habit, Habit::Reader(_)) && !has_news {
                 continue;
             }

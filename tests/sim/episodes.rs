@@ -17,6 +17,9 @@ pub(crate) type Schedule = Vec<(u64, Fault)>;
 /// The steps from a leadership transfer until the new leader holds a lease.
 const TRANSFER_STEPS: u64 = 350;
 
+/// The further steps in which a transfer outwaits the grants of local reads, and readers get new ones.
+const GRANT_STEPS: u64 = 800;
+
 /// The steps after a failover in which the former leader catches up.
 const RECOVERY_STEPS: u64 = 400;
 
@@ -197,13 +200,15 @@ impl Episode {
 }
 
 /// Draws episodes, and single faults of links and machines between them. A longer run begins with the same faults.
-pub(crate) fn draw(random: &mut SmallRng, voters: usize, steps: u64) -> Schedule {
+pub(crate) fn draw(random: &mut SmallRng, voters: usize, steps: u64, has_grants: bool) -> Schedule {
     let (mut schedule, mut at) = (Schedule::new(), 1_800);
     while at < steps {
         let leader = random.random_range(0..voters);
         let follower = (leader + random.random_range(1..voters)) % voters;
         let episode = EPISODES.choose(random).expect("not empty");
-        at = episode.add_after_transfer(&mut schedule, at, Roles { leader, follower, voters });
+        schedule.push((at, Fault::Transfer { to: leader }));
+        at += TRANSFER_STEPS + if has_grants { GRANT_STEPS } else { 0 };
+        at = episode.add(&mut schedule, at, Roles { leader, follower, voters });
         let (from, lasts) = (random.random_range(0..voters), random.random_range(1..1_000));
         let to = (from + random.random_range(1..voters)) % voters;
         let fault = match random.random_range(0..3) {

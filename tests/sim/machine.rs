@@ -65,6 +65,7 @@ pub(crate) struct Settings {
     pub(crate) archive: Option<Archiving>,
     pub(crate) geography: Geography,
     pub(crate) read_leases: bool,
+    pub(crate) local_reads: [bool; crate::plan::MACHINES],
 }
 
 /// The settings of the backup target.
@@ -300,6 +301,9 @@ impl Machine {
         node.configure_verification(verification());
         if settings.read_leases {
             node.enable_read_leases();
+        }
+        if settings.local_reads[self.place] {
+            node.enable_local_reads();
         }
         let metrics = Metrics::new();
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());

@@ -348,6 +348,7 @@ fn the_invariants_hold_in_every_seed() {
     assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), asked.seeds);
     if asked.seeds >= SEEDS && asked.steps >= STEPS {
         assert!(used.early_commits > 0 && used.lease_reads > 0 && used.fast_elections > 0, "{used:?}");
+        assert!(used.local_reads > 0, "{used:?}");
     }
 }
 

@@ -6,11 +6,12 @@ use quorate::telemetry::Metrics;
 
 use crate::network::MachineIndex;
 
-/// How often early commit, read leases and fast failover were used.
+/// How often early commit, read leases, local reads and fast failover were used.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FastPaths {
     pub(crate) early_commits: u64,
     pub(crate) lease_reads: u64,
+    pub(crate) local_reads: u64,
     pub(crate) fast_elections: u64,
 }
 
@@ -25,6 +26,7 @@ impl FastPaths {
         Self {
             early_commits: counter("early_commit_commands"),
             lease_reads: counter("lease_reads"),
+            local_reads: counter("local_reads"),
             fast_elections: counter("fast_elections"),
         }
     }
@@ -34,6 +36,7 @@ impl AddAssign for FastPaths {
     fn add_assign(&mut self, other: Self) {
         self.early_commits += other.early_commits;
         self.lease_reads += other.lease_reads;
+        self.local_reads += other.local_reads;
         self.fast_elections += other.fast_elections;
     }
 }

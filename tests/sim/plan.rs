@@ -210,6 +210,8 @@ pub(crate) struct Plan {
     pub(crate) writers: Vec<MachineIndex>,
     pub(crate) readers: Vec<MachineIndex>,
     pub(crate) reader_consistency: Consistency,
+    /// A reader that learns of no new revision reads again after this many steps.
+    pub(crate) read_interval: u64,
     /// The number of operations in each transaction of the `writers`.
     pub(crate) writer_operations: usize,
     /// Whether most random values are long enough for value files, which snapshots then share.
@@ -294,6 +296,7 @@ impl Plan {
             archive: random.random_bool(0.5).then(|| archiving(&mut random)),
             geography: Geography::LOCAL,
             read_leases: false,
+            local_reads: [false; MACHINES],
         };
         let far = near + random.random_range(0..6);
         let link_conditions =
@@ -326,6 +329,7 @@ impl Plan {
             writers,
             readers,
             reader_consistency: Consistency::Linearizable,
+            read_interval: 100,
             writer_operations: 1,
             long_values: seed % 4 == 1,
             clients_from,
@@ -348,11 +352,14 @@ impl Plan {
         };
         let geography = geography.with_drift(&mut random);
         let read_leases = layout == Layout::Local || random.random_bool(0.6);
-        self.settings = Settings { founders: voters, geography, read_leases, ..self.settings };
+        // Four of the seven layouts have local reads, at most of their machines.
+        let (has_readers, mut choices) = (self.seed % 16 > 8, random_for(self.seed, 21));
+        let local_reads = std::array::from_fn(|_| has_readers && choices.random_bool(0.8));
+        self.settings = Settings { founders: voters, geography, read_leases, local_reads, ..self.settings };
         self.clients = self.clients.min(3);
         self.writers = (0..2).map(|_| random.random_range(0..voters)).collect();
         self.readers = (0..voters).collect();
-        let episodes = episodes::draw(&mut random, voters, self.steps);
+        let episodes = episodes::draw(&mut random, voters, self.steps, has_readers && read_leases);
         self.actions.extend(episodes.into_iter().map(|(at, fault)| Action { at, fault }));
         self.actions.sort_by_key(|action| action.at);
     }
@@ -505,6 +512,7 @@ impl fmt::Display for Plan {
             let Settings { founders, geography: Geography { zones, clock_rates, .. }, read_leases, .. } = self.settings;
             let leases = if read_leases { "on" } else { "off" };
             write!(f, ", episodes, zones {:?}, clock rates {clock_rates:?}, read leases {leases}", &zones[..founders])?;
+            write!(f, ", local reads {:?}", self.settings.local_reads)?;
         }
         self.access.map_or(Ok(()), |access| write!(f, ", users and syncs at level {}", access.level))
     }

@@ -4,6 +4,7 @@
 //! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
 
 mod large_txns;
+mod local_reads;
 mod stale_reads;
 
 use std::time::Duration;
@@ -54,6 +55,7 @@ impl Scenario {
             // Each packet takes two more steps.
             geography: Geography::zoned(|| RTT / 2 - 2),
             read_leases: true,
+            local_reads: Default::default(),
         };
         Self { settings, writers: writers.to_vec(), readers: readers.to_vec() }
     }

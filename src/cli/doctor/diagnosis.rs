@@ -3,6 +3,8 @@
 //! It makes no requests. A result that depends on an unknown value is unknown. Commit estimates count only the network
 //! and the disks; the rest is a fraction of a millisecond without load.
 
+mod local_reads;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use serde::Serialize;
 
 use super::upgrade;
 use crate::node::advised_rtt;
-use crate::wire::{ClusterReply, MemberInfo, MemberRole, StatusReply, Timers, ViewSource};
+use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReply, StatusReply, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
 pub(super) const ELECTION_PER_RTT: u64 = 10;
@@ -25,6 +27,8 @@ const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 /// The status that a member reported, and when.
 pub(super) struct MemberReport {
     pub(super) status: StatusReply,
+    /// `None` without the admin permission.
+    pub(super) settings: Option<SettingsReply>,
     /// This machine's time since the Unix epoch, halfway between the request and the response.
     pub(super) local_time: Duration,
     /// Half the request's duration, which bounds the error of the clock offset.
@@ -93,6 +97,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRep
     warn_of_timers(&mut warnings, cluster, reports, &timers);
     warn_of_clocks(&mut warnings, &diagnoses);
     warnings.extend(upgrade::warning(cluster, reports));
+    warnings.extend(local_reads::warning(cluster, reports));
     let is_open = |report: &MemberReport| report.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
     if reports.values().any(is_open) {
         let text = "authentication is disabled: anyone who reaches the client ports can do everything; see 'quorate auth enable \
@@ -159,6 +164,9 @@ fn commit_ms(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, lead
         return None;
     }
     let fsync = |id: u64| reports.get(&id).and_then(|report| report.status.fsync_ms);
+    // With several voters, a commit also waits for each member with local reads.
+    let readers = local_reads::readers(cluster, reports);
+    let readers = readers.filter_map(|reader| Some(rtt_between(reports, leader.id, reader.id)? + fsync(reader.id)?));
     let own = fsync(leader.id)?;
     let voters = voters(cluster);
     let mut others: Vec<f64> = voters
@@ -169,7 +177,7 @@ fn commit_ms(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, lead
     others.sort_by(f64::total_cmp);
     match majority(voters.len()) - 1 {
         0 => Some(own),
-        needed => others.get(needed - 1).map(|slowest| slowest.max(own)),
+        needed => others.get(needed - 1).map(|slowest| readers.fold(slowest.max(own), f64::max)),
     }
 }
 

@@ -154,6 +154,11 @@ impl Transfers {
         if !self.peers.raft.leads() {
             return Err(TransferError::NoQuorum);
         }
+        let Ok(_pause) = tokio::time::timeout_at(deadline, self.peers.raft.pause_grants()).await else {
+            return Err(TransferError::NotReady(
+                "followers still serve local reads; use a timeout of 2s or more".into(),
+            ));
+        };
         let name = member.name;
         let Some(report) = view::ask(&self.peers, target, &member.peer_addr).await else {
             return Err(TransferError::Unreachable { name });

@@ -60,6 +60,7 @@ impl Transfers {
         if !others.iter().any(|(.., voter)| *voter) {
             return;
         }
+        let _pause = self.peers.raft.pause_grants().await;
         let Some(target) = self.choose_target(&others).await else {
             tracing::warn!("no other voter is reachable and caught up; leadership was not transferred");
             return;

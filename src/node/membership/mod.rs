@@ -300,6 +300,7 @@ impl Membership {
         let mut changed = outcome_of(&roster, &plan, id, &reachable);
         let me = self.raft().id();
         let loses_own_vote = roster.voters.contains(&me) && !plan.voters.contains(&me);
+        let _pause = if loses_own_vote && !options.dry_run { Some(self.raft().pause_grants().await) } else { None };
         let target = if loses_own_vote { Some(self.transfer_target().await?) } else { None };
         if options.dry_run || plan.changes_nothing(&roster) {
             return Ok(changed);

@@ -130,6 +130,7 @@ impl Membership {
         }
         let Ok(_guard) = self.change_lock.try_lock() else { return };
         *moved = Some(clock::now());
+        let _pause = self.raft().pause_grants().await;
         if !(urgent || self.transfers.answers(wanted).await) || self.raft().leader() != Leader::Me {
             return;
         }

@@ -7,7 +7,7 @@ use openraft::raft::AppendEntriesRequest;
 use super::EarlyCommit;
 use super::notifier::Announcement;
 use super::outcomes::{EarlyOutcomes, Ticket};
-use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
+use crate::raft::quorum::{is_joint, is_quorum, voters};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
@@ -23,16 +23,25 @@ pub(super) struct ReceivedNotices {
     leader: Option<Vote>,
     /// For each member, the last entry proposed by `leader` that the member has flushed.
     flushed: BTreeMap<NodeId, LogId>,
+    /// The readers in the leader's notice for its last entry in `flushed`.
+    readers: Vec<NodeId>,
 }
 
 impl ReceivedNotices {
     fn add(&mut self, from: NodeId, leader: Vote, flushed: LogId) {
         if self.leader.is_none_or(|known| known < leader) {
-            *self = Self { leader: Some(leader), flushed: BTreeMap::new() };
+            *self = Self { leader: Some(leader), ..Self::default() };
         }
         // An earlier leader's entry is not committed just because a quorum has it (the Raft paper, figure 8).
         if self.leader == Some(leader) && flushed.leader_id == leader.leader_id {
             self.flushed.entry(from).and_modify(|known| *known = flushed.max(*known)).or_insert(flushed);
+        }
+    }
+
+    fn add_notice(&mut self, from: NodeId, notice: &FlushNotice, readers: Vec<NodeId>) {
+        self.add(from, notice.leader, notice.flushed);
+        if from == notice.leader.leader_id.node_id && self.announced() == Some(notice.flushed) {
+            self.readers = readers;
         }
     }
 
@@ -41,8 +50,10 @@ impl ReceivedNotices {
         self.flushed.get(&self.leader?.leader_id.node_id).copied()
     }
 
-    /// The last entry up to `limit` that a quorum has flushed. `membership` is the newest in a log that has `limit`.
+    /// The last entry up to `limit` that a quorum and all readers have flushed. `membership` is the newest in a log
+    /// that has `limit`.
     fn committed(&self, limit: LogId, membership: &StoredMembership) -> Option<LogId> {
+        let limit = self.readers.iter().try_fold(limit, |limit, reader| Some(limit.min(*self.flushed.get(reader)?)))?;
         let has_quorum = |entry: &LogId| {
             let holders = self.flushed.iter().filter(|(_, flushed)| *flushed >= entry);
             is_quorum(membership, &holders.map(|(id, _)| *id).collect())
@@ -77,15 +88,32 @@ impl EarlyCommit {
     }
 
     /// Handles a flush notice from another member.
-    pub(in crate::raft) fn receive(&self, from: NodeId, notice: FlushNotice) {
-        if !is_voter(&self.0.leadership.membership(), from) {
+    pub(in crate::raft) fn receive(&self, from: NodeId, notice: FlushNotice, readers: Vec<NodeId>) {
+        if self.0.leadership.membership().membership().get_node(&from).is_none() {
             return;
         }
         // Record the placements before the flush, which may commit the entry. Applying it must find them.
         for placement in notice.placements.iter().filter(|placement| placement.entry.leader_id.node_id == from) {
             self.0.state.outcomes.place(placement);
         }
-        self.0.received.send_modify(|received| received.add(from, notice.leader, notice.flushed));
+        self.0.received.send_modify(|received| received.add_notice(from, &notice, readers));
+    }
+
+    /// As a reader, notifies all followers of each flush, without waiting for the leader's notice.
+    pub(super) async fn announce_as_reader(&self) {
+        self.0.local.enabled().await;
+        let mut progress = self.0.raft.watch_log_progress();
+        while self.0.timers.far() && progress.changed().await.is_ok() {
+            let Some(point) = progress.get().filter(|point| Some(point.vote) == self.0.local.grantor()) else {
+                continue;
+            };
+            let Some(flushed) = point.last_log_id else { continue };
+            let (leader, membership) = (point.vote, self.0.leadership.membership());
+            let excluded = [self.0.leadership.me(), leader.leader_id.node_id];
+            let followers = membership.membership().nodes().filter(|(id, _)| !excluded.contains(id));
+            let recipients = followers.map(|(id, member)| (*id, member.clone())).collect();
+            self.0.notifier.announce(Announcement { leader, flushed, recipients, readers: Vec::new() });
+        }
     }
 
     /// Commits entries as notices arrive and this node's log is flushed.
@@ -104,9 +132,9 @@ impl EarlyCommit {
             {
                 let membership = self.0.raft.with_raft_state(|state| state.membership_state.effective().clone());
                 let Ok(membership) = membership.await else { return };
-                if relayed.replace(own) < Some(own) {
+                if relayed.replace(own) < Some(own) && self.0.local.grantor() != Some(leader) {
                     let recipients = relay_recipients(&membership, self.0.leadership.me(), leader.leader_id.node_id);
-                    self.0.notifier.announce(Announcement { leader, flushed: own, recipients });
+                    self.0.notifier.announce(Announcement { leader, flushed: own, recipients, readers: Vec::new() });
                 }
                 notices.add(self.0.leadership.me(), leader, own);
                 let entry = notices.committed(own, &membership);
@@ -193,6 +221,21 @@ mod tests {
     fn early_commit_requires_a_non_joint_membership_and_an_entry_after_the_membership_entry() {
         assert_eq!(committed(&[&[1, 2, 3], &[1, 2, 4]], &[(1, 9), (2, 9)], 9), None);
         assert_eq!(committed(&[&[1, 2, 3]], &[(1, 5), (2, 5)], 5), None);
+    }
+
+    #[test]
+    fn early_commit_waits_for_the_readers_in_the_leaders_newest_notice() {
+        let (mut notices, membership) = (ReceivedNotices::default(), membership(&[&[1, 2, 3]]));
+        let mut committed_after = |from, index, readers: &[u64]| {
+            let notice = FlushNotice { leader: leader(1), flushed: entry(1, index), placements: Vec::new() };
+            notices.add_notice(NodeId::new(from), &notice, readers.iter().copied().map(NodeId::new).collect());
+            notices.committed(entry(1, 9), &membership).map(|entry| entry.index)
+        };
+        assert_eq!(committed_after(1, 9, &[6]), None);
+        assert_eq!(committed_after(2, 9, &[]), None, "a follower's notice names no readers");
+        assert_eq!(committed_after(1, 7, &[]), None, "a late notice from before the grant");
+        assert_eq!(committed_after(6, 8, &[]), Some(8));
+        assert_eq!(committed_after(1, 10, &[]), Some(9), "the grant has expired");
     }
 
     #[test]

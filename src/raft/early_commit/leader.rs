@@ -1,28 +1,20 @@
 //! The leader's side of early commit: which entries get a flush notice, and the read index that covers them.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::EarlyCommit;
 use super::notifier::Announcement;
-use crate::clock::{self, Instant};
+use crate::clock::Instant;
 use crate::latest_value;
 use crate::raft::log_store::AppendWatch;
 use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::messages::{LeadershipStatus, Placement};
+use crate::raft::suspension::Suspension;
 use crate::raft::types::LogId;
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::NodeId;
-
-/// The shortest pause in flush notices after a slow commit. It is short because a pause doubles the latency of writes
-/// at followers, and one lost packet or slow fsync says little about the next commit.
-const SUSPENSION_MIN: Duration = Duration::from_secs(1);
-const SUSPENSION_MAX: Duration = Duration::from_secs(30);
-
-/// A suspension that begins within [`SUSPENSION_MAX`] of the previous one lasts this many times as long.
-const SUSPENSION_GROWTH: u32 = 4;
 
 /// The follower that has forwarded commands, and its ticket for them.
 #[derive(Debug, Clone, Copy)]
@@ -44,28 +36,16 @@ pub(in crate::raft) struct ForwardedCommands {
 pub(super) struct Offers {
     newest: latest_value::Sender<Option<LogId>>,
     /// The pause in flush notices while commits are slow, because reads must wait for every entry that got a notice.
-    suspension: Mutex<Option<Suspension>>,
-}
-
-#[derive(Clone, Copy)]
-struct Suspension {
-    until: Instant,
-    length: Duration,
+    suspension: Mutex<Suspension>,
 }
 
 impl Offers {
     fn is_suspended(&self) -> bool {
-        self.suspension.lock().is_some_and(|suspension| clock::now() < suspension.until)
+        self.suspension.lock().is_active()
     }
 
     fn suspend(&self) {
-        let (now, mut suspension) = (clock::now(), self.suspension.lock());
-        let length = match *suspension {
-            Some(current) if now < current.until => current.length,
-            Some(last) if now < last.until + SUSPENSION_MAX => (last.length * SUSPENSION_GROWTH).min(SUSPENSION_MAX),
-            _ => SUSPENSION_MIN,
-        };
-        *suspension = Some(Suspension { until: now + length, length });
+        self.suspension.lock().begin();
     }
 }
 
@@ -80,10 +60,19 @@ impl EarlyCommit {
         self.0.timers.far() && is_stable && is_quorum(&membership, &near.map(|(id, _)| id).collect())
     }
 
+    /// Whether every entry gets a flush notice, because local reads wait for its commit.
+    pub(in crate::raft) fn has_distant_readers(&self) -> bool {
+        self.0.timers.far() && !self.0.grants.readers().is_empty()
+    }
+
     /// Offers an entry for early commit once it is appended. Never returns: drop it when the entry is committed.
     pub(in crate::raft) async fn offer(&self, append: AppendWatch, forwarded: Vec<ForwardedCommands>) -> Infallible {
         let Self(shared) = self;
         if let Some(entry) = append.log_id().await {
+            if forwarded.is_empty() {
+                // Reads at this leader wait from the notice on. The readers need it no sooner than each other's.
+                tokio::time::sleep(shared.notifier.longest_rtt(&shared.grants.readers()) / 2).await;
+            }
             for ForwardedCommands { origin, offset } in forwarded {
                 let times = StageTimes::default().with(Stage::Queue, origin.received_at.elapsed()).into();
                 shared.notifier.queue(origin.follower, Placement { ticket: origin.ticket, entry, offset, times });
@@ -110,10 +99,12 @@ impl EarlyCommit {
             }
             // First, because a follower may acknowledge the entry as soon as the notice leaves.
             *shared.read_floor.lock() = Some(entry);
-            let membership = shared.leadership.membership();
-            let others = voters(&membership).into_iter().filter(|(id, _)| *id != shared.leadership.me());
-            let recipients = others.map(|(id, member)| (id, member.clone())).collect();
-            shared.notifier.announce(Announcement { leader: point.vote, flushed: entry, recipients });
+            // A later grant has an index at or after this entry.
+            let (membership, readers) = (shared.leadership.membership(), shared.grants.readers());
+            let others = membership.membership().nodes().filter(|(id, _)| **id != shared.leadership.me());
+            let others = others.filter(|(id, _)| is_voter(&membership, **id) || readers.contains(id));
+            let recipients = others.map(|(id, member)| (*id, member.clone())).collect();
+            shared.notifier.announce(Announcement { leader: point.vote, flushed: entry, recipients, readers });
         }
     }
 
@@ -128,7 +119,10 @@ impl EarlyCommit {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::clock;
 
     #[tokio::test(start_paused = true)]
     async fn the_suspension_of_early_commit_grows_only_while_slow_commits_recur() {

@@ -7,6 +7,9 @@
 //! 4. A voter that has flushed the entry, and has notices from the leader and the rest of a quorum, applies it.
 //! 5. The follower responds to its clients with its own outcomes. The leader's response remains as the fallback.
 //!
+//! With local reads (ADR 28), every entry gets a notice. Each reader sends its own to all followers, and step 4 also
+//! waits for those.
+//!
 //! Notices may be lost, repeated or reordered. Only members with timers for a high-latency network use them.
 
 mod follower;
@@ -25,6 +28,8 @@ pub(super) use self::leader::{ForwardedCommands, Origin};
 use self::notifier::Notifier;
 use super::config::Timers;
 use super::leadership::Leadership;
+use super::read::grants::Grants;
+use super::read::local::LocalReads;
 use super::replication::network::Peers;
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::{LogId, TypeConfig};
@@ -40,6 +45,8 @@ struct EarlyCommitState {
     leadership: Leadership,
     timers: Timers,
     state: StateAccess,
+    grants: Grants,
+    local: LocalReads,
     offers: Offers,
     /// The last entry for which this node, as leader, has sent a notice.
     read_floor: Mutex<Option<LogId>>,
@@ -55,6 +62,7 @@ impl EarlyCommit {
         leadership: Leadership,
         timers: Timers,
         state: StateAccess,
+        (grants, local): (Grants, LocalReads),
         commands: Counter,
     ) -> Self {
         let (offers, read_floor, received) = Default::default();
@@ -64,6 +72,8 @@ impl EarlyCommit {
             leadership,
             timers,
             state,
+            grants,
+            local,
             offers,
             read_floor,
             received,
@@ -79,6 +89,12 @@ impl EarlyCommit {
     }
 
     pub(super) async fn run(self) {
-        futures::future::join3(self.announce_offers(), self.complete_quorums(), self.0.notifier.run()).await;
+        futures::future::join4(
+            self.announce_offers(),
+            self.announce_as_reader(),
+            self.complete_quorums(),
+            self.0.notifier.run(),
+        )
+        .await;
     }
 }

@@ -3,6 +3,7 @@
 //! A notice replaces all earlier ones, so a slow member only gets fewer. A failed notice is not sent again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -30,6 +31,8 @@ pub(super) struct Announcement {
     pub(super) leader: Vote,
     pub(super) flushed: LogId,
     pub(super) recipients: BTreeMap<NodeId, Member>,
+    /// The readers with a live grant. Only the leader sets this.
+    pub(super) readers: Vec<NodeId>,
 }
 
 pub(super) struct Notifier {
@@ -52,6 +55,12 @@ impl Notifier {
             placements.pop_front();
         }
         placements.push_back((follower, placement, clock::now()));
+    }
+
+    /// The longest measured round trip to these members, up to `--rtt`.
+    pub(super) fn longest_rtt(&self, members: &[NodeId]) -> Duration {
+        let measured = members.iter().filter_map(|id| self.peers.transport.rtt(&self.peers.book.address(*id)?));
+        measured.max().unwrap_or(Duration::MAX).min(self.timers.rtt)
     }
 
     pub(super) fn announce(&self, announcement: Announcement) {
@@ -123,7 +132,7 @@ impl Notifier {
     }
 
     fn notice(&self, to: NodeId, announcement: Option<&Announcement>) -> Option<(Member, Request)> {
-        let Announcement { leader, flushed, recipients } = announcement?;
+        let Announcement { leader, flushed, recipients, readers } = announcement?;
         let member = self.peers.located(to, recipients.get(&to)?);
         let mut placements = Vec::new();
         self.placements.lock().retain(|(follower, placement, appended_at)| {
@@ -134,6 +143,10 @@ impl Notifier {
             }
             !is_due
         });
-        Some((member, Request::FlushNotice(FlushNotice { leader: *leader, flushed: *flushed, placements })))
+        let notice = FlushNotice { leader: *leader, flushed: *flushed, placements };
+        if readers.is_empty() {
+            return Some((member, Request::FlushNotice(notice)));
+        }
+        Some((member, Request::FlushNoticeWithReaders(notice, readers.clone())))
     }
 }

@@ -60,7 +60,8 @@ impl RoundSender {
         set_progress(&groups, RoundProgress::Proposed(started));
         // Without a quorum the response may never come. After the last deadline no caller waits for it.
         let batch = Batch::with_capacity(&commands, bytes_of(&groups));
-        let append = (!forwarded.is_empty()).then(|| self.log.appends.watch(&batch));
+        let is_offered = !forwarded.is_empty() || self.early_commit.has_distant_readers();
+        let append = is_offered.then(|| self.log.appends.watch(&batch));
         let offer = async { Some(self.early_commit.offer(append?, forwarded).await) };
         let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
         let result = tokio::select! {

@@ -29,6 +29,7 @@ use crate::raft::proposer::Proposer;
 use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
 use crate::raft::read::confirmation::LastFailure;
 use crate::raft::read::lease::ReadLease;
+use crate::raft::read::local::LocalReads;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
 use crate::raft::replication::contacts::Contacts;
@@ -135,7 +136,8 @@ impl RaftNode {
 
         let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
         let counters = metrics.register(LatencyMetrics::register);
-        let (votes, lease) = (VoteGate::new(log.voted_in().is_some()), ReadLease::new(counters.lease_reads.clone()));
+        let votes = VoteGate::new(log.voted_in().is_some());
+        let lease = ReadLease::new(counters.lease_reads.clone(), timers);
         let network = network(config, identity, &state, (&holds, &transfers), (&votes, &lease), metrics);
         let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
         let acknowledged = network.acknowledged.clone();
@@ -322,13 +324,24 @@ fn read_index_source(
 ) -> ReadIndexSource {
     let (raft, peers, leadership) = (raft.clone(), peers.clone(), leadership.clone());
     let commands = counters.early_commit_commands.clone();
+    let local = LocalReads::new(counters.local_reads.clone());
+    let readers = (lease.grants.clone(), local.clone());
     let early_commit =
-        EarlyCommit::new(raft.clone(), peers.clone(), leadership.clone(), timers, state.clone(), commands);
-    ReadIndexSource { raft, peers, leadership, timers, early_commit, lease, last_failure: LastFailure::default() }
+        EarlyCommit::new(raft.clone(), peers.clone(), leadership.clone(), timers, state.clone(), readers, commands);
+    ReadIndexSource {
+        raft,
+        peers,
+        leadership,
+        timers,
+        early_commit,
+        lease,
+        local,
+        last_failure: LastFailure::default(),
+    }
 }
 
-/// Starts the quorum watch, early commit, the renewal of read leases, and fast failover. Returns the flag that allows
-/// fast failover to campaign.
+/// Starts the quorum watch, early commit, the renewal of read leases and grants, and fast failover. Returns the flag
+/// that allows fast failover to campaign.
 fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
@@ -344,10 +357,11 @@ fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<At
         elections: counters.fast_elections.clone(),
     };
     let ReadIndexSource { raft, peers, leadership, lease, timers, .. } = source.clone();
-    let tasks: [BoxFuture<'static, ()>; 4] = [
+    let tasks: [BoxFuture<'static, ()>; 5] = [
         Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),
         Box::pin(source.clone().renew_lease(server.votes.clone())),
+        Box::pin(source.clone().renew_grant(server.state.clone())),
         Box::pin(failover.run()),
     ];
     for task in tasks {

@@ -8,7 +8,8 @@
 //! ended.
 //!
 //! A follower gets the index from the leader and reads locally. It collects the confirmation itself in the same round
-//! trip (`confirmation`), or leaves that to the leader. A leader with a read lease (`lease`) sends no request.
+//! trip (`confirmation`), or leaves that to the leader. A leader with a read lease (`lease`) sends no request, and nor
+//! does a follower with a grant (`local`).
 //!
 //! Staleness is bounded without comparing clocks. Data applied up to a read index is at least as new as the moment when
 //! the request for it was *sent*, on this node's monotonic clock.
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::confirmation::{LastFailure, Witnesses};
 use super::lease::ReadLease;
+use super::local::LocalReads;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
@@ -74,9 +76,17 @@ pub enum BarrierError {
 struct Barrier {
     index: LogIndex,
     sent_at: Instant,
+    /// Whether the index is from a grant. Its entry may never commit.
+    is_local: bool,
 }
 
 type Round = Result<Barrier, BarrierError>;
+
+/// A read that waits for the next round.
+struct WaitingRead {
+    reply: oneshot::Sender<Round>,
+    allows_local: bool,
+}
 
 /// How fresh the local data is, as proven by the last barrier that was applied.
 #[derive(Debug, Clone)]
@@ -106,13 +116,12 @@ impl Freshness {
 /// The handle for waiting at a read barrier. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::raft) struct ReadBarrier {
-    queue: mpsc::Sender<oneshot::Sender<Round>>,
+    queue: mpsc::Sender<WaitingRead>,
     arrivals: Arc<Arrivals>,
     applied: latest_value::Receiver<AppliedTo>,
     leadership: Leadership,
     freshness: Freshness,
-    /// If the leader has been silent for longer, a timeout is reported as "no leader".
-    silence: Duration,
+    timers: Timers,
 }
 
 impl ReadBarrier {
@@ -124,10 +133,10 @@ impl ReadBarrier {
         shutdown: CancellationToken,
     ) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        let (leadership, silence) = (source.leadership.clone(), source.timers.election_min);
+        let (leadership, timers) = (source.leadership.clone(), source.timers);
         let arrivals = Arrivals::new(serving.clone());
         let driver = BarrierLoop { source, waiting, arrivals: Arc::clone(&arrivals), serving, shutdown };
-        (Self { queue, arrivals, applied, leadership, freshness: Freshness::new(), silence }, driver)
+        (Self { queue, arrivals, applied, leadership, freshness: Freshness::new(), timers }, driver)
     }
 
     pub(in crate::raft) fn freshness(&self) -> &Freshness {
@@ -148,20 +157,27 @@ impl ReadBarrier {
     }
 
     async fn attempts(&self, deadline: Instant) -> Result<(), BarrierError> {
-        let mut last = None;
+        let (mut last, mut allows_local) = (None, true);
         loop {
             let mut changes = self.leadership.subscribe();
             let leader = self.leadership.vote().leader_id;
-            let error = match tokio::time::timeout_at(deadline, self.round()).await {
+            let error = match tokio::time::timeout_at(deadline, self.round(allows_local)).await {
                 Ok(Ok(barrier)) => {
                     // A new leader may return the index of its uncommitted first entry. If it is replaced, the next
                     // leader's log may be shorter, and stay so until the next write.
                     let leader_replaced = self.leadership.replaced(leader);
+                    // If commits are slow, the leader's read index is applied much sooner than the end of the log.
+                    let local_wait = self.timers.heartbeat.min((deadline - barrier.sent_at) / 2);
+                    let until = if barrier.is_local { barrier.sent_at + local_wait } else { deadline };
                     tokio::select! {
                         biased;
-                        applied = self.wait_applied(barrier, deadline) => return applied,
-                        () = leader_replaced => continue,
+                        applied = self.wait_applied(barrier, until) => match applied {
+                            Err(BarrierError::Lagging) if until < deadline => allows_local = false,
+                            applied => return applied,
+                        },
+                        () = leader_replaced => {}
                     }
+                    continue;
                 }
                 Ok(Err(error @ (BarrierError::Stopping | BarrierError::Overloaded))) => return Err(error),
                 Ok(Err(error)) => error,
@@ -181,14 +197,14 @@ impl ReadBarrier {
 
     /// The error for a first round that timed out. If there is a leader, no quorum has confirmed it.
     fn timeout_error(&self) -> BarrierError {
-        let has_leader =
-            self.leadership.leader() == Leader::Me || self.leadership.leader_heard(self.silence) != Leader::None;
+        let has_leader = self.leadership.leader() == Leader::Me
+            || self.leadership.leader_heard(self.timers.election_min) != Leader::None;
         if has_leader { BarrierError::NoQuorum } else { BarrierError::NoLeader }
     }
 
-    async fn round(&self) -> Round {
+    async fn round(&self, allows_local: bool) -> Round {
         let (reply, answer) = oneshot::channel();
-        self.queue.try_send(reply).map_err(|error| match error {
+        self.queue.try_send(WaitingRead { reply, allows_local }).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => BarrierError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => BarrierError::Stopping,
         })?;
@@ -221,6 +237,7 @@ pub(in crate::raft) struct ReadIndexSource {
     pub(in crate::raft) timers: Timers,
     pub(in crate::raft) early_commit: EarlyCommit,
     pub(in crate::raft) lease: ReadLease,
+    pub(in crate::raft) local: LocalReads,
     pub(in crate::raft) last_failure: LastFailure,
 }
 
@@ -292,7 +309,7 @@ impl ReadIndexSource {
 /// The single task that asks for read indexes.
 pub(in crate::raft) struct BarrierLoop {
     source: ReadIndexSource,
-    waiting: mpsc::Receiver<oneshot::Sender<Round>>,
+    waiting: mpsc::Receiver<WaitingRead>,
     arrivals: Arc<Arrivals>,
     serving: ServingRuntime,
     shutdown: CancellationToken,
@@ -336,15 +353,23 @@ impl BarrierLoop {
 }
 
 /// Runs one round for the readers that were waiting when it started.
-async fn round(source: &ReadIndexSource, serving: &ServingRuntime, readers: Vec<oneshot::Sender<Round>>) {
+async fn round(source: &ReadIndexSource, serving: &ServingRuntime, readers: Vec<WaitingRead>) {
     let (sent_at, leader) = (clock::now(), source.leadership.vote().leader_id.node_id);
+    let allows_local = readers.iter().all(|reader| reader.allows_local);
+    let obtain = async {
+        if allows_local && let Some(index) = source.read_by_grant().await {
+            return Ok((index, true));
+        }
+        Ok((source.obtain().await?, false))
+    };
     // `obtain` has a shorter timeout of its own. This one also covers the steps that do not check it.
     let obtained = tokio::select! {
         biased;
-        obtained = tokio::time::timeout(source.timeout() * 2, source.obtain()) => obtained,
+        obtained = tokio::time::timeout(source.timeout() * 2, obtain) => obtained,
         // The readers retry at the next leader.
         () = source.leadership.detector().abandoned(leader) => Ok(Err(BarrierError::NoLeader)),
     };
-    let round = obtained.unwrap_or(Err(BarrierError::NoQuorum)).map(|index| Barrier { index, sent_at });
-    serving.send_all(readers.into_iter().map(|reader| (reader, round.clone())).collect());
+    let round =
+        obtained.unwrap_or(Err(BarrierError::NoQuorum)).map(|(index, is_local)| Barrier { index, sent_at, is_local });
+    serving.send_all(readers.into_iter().map(|reader| (reader.reply, round.clone())).collect());
 }

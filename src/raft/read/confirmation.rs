@@ -67,6 +67,17 @@ pub(in crate::raft) enum Witnesses {
 /// (`node::cluster::probes`).
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
+pub(super) fn status_from(state: &RaftState<TypeConfig>) -> (LeadershipStatus, Arc<StoredMembership>) {
+    let membership = state.membership_state.effective();
+    let status = LeadershipStatus {
+        vote: *state.vote_ref(),
+        leads: state.server_state.is_leader(),
+        committed: state.local_committed().copied(),
+        membership: *membership.log_id(),
+    };
+    (status, membership.clone())
+}
+
 impl ReadIndexSource {
     /// This node's leadership status at some point during the call, with the commit index that reads must wait for.
     pub(in crate::raft) async fn leadership_status(
@@ -79,17 +90,7 @@ impl ReadIndexSource {
 
     /// Asks Raft's own task, because the published status may be older than the call.
     pub(super) async fn raft_status(&self) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {
-        let status = self.raft.with_raft_state(|state: &RaftState<TypeConfig>| {
-            let membership = state.membership_state.effective();
-            let status = LeadershipStatus {
-                vote: *state.vote_ref(),
-                leads: state.server_state.is_leader(),
-                committed: state.local_committed().copied(),
-                membership: *membership.log_id(),
-            };
-            (status, membership.clone())
-        });
-        status.await
+        self.raft.with_raft_state(status_from).await
     }
 
     /// The read index of this node, if it leads and a quorum confirms that within `timeout`.

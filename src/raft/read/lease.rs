@@ -6,7 +6,7 @@
 //!
 //! The requests have a connection of their own, so that they never take or close one that a read or a heartbeat needs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,20 +14,20 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
+use super::LEASE;
 use super::barrier::ReadIndexSource;
+use super::grants::Grants;
 use crate::clock::{self, Uptime};
 use crate::latest_value;
+use crate::raft::config::Timers;
 use crate::raft::election::votes::{PROMISE, VoteGate};
 use crate::raft::leadership::Leader;
 use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
-use crate::raft::replication::messages::{Request, Response};
+use crate::raft::replication::messages::{LeadershipStatus, Request, Response};
 use crate::raft::replication::network::{PeerError, parse_response};
-use crate::raft::types::Vote;
+use crate::raft::types::{StoredMembership, Vote};
 use crate::transport::{Channel, Pipe};
 use crate::types::{LogIndex, Member, NodeId};
-
-/// How long the leader relies on a promise.
-const LEASE: Duration = Duration::from_millis(600);
 
 // The lease must expire before the promise even if a voter's clock runs 10 % faster, as the manual allows.
 const _: () = assert!(LEASE.as_millis() * 11 / 10 < PROMISE.as_millis());
@@ -40,6 +40,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(150);
 pub(in crate::raft) struct ReadLease {
     is_enabled: latest_value::Sender<bool>,
     promises: Arc<Mutex<Promises>>,
+    pub(in crate::raft) grants: Grants,
     reads: Counter,
 }
 
@@ -52,8 +53,12 @@ struct Promises {
 }
 
 impl ReadLease {
-    pub(in crate::raft) fn new(reads: Counter) -> Self {
-        Self { reads, ..Self::default() }
+    pub(in crate::raft) fn new(reads: Counter, timers: Timers) -> Self {
+        Self { reads, grants: Grants::new(timers), ..Self::default() }
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        *self.is_enabled.borrow()
     }
 
     pub(in crate::raft) fn enable(&self) {
@@ -73,30 +78,41 @@ impl ReadLease {
         self.promises.lock().transferred.is_some_and(|transferred| transferred >= leader)
     }
 
-    /// The members whose promises to `leader` bind now.
-    fn promisers(&self, leader: Vote) -> BTreeSet<NodeId> {
+    /// How much longer each promise to `leader` counts.
+    fn promises_left(&self, leader: Vote) -> BTreeMap<NodeId, Duration> {
         let promises = self.promises.lock();
-        let binding = promises.requested.iter().filter(|(_, (to, at))| *to == leader && at.elapsed() < LEASE);
-        binding.map(|(id, _)| *id).collect()
+        let own = promises.requested.iter().filter(|(_, (to, _))| *to == leader);
+        own.map(|(id, (_, at))| (*id, LEASE.saturating_sub(at.elapsed()))).collect()
+    }
+
+    /// How much longer this node holds a lease; `None` if it holds none.
+    pub(super) fn remaining(
+        &self,
+        me: NodeId,
+        status: &LeadershipStatus,
+        membership: &StoredMembership,
+    ) -> Option<Duration> {
+        // Before that, this leader does not know what its predecessors have committed.
+        let has_own_commit = status.committed.is_some_and(|committed| committed.leader_id == status.vote.leader_id);
+        // A sole voter elects itself without asking for a vote, so a leader that is being removed can't rely on it.
+        let is_stable = !is_joint(membership) && is_voter(membership, me);
+        if !(status.leads && has_own_commit && is_stable) || self.has_ended(status.vote) {
+            return None;
+        }
+        let promises = self.promises_left(status.vote);
+        let promisers = |time| promises.iter().filter(|(_, left)| **left >= time).map(|(id, _)| *id).collect();
+        promises.values().copied().filter(|time| !time.is_zero() && is_quorum(membership, &promisers(*time))).max()
     }
 }
 
 impl ReadIndexSource {
     /// The read index of this node, if it leads and holds a lease.
     pub(in crate::raft) async fn read_by_lease(&self) -> Option<LogIndex> {
-        if !*self.lease.is_enabled.borrow() {
+        if !self.lease.is_enabled() {
             return None;
         }
         let (mut status, membership) = self.raft_status().await.ok()?;
-        // Before that, this leader does not know what its predecessors have committed.
-        let has_own_commit = status.committed.is_some_and(|committed| committed.leader_id == status.vote.leader_id);
-        // A sole voter elects itself without asking for a vote, so a leader that is being removed can't rely on it.
-        let is_stable = !is_joint(&membership) && is_voter(&membership, self.peers.me);
-        let holds_lease =
-            !self.lease.has_ended(status.vote) && is_quorum(&membership, &self.lease.promisers(status.vote));
-        if !(status.leads && has_own_commit && is_stable && holds_lease) {
-            return None;
-        }
+        self.lease.remaining(self.peers.me, &status, &membership)?;
         self.early_commit.raise_read_index(&mut status);
         self.lease.reads.inc();
         Some(LogIndex::new(status.committed?.index))
@@ -137,7 +153,6 @@ impl ReadIndexSource {
         }
     }
 
-    /// Asks a voter for a promise, on the connection in `pipe`. An error closes that connection.
     async fn request_promise(
         &self,
         votes: &VoteGate,
@@ -148,23 +163,33 @@ impl ReadIndexSource {
         if id == self.peers.me {
             return Ok(self.promise(votes, leader).await);
         }
-        let (member, transport) = (self.peers.located(id, member), &self.peers.transport);
-        // A promise that arrives after `LEASE` is of no use, but giving up on it would cost the connection.
-        let (request, timeout) = (Request::LeasePromise { leader }, self.timers.election_max.max(LEASE));
-        let response = if transport.has_pipes() {
-            let deadline = clock::now() + timeout;
-            let mut open = match pipe.take() {
-                Some(open) => open,
-                None => transport.pipe_fresh(&member.peer_addr, Channel::Control, deadline).await?,
-            };
-            open.send(self.peers.encode(id, &member, &request).await?, deadline).await?;
-            let response = open.answer(deadline).await?;
-            *pipe = Some(open);
-            parse_response(&response)?
-        } else {
-            self.peers.call(id, &member, Channel::Control, &request, timeout).await?
-        };
+        let response = self.call_for_lease(id, member, &Request::LeasePromise { leader }, pipe).await?;
         Ok(matches!(response, Response::LeasePromise(true)))
+    }
+
+    /// Asks a member for a promise or a grant, on the connection in `pipe`. An error closes that connection.
+    pub(super) async fn call_for_lease(
+        &self,
+        id: NodeId,
+        member: &Member,
+        request: &Request,
+        pipe: &mut Option<Box<dyn Pipe>>,
+    ) -> Result<Response, PeerError> {
+        let (member, transport) = (self.peers.located(id, member), &self.peers.transport);
+        // A response that arrives after `LEASE` is of no use, but giving up on it would cost the connection.
+        let timeout = self.timers.election_max.max(LEASE);
+        if !transport.has_pipes() {
+            return self.peers.call(id, &member, Channel::Control, request, timeout).await;
+        }
+        let deadline = clock::now() + timeout;
+        let mut open = match pipe.take() {
+            Some(open) => open,
+            None => transport.pipe_fresh(&member.peer_addr, Channel::Control, deadline).await?,
+        };
+        open.send(self.peers.encode(id, &member, request).await?, deadline).await?;
+        let response = open.answer(deadline).await?;
+        *pipe = Some(open);
+        parse_response(&response)
     }
 
     /// Makes a promise to `leader`; returns whether it did.

@@ -121,6 +121,10 @@ pub(in crate::raft) enum Request {
     /// Announces the export of a shared snapshot, whose length and SHA-256 are not known yet. The offer has an
     /// estimated length, and a `Fingerprint::Header`. [`Self::SnapshotEnd`] has the length. From format level 10 on.
     SnapshotStreamBegin(SnapshotOffer),
+    /// Asks the leader for a grant to serve local reads. From format level 10 on.
+    ReadGrant,
+    /// A leader's [`Self::FlushNotice`], with the readers that must have an entry before it is committed early.
+    FlushNoticeWithReaders(FlushNotice, Vec<NodeId>),
 }
 
 impl Request {
@@ -207,6 +211,27 @@ pub(in crate::raft) enum Response {
     FlushNotice,
     /// To [`Request::LeasePromise`]: whether the promise was made.
     LeasePromise(bool),
+    /// To [`Request::ReadGrant`].
+    ReadGrant(Result<ReadGrant, GrantRefusal>),
+}
+
+/// For `length_ms` on the leader's clock, no entry after `index` commits unless the reader has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::raft) struct ReadGrant {
+    pub(in crate::raft) leader: Vote,
+    pub(in crate::raft) index: LogIndex,
+    pub(in crate::raft) length_ms: u64,
+}
+
+/// Why a reader gets no grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(in crate::raft) enum GrantRefusal {
+    #[error("the leader has no lease to share, or is the only voter; run 'quorate doctor'")]
+    Unavailable,
+    #[error("the leader runs without --read-leases; set that flag on every voter")]
+    LeasesDisabled,
+    #[error("this member has lagged behind other followers; if that recurs, check its disk and its link to the leader")]
+    SlowReader,
 }
 
 /// A member's vote and commit index at one moment between the request and its response.
@@ -593,6 +618,21 @@ mod tests {
         }
         assert_eq!(encode_response(&Response::FlushNotice).unwrap(), b"\x02\x00\x09"[..]);
         assert_eq!(encode_response(&Response::LeasePromise(true)).unwrap(), b"\x02\x00\x0A\x01"[..]);
+    }
+
+    #[test]
+    fn the_bytes_of_the_messages_for_local_reads_are_frozen() {
+        let body = |request| encode_request(ENVELOPE, &request).unwrap().slice(5..);
+        let notice = FlushNotice { leader: vote(), flushed: log_id(9), placements: Vec::new() };
+        assert_eq!(body(Request::ReadGrant), [15][..]);
+        assert_eq!(
+            body(Request::FlushNoticeWithReaders(notice, vec![NodeId::new(2)])),
+            [16, 3, 1, 1, 3, 1, 9, 0, 1, 2][..]
+        );
+        let body = |result| encode_response(&Response::ReadGrant(result)).unwrap().slice(HEAD_BYTES..);
+        let grant = ReadGrant { leader: vote(), index: LogIndex::new(9), length_ms: 5 };
+        assert_eq!(body(Ok(grant)), [11, 0, 3, 1, 1, 9, 5][..]);
+        assert_eq!(body(Err(GrantRefusal::SlowReader)), [11, 1, 2][..]);
     }
 
     #[test]

@@ -38,7 +38,7 @@ use crate::raft::election::votes::VoteGate;
 use crate::raft::proposer::clocks::Clocks;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::store::snapshot_store::SnapshotHandle;
-use crate::raft::types::{LogId, Snapshot, TypeConfig, Vote};
+use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::transport::{CallError, Channel, Pipe, Transport};
 use crate::types::{ClusterId, Member, NodeId};
 
@@ -387,14 +387,20 @@ impl PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        if self.pipelined {
-            return Box::pin(std::future::ready(Ok(pipeline::append(self, input, &option))));
-        }
-        if self.channel == Channel::Append {
-            let input = self.peers.notices.coalesce(input);
-            return stream_append_sequential(self, input, option);
-        }
-        stream_append_sequential(self, input, option)
+        Box::pin(async move {
+            let (grants, target) = (self.lease.grants.clone(), self.target);
+            Ok(if self.pipelined {
+                grants.withhold(grants.record(target, pipeline::append(self, input, &option)), pipeline::APPENDS_MAX)
+            } else if self.channel == Channel::Append {
+                let input = self.peers.notices.coalesce(input);
+                // Without reading ahead: openraft would take a withheld response for that to a later append, and
+                // confirm reads with it.
+                grants.withhold(grants.record(target, stream_append_sequential(self, input, option).await?), 1)
+            } else {
+                // The response to a heartbeat commits nothing.
+                grants.record(target, stream_append_sequential(self, input, option).await?)
+            })
+        })
     }
 
     async fn ask_for_vote(
@@ -419,7 +425,7 @@ pub(in crate::raft) fn unexpected(response: &Response) -> PeerError {
 }
 
 /// The future that yields the stream of append responses, in the form that openraft expects.
-type BoxedResponses<'s> = BoxFuture<'s, Result<pipeline::Responses<'s>, RPCError<TypeConfig>>>;
+type BoxedResponses<'s> = BoxFuture<'s, Result<Responses<'s>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotHandle;
@@ -502,6 +508,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.lease.end(*request.from_leader());
+        // `leader_transfer` has waited already, unless it was cancelled or openraft began this transfer.
+        let _pause = self.lease.grants.pause().await;
         let request = Request::TransferLeader {
             from: *request.from_leader(),
             to: *request.to_node_id(),

@@ -11,8 +11,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
-use openraft::base::BoxStream;
-use openraft::error::RPCError;
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
@@ -20,7 +18,7 @@ use super::lost_entries::PendingAppend;
 use super::messages::{Request, Response};
 use super::network::{PeerClient, PeerError, last_of, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
-use crate::raft::types::{LogId, TypeConfig};
+use crate::raft::types::{LogId, Responses, TypeConfig};
 use crate::transport::Pipe;
 
 /// The most appends in flight to one member. It is more than twice a leader's rounds in flight, because each commit
@@ -29,9 +27,6 @@ pub(in crate::raft) const APPENDS_MAX: usize = 64;
 
 /// No further append is sent while this many bytes are in flight. It is more than 150 ms at a gigabit per second.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// The stream of append responses, in the form that openraft expects.
-pub(in crate::raft) type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// An append in flight: its previous and last log ids, and when it was sent.
 struct InFlightAppend {

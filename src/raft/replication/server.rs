@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use super::compression::MessageDecompressor;
 use super::heartbeat;
 use super::messages::{
-    ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
+    FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
     encode_timed_response,
 };
 use super::rejections::Rejections;
@@ -99,6 +99,8 @@ impl PeerServer {
                         | Request::ForwardWithTicket { .. }
                         | Request::ReadIndex { .. }
                         | Request::FlushNotice(_)
+                        | Request::FlushNoticeWithReaders(..)
+                        | Request::ReadGrant
                         | Request::LeasePromise { .. }
                 );
                 let silence = self.read_index.timers.leader_silence();
@@ -178,10 +180,9 @@ impl PeerServer {
                 let is_from_leader = leader.leader_id.node_id == from;
                 Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(&self.votes, leader)).await)
             }
-            Request::FlushNotice(notice) => {
-                self.read_index.early_commit.receive(from, notice);
-                Response::FlushNotice
-            }
+            Request::ReadGrant => Response::ReadGrant(Box::pin(self.read_index.grant(from, &self.state)).await),
+            Request::FlushNotice(notice) => self.receive_notice(from, notice, Vec::new()),
+            Request::FlushNoticeWithReaders(notice, readers) => self.receive_notice(from, notice, readers),
             Request::Forward { commands, timeout_ms } => {
                 Response::Forward(self.propose(commands, timeout_ms, None).await)
             }
@@ -194,6 +195,11 @@ impl PeerServer {
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })
+    }
+
+    fn receive_notice(&self, from: NodeId, notice: FlushNotice, readers: Vec<NodeId>) -> Response {
+        self.read_index.early_commit.receive(from, notice, readers);
+        Response::FlushNotice
     }
 
     async fn status_after(&self, hold: Duration) -> Response {

@@ -119,7 +119,7 @@ impl Budget {
         let view = cluster.as_ref().ok().and_then(|text| serde_json::from_str(text).ok());
         Ok(Node {
             client,
-            report: MemberReport { status, local_time, clock_error: took / 2 },
+            report: MemberReport { status, settings: None, local_time, clock_error: took / 2 },
             status: text,
             cluster,
             view,
@@ -182,6 +182,9 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
     }
     let results = join_all(requests.iter().map(|(at, _, document)| budget.fetch(&nodes[*at].client, document))).await;
     for ((at, folder, document), result) in requests.iter().zip(results) {
+        if let ("/v1/settings", Ok(text)) = (document.target, &result) {
+            nodes[*at].report.settings = serde_json::from_str(text).ok();
+        }
         collection.add(&names[*at], folder, document, result);
     }
 

@@ -28,7 +28,7 @@ fn cluster_of(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply,
             "peers": peers.collect::<Vec<_>>(), "fsync_ms": row.3, "time_unix_ms": 1_000_000 + row.4});
         let status = serde_json::from_value(status).unwrap();
         let (local_time, clock_error) = (Duration::from_millis(1_000_000), Duration::from_millis(2));
-        (at as u64 + 1, MemberReport { status, local_time, clock_error })
+        (at as u64 + 1, MemberReport { status, settings: None, local_time, clock_error })
     };
     (serde_json::from_value(cluster).unwrap(), rows.iter().enumerate().map(status).collect())
 }
@@ -191,4 +191,49 @@ fn the_upgrade_warning_includes_a_member_that_only_its_peers_can_reach() {
     let (old, current) = (("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
     assert!(upgrade_warning([current, current, old], false).unwrap().contains(": 0.1.0 on n3; "));
     assert_eq!(upgrade_warning([current; 3], false), None);
+}
+
+#[test]
+fn local_reads_need_read_leases_on_every_voter() {
+    let rows = [("a", "", true, 1.0, 0), ("b", "", true, 1.0, 0), ("c", "", true, 1.0, 0), ("d", "", false, 1.0, 0)];
+    let diagnosed = |reader: u64, with_leases: &[u64]| {
+        let (cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);
+        for (id, report) in &mut reports {
+            let settings = json!({"settings": {"local_reads": *id == reader, "read_leases": with_leases.contains(id)}});
+            report.settings = serde_json::from_value(settings).unwrap();
+        }
+        diagnose(&cluster, &reports)
+    };
+    assert!(codes(&diagnosed(0, &[2])).is_empty() && codes(&diagnosed(4, &[1, 2, 3])).is_empty());
+    assert_eq!(
+        text(&diagnosed(4, &[2]), "read_leases_missing"),
+        "d has --local-reads, which works only under a leader with --read-leases; add --read-leases to a, c"
+    );
+}
+
+/// Every member has both flags. The third is a distant learner.
+fn diagnose_readers(has_two_voters: bool, level: u8) -> Diagnosis {
+    let rows = [("a", "", true, 1.0, 0), ("b", "", has_two_voters, 1.0, 0), ("c", "", false, 1.0, 0)];
+    let (cluster, mut reports) = cluster_of(&rows, |from, to| if from.max(to) == 2 { 70.0 } else { 2.0 });
+    for report in reports.values_mut() {
+        report.settings =
+            serde_json::from_value(json!({"settings": {"local_reads": true, "read_leases": true}})).unwrap();
+        report.status.format =
+            serde_json::from_value(json!({"level": level, "newest": 10, "held_back_by": []})).unwrap();
+    }
+    diagnose(&cluster, &reports)
+}
+
+#[test]
+fn local_reads_need_format_level_10_and_two_voters() {
+    let code = "local_reads_unavailable";
+    assert!(text(&diagnose_readers(true, 9), code).contains("from format level 10 on"));
+    assert!(text(&diagnose_readers(false, 10), code).contains("at least two voters"));
+    assert!(!codes(&diagnose_readers(true, 10)).contains(&code));
+}
+
+#[test]
+fn the_commit_estimate_includes_the_slowest_reader() {
+    assert_eq!(diagnose_readers(true, 10).members[0].commit_ms, Some(71.0));
+    assert_eq!(diagnose_readers(false, 10).members[0].commit_ms, Some(1.0));
 }

@@ -171,6 +171,7 @@ mod tests {
 
     use bytes::Bytes;
     use openraft::RaftNetworkFactory;
+    use openraft::error::RPCError;
     use parking_lot::Mutex;
 
     use super::*;

@@ -7,7 +7,7 @@ use crate::raft::log_store::{LogMedium, MemoryLog};
 use crate::raft::replication::messages::{Request, Response, SnapshotOffer};
 use crate::raft::store::retention::IDLE_AFTER;
 use crate::raft::types::Vote;
-use crate::state::snapshot;
+use crate::state::{Level, snapshot};
 
 /// Long enough for a check of the log's size. There is no event to wait for if that check purges nothing.
 const LOG_CHECK_WAIT: Duration = Duration::from_millis(1_500);
@@ -17,11 +17,8 @@ async fn fill_and_purge(cluster: &Cluster, mib: u64) -> SnapshotHandle {
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     // Below this level, unit tests split a value into rows of 64 bytes, which takes seconds per MiB.
-    let raise = Command {
-        principal: Principal::System,
-        operation: Operation::Raise(crate::state::Level::VALUE_FILES),
-        ..put("k", "")
-    };
+    let raise =
+        Command { principal: Principal::System, operation: Operation::Raise(Level::VALUE_FILES), ..put("k", "") };
     node.submit(raise, soon(20_000)).await.unwrap().unwrap();
     for at in 0..mib {
         // Random values (splitmix64) don't compress, so the snapshot file is as large as the data.
@@ -143,7 +140,7 @@ async fn an_interrupted_transfer_resumes() {
 async fn the_transfer_of_a_shared_snapshot_resumes_after_a_restart() {
     let mut cluster = Cluster::start_limited(3, 3 * 1024 * 1024, 2 * 1024 * 1024, steady()).await;
     let (leader, lagging) = (cluster.leader().await, cluster.follower().await);
-    let (node, operation) = (cluster.node(leader), Operation::Raise(crate::state::Level::SHARED_SNAPSHOTS));
+    let (node, operation) = (cluster.node(leader), Operation::Raise(Level::SHARED_SNAPSHOTS));
     let raise = Command { principal: Principal::System, operation, ..put("k", "") };
     node.submit(raise, soon(20_000)).await.unwrap().unwrap();
     cluster.stop(lagging).await;
@@ -464,7 +461,16 @@ async fn the_log_size_triggers_a_snapshot_and_then_a_purge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_and_snapshots_shrink_after_a_compaction() {
+async fn the_log_and_full_snapshots_shrink_after_a_compaction() {
+    shrink_after_a_compaction(Level::CHECKED_APPLY).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_snapshots_shrink_after_a_compaction() {
+    shrink_after_a_compaction(Level::NEWEST).await;
+}
+
+async fn shrink_after_a_compaction(level: Level) {
     let cluster = Cluster::start_with(1, 1 << 20).await;
     let node = cluster.node(1);
     let write = |operation| {
@@ -472,7 +478,7 @@ async fn the_log_and_snapshots_shrink_after_a_compaction() {
         let node = node.clone();
         async move { node.submit(command, soon(20_000)).await.unwrap().unwrap() }
     };
-    write(Operation::Raise(crate::state::Level::NEWEST)).await;
+    write(Operation::Raise(level)).await;
     // Enough incompressible data for several snapshots.
     for _ in 0..600 {
         let value: Vec<u8> = (0..8 << 10).map(|_| rand::random()).collect();
@@ -480,8 +486,18 @@ async fn the_log_and_snapshots_shrink_after_a_compaction() {
     }
     let large = 1 << 20;
     let data_bytes = || node.snapshot_files().iter().map(SnapshotHandle::data_bytes).sum::<u64>();
-    until("a snapshot of all versions", || data_bytes() > large && node.log_bytes() > large).await;
+    // A snapshot from the middle of the compaction could be too small to be replaced. So this view delays the
+    // compaction until the log is covered, and the handle delays the next snapshot until the compaction has ended.
+    let view = node.reader().view();
     write(Operation::Compact(node.reader().applied().revision)).await;
+    let all_versions = node.snapshot(soon(20_000)).await.unwrap();
+    assert!(all_versions.data_bytes() > large);
+    assert_eq!(all_versions.is_shared(), level >= Level::SHARED_SNAPSHOTS);
+    // A shared snapshot's file is small, so the log before it may be purged already.
+    assert!(all_versions.is_shared() || node.log_bytes() > large);
+    drop(view);
+    until("the compaction has ended", || node.reader().has_compacted_since(&all_versions.meta().applied())).await;
+    drop(all_versions);
     // The compaction alone triggers the snapshot and the purge, without a further write.
     until("a small snapshot, and the old log is purged", || {
         data_bytes().max(node.snapshot_bytes()) < 100_000 && node.log_bytes() < large

@@ -58,6 +58,11 @@ pub fn wall() -> WallTime {
     WallTime::new(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// The CPU time that the calling thread has used.
+pub(crate) fn own_thread_cpu() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
 /// The id of the calling thread, for [`thread_cpu`]; `None` without `/proc`.
 #[must_use]
 pub fn own_thread() -> Option<u32> {

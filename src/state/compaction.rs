@@ -332,7 +332,7 @@ impl CompactionStep<'_> {
     }
 
     /// Removes the versions that a record makes obsolete. Returns whether the batch can take more.
-    fn remove_obsolete(&mut self, record_id: RecordId, body: &[u8]) -> Result<bool, Error> {
+    fn remove_obsolete(&mut self, record_id: RecordId, body: &Bytes) -> Result<bool, Error> {
         let (key, links) = decode_links(body)?;
         let is_delete = decode_meta(record_id, body)?.1.is_none();
         let is_kept = self.kept == Some(record_id.revision);
@@ -341,7 +341,8 @@ impl CompactionStep<'_> {
         let mut freed = None;
         for obsolete in links.previous.into_iter().chain(final_delete) {
             rows.push(StorageKey::Record(obsolete).encode());
-            match history::version_to_remove(self.engine, key, obsolete)? {
+            let body = if obsolete == record_id { body } else { &history::body(self.engine, key, obsolete)? };
+            match history::version_to_remove(self.engine, key, obsolete, body)? {
                 VersionToRemove::FileRef(FileRef { location, hash: record_hash }) => {
                     hash = hash.wrapping_add(record_hash);
                     bytes += key.len() + location.len as usize;

@@ -38,12 +38,12 @@ pub(super) fn version_to_remove(
     engine: &dyn Engine,
     key: &[u8],
     record_id: RecordId,
+    body: &Bytes,
 ) -> Result<VersionToRemove, Error> {
-    let body = body(engine, key, record_id)?;
-    let Some(file_ref) = decode_file_ref(&body)? else {
-        return record_of(engine, key, record_id, &body).map(VersionToRemove::Record);
+    let Some(file_ref) = decode_file_ref(body)? else {
+        return record_of(engine, key, record_id, body).map(VersionToRemove::Record);
     };
-    check_key(key, decode_links(&body)?.0, record_id)?;
+    check_key(key, decode_links(body)?.0, record_id)?;
     Ok(VersionToRemove::FileRef(file_ref))
 }
 
@@ -128,7 +128,8 @@ fn value_in_parts(engine: &dyn Engine, record_id: RecordId, len: u64) -> Result<
     Ok(value.into())
 }
 
-fn body(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<Bytes, Error> {
+/// The row of a record that must exist in the engine.
+pub(super) fn body(engine: &dyn Engine, key: &[u8], record_id: RecordId) -> Result<Bytes, Error> {
     let missing = || Error::Damaged(format!("revision {} of {} is missing", record_id.revision, key.escape_ascii()));
     engine.get(&StorageKey::Record(record_id).encode())?.ok_or_else(missing)
 }

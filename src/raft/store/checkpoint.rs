@@ -27,7 +27,7 @@ use crate::storage;
 /// The interval at which a simulation, which has no threads, polls for checkpoint work.
 const SIMULATED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Compaction that does not lag pauses for this multiple of the time that it worked.
+/// Compaction that does not lag pauses for this multiple of the CPU time that it used.
 const COMPACTION_PAUSE_FACTOR: u32 = 3;
 
 /// How often a pause between compaction steps checks whether a checkpoint is due.
@@ -240,15 +240,15 @@ impl CheckpointThread {
             let work = move || {
                 lower_thread_priority();
                 while let Some(work) = worker.checkpointer.wait_for_work_or_sweep() {
-                    let started = clock::now();
+                    let (started, cpu_before) = (clock::now(), clock::own_thread_cpu());
                     if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
                         return;
                     }
                     // All members compact and sweep at the same time, and usually no request waits for it.
                     if work != Some(CheckpointWork::Checkpoint) && !worker.checkpointer.has_urgent_garbage() {
-                        let ease_percent = 100_u32.saturating_sub(worker.checkpointer.compaction_lag_percent());
-                        let pause = started.elapsed() * COMPACTION_PAUSE_FACTOR * ease_percent / 100;
-                        worker.rest(pause.min(COMPACTION_PAUSE_MAX));
+                        let cpu = clock::own_thread_cpu().saturating_sub(cpu_before);
+                        let lag_percent = worker.checkpointer.compaction_lag_percent();
+                        worker.rest(compaction_pause(cpu, started.elapsed(), lag_percent));
                     }
                 }
             };
@@ -289,6 +289,13 @@ impl CheckpointThread {
     }
 }
 
+/// The pause after a step of compaction, which aims at a quarter of a core and half of the disk's time. Time spent
+/// waiting for a core is not multiplied, or compaction would nearly stop on a busy machine.
+fn compaction_pause(cpu: Duration, elapsed: Duration, lag_percent: u32) -> Duration {
+    let for_cpu = (cpu * COMPACTION_PAUSE_FACTOR).saturating_sub(elapsed.saturating_sub(cpu));
+    (for_cpu.max(elapsed) * 100_u32.saturating_sub(lag_percent) / 100).min(COMPACTION_PAUSE_MAX)
+}
+
 /// The thread's loop as a task for simulations, which polls instead of blocking.
 async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error)>) {
     while let Some(work) = worker.checkpointer.poll_work() {
@@ -316,6 +323,14 @@ mod tests {
     use crate::state::{StateConfig, StateMachine};
     use crate::storage::{Batch, Engine, Error, MemoryEngine, Scan};
     use crate::types::{LogIndex, LogPosition, NodeId, Term};
+
+    #[test]
+    fn a_pause_of_compaction_multiplies_its_cpu_time_but_not_its_waiting() {
+        let steps = [(10, 10, 0), (10, 15, 0), (10, 50, 0), (10, 10, 50), (10, 50, 300), (900, 900, 0)];
+        let ms = Duration::from_millis;
+        let pauses = steps.map(|(cpu, elapsed, lag)| compaction_pause(ms(cpu), ms(elapsed), lag).as_millis());
+        assert_eq!(pauses, [30, 25, 50, 15, 0, 250]);
+    }
 
     /// An engine that panics on every commit.
     struct PanickingEngine(MemoryEngine);

@@ -43,16 +43,17 @@ impl Page {
         let count = self.row_count();
         let offsets = self.0.len() - 2 * (count + 1);
         let end = if index + 1 < count { self.number_at(offsets + 2 * (index + 1)) } else { offsets };
-        let row = &self.0[self.number_at(offsets + 2 * index)..end];
-        postcard::take_from_bytes(row).expect("the page's checksum was verified")
+        take_bytes(&self.0[self.number_at(offsets + 2 * index)..end])
     }
 
     /// The number of leading rows whose keys satisfy `is_before`.
     fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
         let (mut low, mut high) = (0, self.row_count());
+        let offsets = self.0.len() - 2 * (high + 1);
         while low < high {
             let middle = low.midpoint(high);
-            if is_before(self.row(middle).0) { low = middle + 1 } else { high = middle }
+            let (key, _) = take_bytes(&self.0[self.number_at(offsets + 2 * middle)..]);
+            if is_before(key) { low = middle + 1 } else { high = middle }
         }
         low
     }
@@ -119,6 +120,15 @@ pub(super) fn encode(rows: &[Row<'_>]) -> Vec<u8> {
 pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(postcard::to_slice(&bytes.len(), &mut [0; 10]).expect("a varint has at most ten bytes"));
     out.extend_from_slice(bytes);
+}
+
+/// Splits off what [`put_bytes`] has appended. Every comparison of a lookup calls this, and most lengths take one byte.
+#[inline]
+pub(super) fn take_bytes(encoded: &[u8]) -> (&[u8], &[u8]) {
+    match encoded {
+        [len @ ..0x80, rest @ ..] => rest.split_at(usize::from(*len)),
+        _ => postcard::take_from_bytes(encoded).expect("the checksum was verified"),
+    }
 }
 
 /// The shortest prefix of `first` that sorts after `previous`, which must be a smaller key.

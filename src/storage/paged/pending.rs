@@ -39,9 +39,10 @@ impl PendingWrites {
     fn iter(&self) -> impl Iterator<Item = RowChange<'_>> {
         let mut rest = &self.encoded[..];
         (0..self.count).map(move |_| {
-            let change;
-            (change, rest) = postcard::take_from_bytes(rest).expect("the journal's checksum was verified");
-            change
+            let (key, tagged) = page::take_bytes(rest);
+            let put = (tagged[0] != 0).then(|| page::take_bytes(&tagged[1..]));
+            rest = put.map_or(&tagged[1..], |(_, after)| after);
+            (key, put.map(|(value, _)| value))
         })
     }
 

@@ -28,7 +28,7 @@ impl StateReader {
             (compaction.compaction_lag_percent(), compaction.files.garbage_lag_percent())
         };
         WriteBacklog {
-            bytes: store.overlay_bytes(),
+            bytes: store.limited_overlay_bytes(),
             bytes_max: store.config.overlay_bytes_hard,
             records: records.iter().sum(),
             compaction_lag_percent,

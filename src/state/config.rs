@@ -10,7 +10,8 @@ const CHECKPOINT_DIVISOR: usize = 4;
 pub struct StateConfig {
     /// A checkpoint starts once the changes since the last one reach this many bytes.
     pub overlay_bytes_soft: usize,
-    /// Nothing more should be applied once the overlay takes this much, in bytes. At least the soft limit.
+    /// Nothing more should be applied once the overlay takes this much, in bytes. At least the soft limit. One
+    /// large delete may take as much again.
     pub overlay_bytes_hard: usize,
     /// The size of the cache of newest values, in bytes; 0 disables it. Internal records have a separate cache, an
     /// eighth as large.

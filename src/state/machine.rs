@@ -312,7 +312,7 @@ impl StateMachine {
     /// ([`Self::wait_for_capacity`]).
     #[must_use]
     pub fn has_capacity(&self) -> bool {
-        self.store.overlay_bytes() < self.store.config.overlay_bytes_hard
+        self.store.limited_overlay_bytes() < self.store.config.overlay_bytes_hard
     }
 
     /// Blocks until the overlay is below its hard limit. Returns `false` if the checkpointer was closed.

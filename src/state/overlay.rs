@@ -105,6 +105,9 @@ pub(super) struct Layer {
     /// The values that are long enough for a value file, in insertion order.
     long_values: Vec<LongValue>,
     bytes: usize,
+    /// The size of the deletes of the last revision, and the largest such size of any revision.
+    last_delete_bytes: usize,
+    largest_delete_bytes: usize,
 }
 
 /// A long value with the id and hash of its record, so that it need not be hashed again.
@@ -121,7 +124,15 @@ impl Layer {
     /// Adds a record with its hash. The versions of a key must arrive oldest first. [`Self::changes_from`] and
     /// [`Self::first`] are correct only if all records arrive in `(revision, sub)` order, as they are applied.
     pub(super) fn insert(&mut self, record: VersionedRecord, hash: u128) {
-        self.bytes += record.payload_len() + RECORD_OVERHEAD_BYTES;
+        let bytes = record.payload_len() + RECORD_OVERHEAD_BYTES;
+        self.bytes += bytes;
+        if self.last_revision() != Some(record.revision) {
+            self.last_delete_bytes = 0;
+        }
+        if matches!(record.change, Change::Delete) {
+            self.last_delete_bytes += bytes;
+            self.largest_delete_bytes = self.largest_delete_bytes.max(self.last_delete_bytes);
+        }
         let VersionedRecord { key, revision, sub, change } = record;
         let key = key.into_bytes();
         let record_id = RecordId { revision, sub };
@@ -202,6 +213,10 @@ impl Layer {
     /// How many records there are.
     pub(super) fn len(&self) -> usize {
         self.changes.len()
+    }
+
+    pub(super) fn largest_delete_bytes(&self) -> usize {
+        self.largest_delete_bytes
     }
 
     /// The estimated memory use, in bytes.

@@ -79,7 +79,7 @@ impl StateReader {
     /// The size of the overlay in percent of its hard limit. Entries that are applied together can take it above 100.
     #[must_use]
     pub fn overlay_percent(&self) -> usize {
-        self.store.overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
+        self.store.limited_overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
     }
 
     /// Empties the value caches that had few lookups since the last call. May take long.

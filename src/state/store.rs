@@ -11,6 +11,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::compaction::CompactionState;
 use super::config::StateConfig;
+use super::overlay::Layer;
 use super::schema::Applied;
 use super::space::{FrozenLayer, RecordSpace};
 use crate::storage::Engine;
@@ -142,6 +143,18 @@ impl Store {
     /// Bytes of the whole overlay.
     pub(super) fn overlay_bytes(&self) -> usize {
         self.spaces().map(|space| space.layers().bytes()).iter().sum()
+    }
+
+    /// The bytes of the overlay that count toward its hard limit. One atomic delete can fill the whole overlay, and other
+    /// writes must not wait for its checkpoint. So its part above the soft limit is exempt, up to the hard limit's size.
+    pub(super) fn limited_overlay_bytes(&self) -> usize {
+        let (mut bytes, mut delete_bytes) = (0, 0);
+        for space in self.spaces() {
+            let layers = space.layers();
+            bytes += layers.bytes();
+            delete_bytes += layers.newest_first().map(Layer::largest_delete_bytes).max().unwrap_or(0);
+        }
+        bytes - delete_bytes.saturating_sub(self.config.overlay_bytes_soft).min(self.config.overlay_bytes_hard)
     }
 
     /// Freezes the active layers at an entry boundary, unless a failed checkpoint left frozen ones. They are returned

@@ -398,6 +398,25 @@ fn a_request_or_a_close_wakes_the_checkpointer() {
 }
 
 #[test]
+fn one_delete_that_fills_the_overlay_does_not_block_the_writer_but_more_deletes_do() {
+    // A deleted key takes 365 bytes.
+    for (deletes, has_capacity) in [(&[6][..], true), (&[6, 5], false), (&[2, 2, 2, 2], false), (&[12], false)] {
+        let config = StateConfig { overlay_bytes_soft: 500, overlay_bytes_hard: 2_000, cache_bytes: 0 };
+        let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();
+        let success = (0..12).map(|of| put_op(name(of), "")).collect();
+        machine.apply_entry(position(0), &[command(Txn { success, ..Txn::default() })]).unwrap();
+        machine.checkpointer().run().unwrap();
+        let mut keys = (0..12).map(|of| Selector::Key(key(name(of))));
+        for (index, count) in (1..).zip(deletes) {
+            let success = keys.by_ref().take(*count).map(|selector| TxnOp::Delete { selector }).collect();
+            machine.apply_entry(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
+        }
+        assert!(machine.reader().overlay_bytes() > 2_000);
+        assert_eq!(machine.has_capacity(), has_capacity, "{deletes:?}");
+    }
+}
+
+#[test]
 fn a_full_overlay_blocks_the_writer_until_a_checkpoint_or_a_close() {
     let config = StateConfig { overlay_bytes_soft: 100, overlay_bytes_hard: 1_000, cache_bytes: 0 };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();

@@ -44,7 +44,7 @@ use crate::raft::replication::voter_logs::VoterLogs;
 use crate::raft::store::generations::Generations;
 use crate::raft::store::preload::Preloader;
 use crate::raft::store::snapshot_store::{SnapshotStore, SnapshotStoreError};
-use crate::raft::store::startup::{StartupError, open_machine};
+use crate::raft::store::startup::{StartupError, UncheckedState, open_machine};
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
 use crate::telemetry::Metrics;
@@ -131,8 +131,8 @@ impl RaftNode {
         metrics: &Metrics,
         fatal: Fatal,
     ) -> Result<Self, OpenError> {
-        let (cluster, me, timers, mut log) = (identity.cluster, identity.me, config.timers, open_log(config).await?);
-        let (store, state) = open_state(config, cluster, &mut log, metrics, &fatal).await?;
+        let (cluster, me, timers) = (identity.cluster, identity.me, config.timers);
+        let (log, (store, state)) = open_stores(config, cluster, metrics, &fatal).await?;
 
         let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
         let counters = metrics.register(LatencyMetrics::register);
@@ -203,23 +203,26 @@ async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
     Ok(log)
 }
 
-/// Opens the state, or rebuilds it from the newest snapshot and the log.
-async fn open_state(
+/// Opens the log and the state. If necessary, rebuilds the state from the newest snapshot and the log.
+async fn open_stores(
     config: &RaftConfig,
     cluster: ClusterId,
-    log: &mut LogStore,
     metrics: &Metrics,
     fatal: &Fatal,
-) -> Result<(StateStore, StateAccess), OpenError> {
+) -> Result<(LogStore, (StateStore, StateAccess)), OpenError> {
+    let (generations, log_dir) = (generations(config), config.data_dir.join("log"));
+    let early = UncheckedState::open_early(&generations, &log_dir, &config.state);
+    // Both are awaited even if the log fails, because the caller may move the state's directory next.
+    let (log, early) = futures::future::join(open_log(config), early).await;
+    let mut log = log?;
     let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?;
     let snapshots = Arc::new(snapshots.with_sharing(config.snapshot_log_bytes));
-    let generations = generations(config);
     // Remove leftover temporary states first, because loading a snapshot may need their disk space.
     generations.remove_temporary();
     generations.upgrade().await;
-    let started = open_machine(generations.clone(), &snapshots, log, config.state.clone()).await?;
+    let started = open_machine(early, generations.clone(), &snapshots, &mut log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
-    Ok(StateStore::new(
+    let state = StateStore::new(
         started,
         generations,
         log.origins(),
@@ -227,7 +230,8 @@ async fn open_state(
         snapshots,
         state_metrics,
         fatal.clone(),
-    )?)
+    )?;
+    Ok((log, state))
 }
 
 fn generations(config: &RaftConfig) -> Generations {

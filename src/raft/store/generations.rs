@@ -134,6 +134,14 @@ impl Generations {
         self.open(self.numbers()?.first().copied().unwrap_or(1))
     }
 
+    /// Whether there is a generation that startup opens as it is: without converting it, or freeing disk space first.
+    pub(super) fn is_ready_to_open(&self) -> bool {
+        let is_paged = |number: &u64| storage::has_row_layout(&self.dir.join(number.to_string())).is_ok_and(|has| !has);
+        self.dir.is_dir()
+            && self.numbers().is_ok_and(|numbers| numbers.first().is_some_and(is_paged))
+            && self.dir.parent().is_some_and(|data_dir| super::space::has_ample_space(data_dir, 0))
+    }
+
     /// Creates the next generation, empty.
     pub(in crate::raft) fn open_fresh(&self) -> Result<Arc<Generation>, storage::Error> {
         self.open(self.next_number()?)

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
+use tokio::task::JoinError;
 
 use super::generations::{Generation, Generations};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
@@ -25,6 +26,10 @@ use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{self, Applied, LoadError, StateConfig, StateMachine};
 use crate::storage::{self, Engine as _};
 use crate::types::LogPosition;
+
+/// The state is opened while a log of this size is read. With a shorter log that saves little, and a start that fails on
+/// its log leaves the state's files untouched.
+const LONG_LOG_BYTES: u64 = if cfg!(test) { 256 * 1024 } else { 128 * 1024 * 1024 };
 
 /// Why there is no state to start from.
 #[derive(Debug, thiserror::Error)]
@@ -71,8 +76,33 @@ struct LogExtent {
     last: Option<LogId>,
 }
 
-/// Opens the state, or rebuilds it, and makes the log continue it.
+/// The result of opening the newest generation, which is not yet compared with the log.
+pub(in crate::raft) struct UncheckedState(Result<Result<StartedMachine, storage::Error>, JoinError>);
+
+impl UncheckedState {
+    /// Has no time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
+    async fn open(generations: &Generations, config: &StateConfig) -> Self {
+        let (generations, config) = (generations.clone(), config.clone());
+        Self(host::blocking(move || open_newest(&generations, config)).await)
+    }
+
+    /// Opens the state without waiting for the log in `log_dir`, if that is worth it. Each can take seconds.
+    pub(in crate::raft) async fn open_early(
+        generations: &Generations,
+        log_dir: &Path,
+        config: &StateConfig,
+    ) -> Option<Self> {
+        let is_log_long = || storage::allocated_bytes(log_dir).is_ok_and(|bytes| bytes >= LONG_LOG_BYTES);
+        if !(generations.is_on_disk() && is_log_long() && generations.is_ready_to_open()) {
+            return None;
+        }
+        Some(Self::open(generations, config).await)
+    }
+}
+
+/// Opens the state unless it was opened `early`, or rebuilds it, and makes the log continue it.
 pub(in crate::raft) async fn open_machine(
+    early: Option<UncheckedState>,
     generations: Generations,
     snapshots: &SnapshotStore,
     log: &mut LogStore,
@@ -80,7 +110,11 @@ pub(in crate::raft) async fn open_machine(
 ) -> Result<StartedMachine, StartupError> {
     let state = log.get_log_state().await.map_err(StartupError::Log)?;
     let extent = LogExtent { purged: state.last_purged_log_id, last: state.last_log_id };
-    let started = match open_trusted(&generations, &extent, log, &config).await? {
+    let unchecked = match early {
+        Some(unchecked) => unchecked,
+        None => UncheckedState::open(&generations, &config).await,
+    };
+    let started = match check(unchecked, &extent, log).await? {
         Ok(started) => with_newer_snapshot(started, &generations, snapshots, &config).await?,
         Err(reason) => {
             tracing::warn!(reason, "the state store can't be trusted; rebuilding it from snapshot and log");
@@ -101,18 +135,12 @@ pub(in crate::raft) async fn open_machine(
 }
 
 /// The state of the newest generation, or why it can't be trusted.
-async fn open_trusted(
-    generations: &Generations,
+async fn check(
+    UncheckedState(opened): UncheckedState,
     extent: &LogExtent,
     log: &mut LogStore,
-    config: &StateConfig,
 ) -> Result<Result<StartedMachine, String>, StartupError> {
-    let opening = {
-        let (generations, config) = (generations.clone(), config.clone());
-        host::blocking(move || open_newest(&generations, config))
-    };
-    // No time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
-    Ok(match opening.await {
+    Ok(match opened {
         Ok(Ok(started)) => match mismatch_with_log(started.machine.applied(), extent, log).await? {
             None => Ok(started),
             Some(reason) => Err(reason),

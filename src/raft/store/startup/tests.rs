@@ -52,7 +52,7 @@ impl Stores {
         let mut log = LogStore::open(&dir.join("log"), log).unwrap();
         let snapshots = Arc::new(SnapshotStore::open(&dir.join("snapshots"), CLUSTER).unwrap());
         let generations = Generations::new(&dir.join("state"), config.engine_cache_bytes);
-        let started = open_machine(generations.clone(), &snapshots, &mut log, config.state.clone()).await?;
+        let started = open_machine(None, generations.clone(), &snapshots, &mut log, config.state.clone()).await?;
         let generation = started.generation.number();
         let metrics = Metrics::new().register(StateMetrics::register);
         let (state, access) =
@@ -204,6 +204,29 @@ async fn a_state_that_the_log_agrees_with_is_used_as_it_is() {
     let stores = Stores::open(dir.path()).await.unwrap();
     assert_eq!((stores.applied(), stores.revision(), stores.generation), (Some(9), Revision::new(10), generation));
     stores.close().await;
+}
+
+#[tokio::test]
+async fn a_state_that_is_opened_while_a_long_log_is_read_is_still_checked_against_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config, log_dir) = (RaftConfig::small(dir.path()), dir.path().join("log"));
+    let generations = Generations::new(&dir.path().join("state"), config.engine_cache_bytes);
+    let is_early = async || UncheckedState::open_early(&generations, &log_dir, &config.state).await.is_some();
+    let write = async |indexes: std::ops::Range<u64>| {
+        let (mut stores, last) = (Stores::open(dir.path()).await.unwrap(), indexes.end - 1);
+        stores.write(indexes.map(|index| entry_to(1, index, &"k".repeat(4_000))), last).await;
+        stores.log.save_committed(Some(id(1, last))).await.unwrap();
+        stores.state.checkpoint_now().await;
+        stores.close().await;
+    };
+    write(0..1).await;
+    assert!(!is_early().await, "the log is short");
+    write(1..100).await;
+    let old_log = keep(dir.path(), "log");
+    write(100..110).await;
+    put_back(dir.path(), "log", &old_log);
+    assert!(is_early().await);
+    assert_eq!(open_node(dir.path()).await, (Some(99), Revision::new(100), Some(99)));
 }
 
 #[tokio::test]

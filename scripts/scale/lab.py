@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import json
 import mmap
+import re
 import threading
 import time
 import urllib.error
@@ -26,6 +27,8 @@ from launcher import (
     require_running,
 )
 from waiting import Waiter
+
+from scale import profile
 
 FOLDER = ROOT / "target" / "bench-scale"
 OBJECT_BYTES = 2_048
@@ -53,11 +56,18 @@ class System:
 
 @dataclasses.dataclass(frozen=True)
 class Trial:
-    """`record` takes a row's title and its value."""
+    """`record` takes a row's title and its value. `profiles` collects the files of samples by title."""
 
     system: System
     options: argparse.Namespace
     record: Callable[[str, float], None]
+    profiles: dict[str, Path]
+
+    def profiled(self, title: str) -> contextlib.AbstractContextManager[None]:
+        if not self.options.profile or self.system.name != "quorate":
+            return contextlib.nullcontext()
+        self.profiles[title] = FOLDER / (re.sub(r"\W+", "-", title) + ".perf")
+        return profile.sampling(self.profiles[title])
 
     @contextlib.contextmanager
     def cluster(self, members: int, data_bytes: int, flags: Sequence[object] = (), wrapper: Sequence[str] = ()) -> Iterator["Cluster"]:

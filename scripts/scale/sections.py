@@ -33,7 +33,8 @@ def load(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> No
 
 
 def updates(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
-    figures = measure_updates(trial, cluster, objects)
+    with trial.profiled(f"{subject}: updates"):
+        figures = measure_updates(trial, cluster, objects)
     trial.record(f"{subject}: updates/s", figures["rate"])
     trial.record(f"{subject}: CPU per update, µs", figures["cpu"])
     trial.record(f"{subject}: bytes written per byte updated", figures["written"])
@@ -48,23 +49,16 @@ def updates(trial: Trial, cluster: Cluster, objects: Generator, subject: str) ->
 def reads(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
     cluster.settle()
     objects.run_for(trial.options.seconds / 3, "get", CLIENTS)
-    figures = objects.run_for(trial.options.seconds, "get", CLIENTS)
+    with trial.profiled(f"{subject}: reads"):
+        figures = objects.run_for(trial.options.seconds, "get", CLIENTS)
     trial.record(f"{subject}: reads/s", figures["rate"])
     trial.record(f"{subject}: CPU per read, µs", figures["cpu"])
 
 
-def mixed(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
-    if trial.system.name != "quorate":
-        return
-    figures = measure_updates(trial, cluster, objects, "mixed")
-    trial.record(f"{subject}: mixed requests/s", figures["rate"])
-    trial.record(f"{subject}: CPU per mixed request, µs", figures["cpu"])
-    trial.record(f"{subject}: mixed load's whole snapshot cycles", figures["cycles"])
-
-
 def paged_list(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -> None:
     cluster.settle()
-    figures = objects.run_for(trial.options.list_seconds, "list", 1, "--once")
+    with trial.profiled(f"{subject}: list"):
+        figures = objects.run_for(trial.options.list_seconds, "list", 1, "--once")
     if figures["items"] == objects.keys:
         trial.record(f"{subject}: paged list, s", figures["seconds"])
     else:
@@ -85,7 +79,7 @@ def snapshot(trial: Trial, cluster: Cluster, objects: Generator, subject: str) -
 
 
 # The sections that share a loaded cluster, in their order.
-STEPS = {"list": paged_list, "updates": updates, "reads": reads, "mixed": mixed, "snapshot": snapshot}
+STEPS = {"list": paged_list, "updates": updates, "reads": reads, "snapshot": snapshot}
 
 
 def sized(trial: Trial, keys: int) -> None:
@@ -114,13 +108,29 @@ def cached(trial: Trial) -> None:
                     step(trial, cluster, objects, f"{keys:,} cached objects")
 
 
+def mixed(trial: Trial) -> None:
+    if trial.system.name != "quorate":
+        return
+    for keys in trial.options.objects:
+        subject = f"{keys:,} objects under mixed load"
+        with trial.cluster(3, keys * OBJECT_BYTES) as cluster:
+            objects = cluster.objects(keys)
+            cluster.fill(objects)
+            with trial.profiled(subject):
+                figures = measure_updates(trial, cluster, objects, "mixed")
+        trial.record(f"{subject}: requests/s", figures["rate"])
+        trial.record(f"{subject}: CPU per request, µs", figures["cpu"])
+        trial.record(f"{subject}: whole snapshot cycles", figures["cycles"])
+
+
 def small(trial: Trial) -> None:
     with trial.cluster(3, SMALL_KEYS * SMALL_BYTES) as cluster:
         objects = cluster.objects(SMALL_KEYS, SMALL_BYTES)
         cluster.fill(objects)
         for kind, noun in (("get", "read"), ("put", "put")):
             for clients in (64, 256):
-                figures = objects.run_for(trial.options.seconds, kind, clients)
+                with trial.profiled(f"{SMALL_BYTES} bytes, {clients} clients: {noun}s"):
+                    figures = objects.run_for(trial.options.seconds, kind, clients)
                 trial.record(f"{SMALL_BYTES} bytes, {clients} clients: {noun}s/s", figures["rate"])
                 trial.record(f"{SMALL_BYTES} bytes, {clients} clients: CPU per {noun}, µs", figures["cpu"])
 
@@ -138,7 +148,7 @@ def revoke(trial: Trial) -> None:
         cluster.call("lease/grant", ID=LEASE, TTL=86_400)
         cluster.fill(leased, "--lease", LEASE)
         cluster.settle()
-        with others.start("put", PROBE_CLIENTS, "--rate", PROBE_RATE) as writes:
+        with trial.profiled(f"{subject}: revocation"), others.start("put", PROBE_CLIENTS, "--rate", PROBE_RATE) as writes:
             # After a timeout, the revocation continues.
             cluster.try_call("lease/revoke", ID=LEASE)
             cluster.wait_until("the keys are deleted", lambda: count(cluster, leased) == 0, COUNT_POLL_SECONDS)
@@ -152,10 +162,12 @@ def revoke(trial: Trial) -> None:
             removed.append([cluster.metric(name, series) for name in cluster.members])
             return removed[-1] == removed[-2] and min(removed[-1]) > 0
 
-        with others.start("put", PROBE_CLIENTS, "--rate", PROBE_RATE) as writes:
+        with trial.profiled(f"{subject}: compaction"), others.start("put", PROBE_CLIENTS, "--rate", PROBE_RATE) as writes:
             cluster.try_call("kv/compaction", revision=cluster.call("maintenance/status")["header"]["revision"])
             cluster.wait_until("the deleted keys are compacted", is_compacted, COMPACTION_POLL_SECONDS)
-            trial.record(f"{subject}: longest write during their compaction, ms", writes.stop()["max_ms"])
+            figures = writes.stop()
+        trial.record(f"{subject}: their compaction, s", figures["seconds"])
+        trial.record(f"{subject}: longest write during their compaction, ms", figures["max_ms"])
 
 
 def quorate(trial: Trial, *arguments: object) -> str:
@@ -204,20 +216,22 @@ def restore(trial: Trial) -> None:
         launcher.stop("n1")
         shutil.rmtree(leader.data)
         os.sync()
-        started = time.monotonic()
-        # With a bump, the leader would compact its history during the catch-up.
-        quorate(trial, "restore", "--from", file, "--data-dir", leader.data, "--name", "n1", "--peer-addr", leader.peer, "--bump-revision", 0, "--yes")
-        trial.record(f"{subject}: restore, MB/s", megabytes / (time.monotonic() - started))
+        with trial.profiled(f"{subject}: restore"):
+            started = time.monotonic()
+            # With a bump, the leader would compact its history during the catch-up.
+            quorate(trial, "restore", "--from", file, "--data-dir", leader.data, "--name", "n1", "--peer-addr", leader.peer, "--bump-revision", 0, "--yes")
+            trial.record(f"{subject}: restore, MB/s", megabytes / (time.monotonic() - started))
         file.unlink()
         launcher.launch("n1")
         launcher.wait_ready("n1")
         cluster.settle()
         os.sync()
         launcher.add("n2")
-        launcher.launch("n2", "--join", leader.peer, "--learner")
-        # The leader may first have to build a snapshot, or compute its hash.
-        delay = cluster.wait_until("the transfer starts", lambda: cluster.metric("n1", "quorate_catchup_begun_total"))
-        seconds = cluster.wait_until("the transfer ends", lambda: cluster.metric("n1", "quorate_catchup_finished_total"))
+        with trial.profiled(f"{subject}: catch-up"):
+            launcher.launch("n2", "--join", leader.peer, "--learner")
+            # The leader may first have to build a snapshot, or compute its hash.
+            delay = cluster.wait_until("the transfer starts", lambda: cluster.metric("n1", "quorate_catchup_begun_total"))
+            seconds = cluster.wait_until("the transfer ends", lambda: cluster.metric("n1", "quorate_catchup_finished_total"))
         launcher.wait_ready("n2")
         # Fails unless both members have the objects.
         cluster.objects(keys).run_for(1, "get", CLIENTS)

@@ -11,8 +11,7 @@ Results = dict[str, dict[str, list[float]]]
 
 # A goal that matches the pattern gets the remark if the figure is below the number.
 CAVEATS = (
-    ("update|peak disk", "whole snapshot cycles", 1, "no whole snapshot cycle"),
-    ("mixed", "mixed load's whole snapshot cycles", 1, "no whole snapshot cycle"),
+    ("update|mixed|peak disk", "whole snapshot cycles", 1, "no whole snapshot cycle"),
     ("bytes written|peak disk", "updates per object", 1.5, "too few updates for a steady state"),
 )
 
@@ -61,8 +60,8 @@ def goals(results: Results, sizes: list[int], older: str) -> Iterator[list[str]]
         yield [text, f"at {'least' if is_least else 'most'} {bound:g}", report.figure(value), verdict]
 
     linear = 1.2 * max(sizes) / min(sizes)
-    growth = {"CPU per update, µs": 1.5, "CPU per read, µs": 1.5, "CPU per mixed request, µs": 1.5, "load, s": linear, "paged list, s": linear}
-    for noun in ("objects", "cached objects"):
+    growth = {"CPU per update, µs": 1.5, "CPU per read, µs": 1.5, "CPU per request, µs": 1.5, "load, s": linear, "paged list, s": linear}
+    for noun in ("objects", "cached objects", "objects under mixed load"):
         small, large = (f"{size:,} {noun}" for size in (min(sizes), max(sizes)))
         for figure, bound in growth.items() if small != large else ():
             terms = (f"{large}: {figure}", "quorate"), (f"{small}: {figure}", "quorate")

@@ -282,3 +282,12 @@ async fn local_reads_see_each_write_and_doctor_names_a_voter_without_read_leases
     let output = String::from_utf8(running.await.unwrap().unwrap().stdout).unwrap();
     assert!(output.contains(&format!("add --read-leases to {}\n", node.name)), "{output}");
 }
+
+#[apply(concurrent_test!)]
+async fn a_reader_logs_why_it_gets_no_grant() {
+    let cluster = Cluster::start(&Settings::flags(&["--local-reads"])).await;
+    let has_warned = async || {
+        cluster.nodes.iter().any(|node| node.logs().contains("the leader runs without --read-leases")).then_some(())
+    };
+    crate::verification::until("a warning", has_warned).await;
+}

@@ -1,6 +1,7 @@
 //! Replica verification: rows of a stopped node are rewritten through its storage engine, so that no checksum notices.
 
 mod archives;
+mod local_reads;
 mod mirrors;
 mod no_majority;
 mod shared_snapshots;
@@ -43,7 +44,7 @@ pub(crate) async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<
 }
 
 /// Runs the program against a node. Returns its exit code and all its output.
-async fn quorate(node: &Member, token: &str, line: &str) -> (i32, String) {
+pub(crate) async fn quorate(node: &Member, token: &str, line: &str) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.args(line.split(' ')).args(["--timeout", "30s"]);
     command.env("QUORATE_ENDPOINT", node.url("")).env("QUORATE_TOKEN", token);

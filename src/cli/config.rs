@@ -71,8 +71,12 @@ impl ConfigCommand {
 
 impl Check {
     fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
-        let (config, mut warnings) = serve::resolve(Some(&self.file), self.settings, unknown)?;
+        let (mut config, mut warnings) = serve::resolve(Some(&self.file), self.settings, unknown)?;
         let (file, name) = (self.file.display().to_string(), config.name.to_string());
+        if let Some(memory) = config.memory.on_another_machine().filter(|_| self.settings_only) {
+            config.memory = memory;
+            warnings.extend(config.memory_warnings());
+        }
         let problems = if self.settings_only { Vec::new() } else { check_machine(&config, &mut warnings) };
         warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
         match &problems[..] {

@@ -29,6 +29,7 @@ pub(super) const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
 pub(crate) struct MemoryBudget {
     pub(crate) total: Size,
     limits: MemoryLimits,
+    is_given: bool,
 }
 
 /// The sizes of the caches and buffers that have a setting of their own.
@@ -55,7 +56,8 @@ impl MemoryBudget {
             Some(given) if given < least => {
                 let each = if nodes > 1 { format!(", which is {BUDGET_MIN} for each node") } else { String::new() };
                 let given = if given.0 < MIB { given } else { whole_mib(given.0) };
-                return invalid(format!("--memory is {given}; it must be at least {least}{each}"));
+                let hint = if given.0 < MIB { " (a number without a unit means bytes)" } else { "" };
+                return invalid(format!("--memory is {given}; it must be at least {least}{each}{hint}"));
             }
             Some(given) => given.0,
             None => {
@@ -63,7 +65,12 @@ impl MemoryBudget {
                 limits.own.unwrap_or(shared).min(limits.lowest().unwrap_or(u64::MAX)).max(least.0)
             }
         };
-        Ok(Self { total: whole_mib(process / u64::from(nodes)), limits })
+        Ok(Self { total: whole_mib(process / u64::from(nodes)), limits, is_given: given.is_some() })
+    }
+
+    /// The budget on another machine, whose limits are unknown. `None` if it depends on them.
+    pub(crate) fn on_another_machine(self) -> Option<Self> {
+        self.is_given.then_some(Self { limits: MemoryLimits { machine: None, own: None, inherited: None }, ..self })
     }
 
     /// The defaults of the separate settings. A larger write buffer would only lengthen the replay after a crash.
@@ -131,6 +138,15 @@ mod tests {
     fn limits(machine: u64, own: u64, inherited: u64) -> MemoryLimits {
         let [machine, own, inherited] = [machine, own, inherited].map(|mib| (mib > 0).then_some(mib * MIB));
         MemoryLimits { machine, own, inherited }
+    }
+
+    #[test]
+    fn a_budget_for_another_machine_keeps_only_the_warnings_about_its_settings() {
+        let budget = |given| MemoryBudget::new(given, 1, limits(300, 0, 0)).unwrap().on_another_machine();
+        assert_eq!(budget(None), None);
+        let budget = budget(Some(Size::mib(512))).unwrap();
+        let warnings = budget.warnings(MemoryShares { state_cache: Size::mib(2_048), ..budget.shares() });
+        assert!(matches!(&warnings[..], [only] if only.starts_with("the caches and buffers")), "{warnings:?}");
     }
 
     #[test]

@@ -162,7 +162,8 @@ pub(crate) struct NodeSettings {
     /// Memory budget of this node; sizes its caches and buffers [default: the container's limit, or half of the
     /// machine's memory up to 4GiB]
     ///
-    /// At least 256MiB. A setting such as --state-cache-bytes overrides its share: see docs/operate/sizing.md
+    /// At least 256MiB; 512MiB or more is recommended. It is not a hard limit. A setting such as --state-cache-bytes
+    /// overrides its share: see docs/operate/sizing.md
     #[arg(long, env = "QUORATE_MEMORY", hide_env_values = true, value_name = "SIZE")]
     pub memory: Option<Size>,
     /// Automatic compaction: keep history by age (7d), size (10GiB) or number of revisions (100000), or keep all

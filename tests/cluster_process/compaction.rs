@@ -95,7 +95,7 @@ async fn a_manual_compaction_ends_older_paged_and_streamed_listings_on_every_nod
     assert_eq!(kept.text().await.unwrap().lines().count(), 1_000);
 }
 
-fn resident_mib(node: &Member) -> u64 {
+pub(crate) fn resident_mib(node: &Member) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid().unwrap())).unwrap();
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1_024

@@ -100,10 +100,8 @@ impl ReadIndexSource {
                         let has_become_slow = reason == GrantRefusal::SlowReader && granted_at.is_some();
                         problem = (is_overdue || has_become_slow).then(|| reason.to_string());
                     }
-                    Ok(_) | Err(_) => {
-                        problem =
-                            (is_overdue && logged.is_none()).then(|| "no grant was received from the leader".to_owned())
-                    }
+                    _ if is_overdue && logged.is_none() => problem = Some("the leader has sent no grant".to_owned()),
+                    Ok(_) | Err(_) => {}
                 }
             }
             if let Some(reason) = problem.filter(|reason| logged.as_ref() != Some(reason)) {

@@ -60,7 +60,6 @@ mod verify;
 mod version;
 mod warnings;
 mod watch;
-mod witness;
 mod workload;
 
 use std::io::IsTerminal as _;

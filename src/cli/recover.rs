@@ -232,8 +232,7 @@ fn fields(survivor: &Survivor) -> Vec<Field> {
             ("lost_end_offset", json!(lost.map(|end| end.offset))),
         ]);
     }
-    let others: Vec<Value> =
-        survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).map(member_json).collect();
+    let others: Vec<Value> = survivor.cut_off().map(member_json).collect();
     fields.push(("cut_off", Value::Array(others)));
     fields
 }
@@ -320,14 +319,7 @@ fn consequences(survivor: &Survivor) -> String {
         ),
         (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
     });
-    if survivor.cut_off().any(|(_, member, _)| member.is_witness()) {
-        lines.push(
-            "Witness: delete this cluster's folder witness-CLUSTER-… from its store, or the other site serves as a \
-                    second cluster if it starts again. The new cluster has no witness."
-                .to_owned(),
-        );
-    }
-    let others = survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).count();
+    let others = survivor.cut_off().count();
     if others > 0 {
         lines.push(format!("Cut off: {others} members. The new cluster rejects their data."));
     }

@@ -28,7 +28,6 @@ mod status;
 mod tasks;
 mod trends;
 mod verify;
-mod witness_stores;
 
 use std::sync::{Arc, OnceLock};
 
@@ -37,7 +36,6 @@ use tokio::runtime::Handle;
 
 #[doc(hidden)]
 pub use crate::compat::names::node::*;
-pub(crate) use crate::raft::WitnessStatus;
 pub use alarms::Alarm;
 pub use archiving::{
     ArchiveConfig, ArchivedPosition, ArchivedSnapshot, ArchivingFailure, BackupChange, BackupChangeOptions,

@@ -35,7 +35,6 @@ mod txn_reply;
 mod users;
 mod verify;
 mod watch;
-mod witness;
 
 #[doc(hidden)]
 pub use crate::compat::names::wire::*;
@@ -66,9 +65,9 @@ pub use members::{AddMemberRequest, MemberChangeReply, QuorumReport, UpdateMembe
 pub use operation::{
     QueryOptions, SortBy, SortOrder, TxnDelete, TxnDeleteWithPrev, TxnGet, TxnOp, TxnPut, TxnQuery, TxnUpdate,
 };
-pub(crate) use overview::{AnySyncsReply, AnyTransferReply};
+pub(crate) use overview::{AnySyncsReply, AnyTransferReply, ClusterWithZones};
 pub use overview::{
-    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, ClusterOverview, LeaderSyncsReply, MirroredPrefix,
+    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, LeaderSyncsReply, MirroredPrefix,
     PermissionsReply, RestoreWindow, TransferPreview, ZoneStatus,
 };
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
@@ -93,7 +92,6 @@ pub use verify::{
     VerifyReply,
 };
 pub use watch::{WatchEvent, WatchMessage};
-pub use witness::{AddWitnessRequest, WitnessInfo};
 
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use super::byte_fields::PrefixField;
 use super::kv::any_of;
 use super::{
     ClusterReply, LeaderInfo, LeaderReply, MemberRole, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo,
-    SyncsReply, ViewSource, WitnessInfo,
+    SyncsReply, ViewSource,
 };
 
 /// The responses of `POST /v1/cluster/leader`, for the OpenAPI document.
@@ -59,21 +59,13 @@ pub struct MirroredPrefix {
     pub prefix: Bytes,
 }
 
-/// The status of the cluster, with its zones and its witness.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = ClusterWithZones)]
-#[non_exhaustive]
-pub struct ClusterOverview {
-    /// The members and the quorum. The quorum counts a witness as a voter.
+/// The status of the cluster, with its zones.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ClusterWithZones {
     #[serde(flatten)]
-    pub cluster: ClusterReply,
+    pub(crate) cluster: ClusterReply,
     /// One entry per zone, by name. Members without a zone are listed under an empty name.
-    #[serde(default)]
-    #[schema(required)]
-    pub zones: Vec<ZoneStatus>,
-    /// The witness, if there is one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub witness: Option<WitnessInfo>,
+    pub(crate) zones: Vec<ZoneStatus>,
 }
 
 /// A zone (data centre), and whether the cluster survives its failure.
@@ -95,8 +87,7 @@ pub struct ZoneStatus {
 }
 
 impl ClusterReply {
-    /// One entry per zone, by name. Members without a zone are listed under an empty name. With a witness, only
-    /// [`ClusterOverview::zones`] is exact.
+    /// One entry per zone, by name. Members without a zone are listed under an empty name.
     #[must_use]
     pub fn zones(&self) -> Vec<ZoneStatus> {
         let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();

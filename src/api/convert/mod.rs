@@ -14,4 +14,3 @@ mod syncs;
 mod tests;
 mod txn;
 mod verify;
-mod witness;

@@ -25,18 +25,8 @@ export const hasLeader = ({ leader, quorum }) => leader !== null && quorum.reach
 /** @param {Member[]} members */
 const names = (members) => list(members.map((member) => member.name));
 
-/**
- * The only members that are sure to have all writes. Empty unless the witness is engaged.
- * @param {Cluster} cluster
- */
-const soleReplicas = ({ members, witness }) => members.filter((member) => witness?.replicas.includes(member.id));
-
 /** @param {Cluster} cluster */
-function tolerance(cluster) {
-  const { quorum, witness } = cluster;
-  if (witness?.engaged) {
-    return `The witness is engaged: new writes may be stored only on ${names(soleReplicas(cluster))}.`;
-  }
+function tolerance({ quorum }) {
   if (quorum.spare > 0) {
     return `${plural(quorum.spare, quorum.reachable < quorum.voters ? "more voter" : "voter")} can fail.`;
   }
@@ -48,8 +38,7 @@ function tolerance(cluster) {
  * @param {Cluster} cluster
  * @returns {Verdict}
  */
-function withoutLeader({ status }, cluster) {
-  const { members, quorum } = cluster;
+function withoutLeader({ status }, { members, quorum }) {
   const impact = "Writes and linearizable reads are rejected.";
   if (quorum.reachable >= quorum.needed) {
     return {
@@ -62,14 +51,12 @@ function withoutLeader({ status }, cluster) {
   }
   const down = members.filter((member) => member.role === "voter" && !member.reachable);
   const missing = quorum.needed - quorum.reachable;
-  const lost = soleReplicas(cluster).filter((member) => !member.reachable);
   return {
     tone: "bad",
     label: "No quorum",
     title: `No quorum: ${names(down)} ${down.length === 1 ? "is" : "are"} unreachable`,
     impact:
-      `${impact} ${status.name} reaches ${quorum.reachable} of ${quorum.voters} voters, and ${quorum.needed} are needed.` +
-      (lost.length ? ` ${tolerance(cluster)}` : ""),
+      `${impact} ${status.name} reaches ${quorum.reachable} of ${quorum.voters} voters, and ${quorum.needed} are needed.`,
     action: `Start or reconnect ${missing < down.length ? `at least ${missing} of ` : ""}${names(down)}. ` +
       `If they are running, ${status.name} may be the one cut off: open another member's console. ` +
       "Use quorate recover only if they are lost for good.",

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::node::membership::ZoneQuorum;
 
 fn id(id: u64) -> NodeId {
     NodeId::new(id)

@@ -381,6 +381,21 @@ tests:
     alert_rule_test:
       - {alertname: QuorateMemberLostEntries, eval_time: 4m, exp_alerts: []}
 
+  - name: a witness that is engaged or unreachable for longer than a restart
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="witness_engaged", subject="witness"}', values: 1x14}
+      - {series: 'quorate_alarm{cluster="b", instance="b1", name="witness_unreachable", subject="witness"}', values: 1x14}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="QuorateWitnessEngaged", severity="warning", cluster="a", name="witness_engaged", subject="witness"}', value: 1}
+          - {labels: '{alertname="QuorateWitnessUnreachable", severity="warning", cluster="b", name="witness_unreachable", subject="witness"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateWitnessEngaged, eval_time: 4m, exp_alerts: []}
+      - {alertname: QuorateWitnessUnreachable, eval_time: 4m, exp_alerts: []}
+
   - name: quarantined data
     interval: 30s
     input_series:

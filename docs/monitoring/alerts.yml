@@ -273,6 +273,24 @@ groups:
           description: The disk of {{ $labels.subject }} of {{ $labels.cluster }} lost flushed data, or was rolled back.
           runbook_url: docs/runbooks.md#a-member-lost-acknowledged-entries
 
+      - alert: QuorateWitnessEngaged
+        expr: cluster:quorate_alarm:active{name="witness_engaged"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: New writes may be in one site only.
+          description: One site of {{ $labels.cluster }} serves alone, and there is no failover to the other.
+          runbook_url: docs/runbooks.md#the-witness-is-engaged
+
+      - alert: QuorateWitnessUnreachable
+        expr: cluster:quorate_alarm:active{name="witness_unreachable"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A voter can't use the witness.
+          description: '{{ $labels.cluster }} may not survive the loss of a site.'
+          runbook_url: docs/runbooks.md#the-witness-is-unreachable
+
       - alert: QuorateDataQuarantined
         expr: max by (cluster, instance) (quorate_node_damaged_folders) > 0
         for: 5m
@@ -726,6 +744,7 @@ groups:
             name!~"backup_suspended|backup_unreadable|backup_unverified|backup_undrilled|backup_drill_failing",
             name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed|sync_unconfirmed",
             name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|disk_stalled",
+            name!~"witness_engaged|witness_unreachable",
             name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
           }
         for: 5m

@@ -35,7 +35,7 @@ def need_spaces():
             raise Skip(f"needs {tool} (Debian: apt-get install {package})")
 
 
-def spaced_lab(bench, count):
+def spaced_lab(bench, count, start=True):
     """A cluster with a namespace for each node."""
     need_spaces()
     names = [f"n{number}" for number in range(1, count + 1)]
@@ -50,8 +50,9 @@ def spaced_lab(bench, count):
     lab = bench.lab(count, flags=SMALL_FILES, addresses=list(spaces.addresses.values()))
     for name, node in lab.nodes.items():
         node.prefix = spaces.inside(name)
-    lab.start()
-    lab.ready()
+    if start:
+        lab.start()
+        lab.ready()
     return lab, spaces
 
 

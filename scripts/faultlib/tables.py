@@ -107,7 +107,7 @@ def into(document, results, runs):
 
 
 def order(name):
-    return "NPDKCMRL".index(name[0]), int(name[1:])
+    return "NPDKCMRWL".index(name[0]), int(name[1:])
 
 
 def show_rows(rows):

@@ -25,7 +25,7 @@ def bounds(old: str, new: str, **others: int | str) -> dict[str, int]:
 
 
 def witness(old: str, new: str = "", **others: int | str) -> dict[str, int]:
-    return {"LEASES": 0, "AWAY": 0, "R_SITE": 0, "R_ANY": 0} | bounds(old, new, **others)
+    return {"LEASES": 0, "AWAY": 0, "R_SITE": 0, "R_ANY": 0, "EARLY_VOTE": 0} | bounds(old, new, **others)
 
 
 def reads(old: str, new: str = "", **others: int | str) -> dict[str, int]:
@@ -51,6 +51,10 @@ SCENARIOS = [
         goals="replacement release_after_replacement",
         mutants="no_floor",
     ),
+    Scenario("witness", "1+1-early-vote", witness("01W", ballots=3, writes=1, leases=1, early_vote=1), goals="early_vote"),
+    Scenario("witness", "1+1-replace-early-vote", witness("01W", "02W", ballots=2, writes=0, early_vote=1)),
+    Scenario("witness", "2+2-early-vote", witness("0123W", ballots=2, writes=1, twins="23", early_vote=1), goals="early_vote"),
+    Scenario("witness", "1+1-to-1", witness("01W", "0W", ballots=2, writes=1, early_vote=1)),
     Scenario("witness", "1+1-replace-leases", witness("01W", "02W", ballots=2, writes=0, leases=1)),
     Scenario("witness", "1+1-replace-leader", witness("01W", "12W", ballots=2, writes=0)),
     Scenario("witness", "1+1-add-member", witness("01W", "012W", ballots=2, writes=0)),

@@ -1,11 +1,12 @@
 /*
- * A bucket as the witness. This feature is not built yet. W1 to W9 are the rules in README.md.
+ * A bucket as the witness. W1 to W9 are the rules in README.md.
  *
  * Bounds, in addition to those of raft.pml:
  *   LEASES   1 adds a read lease
  *   AWAY     members that take no step before the last election, as a bit set
  *   R_SITE   1 makes R the leader's site; the sites are members 0 and 1, 2 and 3, 4 and 5
  *   R_ANY    1 also allows an R that lacks the leader, or is no quorum with the witness
+ *   EARLY_VOTE  1 also lets a member write its vote before it campaigns
  */
 #define ACKNOWLEDGED(b, n) B(b).flushed[n]
 #include "raft.pml"
@@ -22,7 +23,7 @@ mtype = {
 /* Goals. */
 mtype = {
     witness_commit, failover, two_leaders_in_a_term, late_engagement, release_by_successor, change_of_r,
-    replacement, release_after_replacement, crash_loses_entries, witness_lease
+    replacement, release_after_replacement, crash_loses_entries, witness_lease, early_vote
 };
 
 typedef Record { int floor_log; byte ballot; byte r };  /* r is 0 if the witness is not engaged */
@@ -34,7 +35,12 @@ Record previous;  /* the object before the newest; only mutants use it */
 #define VOTE 1
 #define ENGAGE 2
 #define RELEASE 3
+#define VOTE_AHEAD 4
 byte pending_kind;
+
+/* For a ballot whose vote was sent before its campaign: its member as a bit set, and the record once it is stored. */
+byte ahead_by[BALLOTS + 1];
+Record ahead[BALLOTS + 1];
 
 /* The memory of each leader's network adapter. */
 byte counted_r[BALLOTS + 1];   /* the R for which it answers as the witness */
@@ -199,6 +205,7 @@ inline create_object(responds) {
     :: responds && pending_kind == VOTE && B(pending.ballot).status == CANDIDATE ->
         B(pending.ballot).votes = B(pending.ballot).votes | BIT(WITNESS);
         once_granted = (MUTATED(reuses_witness_vote) -> BIT(B(pending.ballot).owner) : 0)
+    :: responds && pending_kind == VOTE_AHEAD && B(pending.ballot).status == UNUSED -> COPY(ahead[pending.ballot], pending)
     :: responds && pending_kind == ENGAGE -> counted_r[pending.ballot] = pending.r  /* W3 */
     :: pending_kind == RELEASE && MUTATED(retries_abandoned_write) && !responds -> abandoned_floor = pending.floor_log
     :: else
@@ -211,7 +218,24 @@ proctype member(byte b, n) {
     do
     :: atomic {
         if
-        :: d_step { CAN_CAMPAIGN(b, n) && !HAS(promisers, n) && FITS_TERM(b, n) -> campaign(b, n) }
+        :: d_step {
+            CAN_CAMPAIGN(b, n) && !HAS(promisers, n) && FITS_TERM(b, n) && SUBSET(ahead_by[b], BIT(n)) ->
+            campaign(b, n);
+            if
+            :: ahead[b].ballot && disk[n] >= ahead[b].floor_log ->
+                B(b).votes = B(b).votes | BIT(WITNESS);
+                REACH(early_vote, ahead[b].r && committed > 1)
+            :: else
+            fi;
+            ahead_by[b] = 0; ahead[b].floor_log = 0; ahead[b].ballot = 0; ahead[b].r = 0
+        }
+        :: d_step {  /* W7 */
+            EARLY_VOTE && CAN_CAMPAIGN(b, n) && !ahead_by[b] && CAN_SEND(b) && HAS(VOTERS(disk[n]), WITNESS) &&
+            WITNESS_ACCEPTS(n, disk[n]) ->
+            printf("member %d sends a vote for ballot %d before it campaigns\n", n, b);
+            ahead_by[b] = BIT(n);
+            send(b, VOTE_AHEAD)
+        }
         :: d_step { CAN_VOTE(b, n) && !HAS(promisers, n) -> grant_vote(b, n) }
         :: d_step { CAN_REPLICATE(b, n) -> replicate(b, n) }
         fi;

@@ -13,8 +13,8 @@ use super::problem::{BodyErrorResponses, Failure};
 use crate::state::Level;
 use crate::types::NodeId;
 use crate::wire::{
-    AnyTransferReply, ClusterReply, ClusterWithZones, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem,
-    StatusReply, TransferPreview,
+    AnyTransferReply, ClusterOverview, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply,
+    TransferPreview,
 };
 
 /// An example body, for error messages.
@@ -34,15 +34,16 @@ pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
 ///
 /// Any node returns the leader's view. If no leader responds, the node returns its own view, and `view` is `local`.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
-    (status = 200, description = "the members and their status", body = ClusterWithZones),
+    (status = 200, description = "the members and their status", body = ClusterOverview),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let cluster = ClusterReply::from(api.service().monitoring.cluster(&call.caller).await?);
-    json(StatusCode::OK, &ClusterWithZones { zones: cluster.zones(), cluster })
+    let cluster = api.service().monitoring.cluster(&call.caller).await?;
+    let witness = api.service().monitoring.witness(&call.caller, &cluster).await?;
+    json(StatusCode::OK, &ClusterOverview::new(cluster.into(), witness))
 }
 
 /// Transfer leadership

@@ -1,4 +1,4 @@
-//! Handlers that add, change and remove members: `/v1/cluster/members`.
+//! Handlers that add, change and remove members: `/v1/cluster/members` and `/v1/cluster/witness`.
 //!
 //! A malformed body or id is rejected before any other node is contacted. `dry_run` changes nothing.
 
@@ -14,7 +14,7 @@ use super::problem::{BodyErrorResponses, Failure};
 use crate::node::{Change, ChangeOptions};
 use crate::types::NodeId;
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::wire::{AddMemberRequest, Invalid, MemberChangeReply, Problem, UpdateMemberRequest};
+use crate::wire::{AddMemberRequest, AddWitnessRequest, Invalid, MemberChangeReply, Problem, UpdateMemberRequest};
 
 /// The largest body of a membership change.
 const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -46,6 +46,29 @@ pub(super) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Resul
     let example = "{\"name\": \"n4\", \"peer_addr\": \"10.0.0.4:7481\"}";
     let request: AddMemberRequest = read(api, call, body, example).await?;
     change(api, call, &request.into_change()?, options, StatusCode::ACCEPTED).await
+}
+
+/// Add or replace the witness
+///
+/// A witness is a bucket that gives 2 or 4 voters in two sites their deciding vote. Every voter checks the store first.
+/// To remove the witness, use its id in `DELETE /v1/cluster/members/{id}`.
+#[utoipa::path(post, path = "/v1/cluster/witness", tag = "cluster", params(
+    ("dry_run" = Option<bool>, Query, description = "only report what would happen; writes nothing to the store"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), request_body(content = AddWitnessRequest), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the witness votes; with dry_run, what would happen", body = MemberChangeReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: a voter can't use the store, the number of voters is wrong, or there is \
+        another witness; membership_busy", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn post_witness(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
+    let dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
+    call.reject_idempotency_key()?;
+    let request: AddWitnessRequest = read(api, call, body, "{\"url\": \"s3://bucket/prefix\"}").await?;
+    change(api, call, &request.into_change(), ChangeOptions { dry_run, force: false }, StatusCode::OK).await
 }
 
 /// Change a member

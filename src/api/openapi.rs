@@ -64,6 +64,7 @@ use crate::wire;
         members::post_member,
         members::patch_member,
         members::delete_member,
+        members::post_witness,
         ops::get_snapshot,
         backups::list_backups,
         backups::get_backup,

@@ -167,6 +167,9 @@ endpoints! {
         PATCH => members::patch_member(api, call, body).await,
         DELETE => members::delete_member(api, call).await,
     }
+    Witness "/v1/cluster/witness" {
+        POST => members::post_witness(api, call, body).await,
+    }
     Snapshot "/v1/snapshot" {
         GET => ops::get_snapshot(api, call).await,
     }
@@ -295,6 +298,7 @@ impl Route {
             | Self::Level
             | Self::Members
             | Self::Member
+            | Self::Witness
             | Self::Backups
             | Self::Backup
             | Self::BackupRun

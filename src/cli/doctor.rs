@@ -44,9 +44,10 @@ impl Doctor {
         if let Some(path) = &self.bundle {
             return Box::pin(bundle::run(global, path)).await;
         }
-        let cluster = global.client()?.cluster().await?.value;
-        let reports = collect_reports(global, &cluster).await?;
-        let diagnosis = diagnose(&cluster, &reports);
+        let overview = global.client()?.cluster_overview().await?.value;
+        let reports = collect_reports(global, &overview.cluster).await?;
+        let mut diagnosis = diagnose(&overview.cluster, &reports);
+        diagnosis.witness = super::witness::describe(&overview);
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&diagnosis)?,
@@ -122,6 +123,9 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
             timers.election_max_ms,
             timers.election_min_ms / diagnosis::ELECTION_PER_RTT
         ))?;
+    }
+    if let Some(witness) = &diagnosis.witness {
+        out.line(witness)?;
     }
     for warning in &diagnosis.warnings {
         out.line(&format!("warning: {}", warning.text))?;

@@ -9,8 +9,8 @@ use crate::client::MemberOptions;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::types::NodeId;
 use crate::wire::{
-    AddMemberRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange, QuorumReport,
-    UpdateMemberRequest, ViewSource,
+    AddMemberRequest, AddWitnessRequest, ClusterOverview, ClusterReply, MemberChangeReply, MemberInfo, MemberRole,
+    PendingChange, QuorumReport, UpdateMemberRequest, ViewSource,
 };
 
 /// List, add, remove and update cluster members
@@ -31,20 +31,25 @@ pub(super) enum MemberCommand {
 #[command(after_help = "Example:\n  quorate member list --output json")]
 pub(super) struct MemberList {}
 
-/// Add a running node to the cluster
+/// Add a running node or a witness to the cluster
 ///
 /// A node that is started with --join adds itself. Use this command to add one manually, or to replace a member. The
 /// leader checks that it can reach the node before it changes anything. The node starts as a learner, and is promoted
 /// automatically once it has caught up.
+///
+/// A witness is a bucket that gives 2 or 4 voters in two sites their deciding vote, so that either site can fail. It
+/// must be outside both sites. Every voter needs credentials for it, as for a backup target.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member add n4 --peer-addr 10.0.0.4:7481\n  \
-    quorate member add n5 --peer-addr 10.0.0.5:7481 --replaces n2 --dry-run")]
+    quorate member add n5 --peer-addr 10.0.0.5:7481 --replaces n2 --dry-run\n  \
+                        quorate member add --witness s3://bucket/witness")]
 pub(super) struct MemberAdd {
     /// The node's --name
-    name: Name,
+    #[arg(required_unless_present = "witness")]
+    name: Option<Name>,
     /// Peer address at which the other members reach the node
-    #[arg(long, value_name = "HOST:PORT")]
-    peer_addr: HostPort,
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "witness")]
+    peer_addr: Option<HostPort>,
     /// Client URL of the node [default: the one it advertises]
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
@@ -60,6 +65,15 @@ pub(super) struct MemberAdd {
     /// Name or id of the member to replace, in one membership change, once the new node has caught up
     #[arg(long, value_name = "MEMBER")]
     replaces: Option<String>,
+    /// Add this store as the witness: s3://, az://, gs:// or a shared directory; '--replaces witness' replaces one
+    #[arg(long, value_name = "URL", conflicts_with_all = ["name", "peer_addr", "client_url", "zone", "learner", "priority", "force"])]
+    witness: Option<String>,
+    /// Option of the witness's store that is not secret, such as region=eu-west-1; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", conflicts_with = "name")]
+    store_option: Vec<String>,
+    /// File on each member with the witness's credentials; it must be in their backup_declare_allow
+    #[arg(long, value_name = "FILE", conflicts_with = "name")]
+    credentials_file: Option<String>,
     #[command(flatten)]
     how: ChangeArgs,
 }
@@ -71,7 +85,7 @@ pub(super) struct MemberAdd {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member remove n3 --dry-run")]
 pub(super) struct MemberRemove {
-    /// Name or id of the member
+    /// Name or id of the member, or 'witness'
     #[arg(value_name = "MEMBER")]
     member: String,
     #[command(flatten)]
@@ -160,7 +174,10 @@ impl MemberCommand {
             Self::Add(add) => add.run(global).await,
             Self::Remove(MemberRemove { member, how }) => {
                 let client = global.client()?;
-                let id = find(&client.cluster().await?.value, &member)?;
+                let overview = client.cluster_overview().await?.value;
+                // A member can have the name "witness" too.
+                let id =
+                    find(&overview.cluster, &member).or_else(|error| find_witness(&overview, &member).ok_or(error))?;
                 let reply = client.remove_member(id, how.into()).await?.value;
                 let done =
                     if reply.done { "is removed" } else { "is demoted, and will be removed once it has been notified" };
@@ -186,15 +203,38 @@ impl MemberCommand {
 }
 
 impl MemberAdd {
+    async fn add_witness(self, global: &Global) -> Result<(), Failure> {
+        let (client, mut witness) = (global.client()?, AddWitnessRequest::new(self.witness.unwrap_or_default()));
+        witness.credentials_file = self.credentials_file;
+        for option in &self.store_option {
+            let invalid = || Failure::usage("--store-option takes NAME=VALUE, such as region=eu-west-1");
+            let (name, value) = option.split_once('=').ok_or_else(invalid)?;
+            witness.options.insert(name.to_owned(), value.to_owned());
+        }
+        let overview = client.cluster_overview().await?.value;
+        // An interrupted replacement leaves no witness, and must be repeatable.
+        if let Some(old) =
+            self.replaces.filter(|old| overview.witness.is_some() || find(&overview.cluster, old).is_ok())
+        {
+            let refusal =
+                || Failure::refused(format!("{old} is not the witness; a witness can replace only 'witness'"));
+            witness.replaces = Some(find_witness(&overview, &old).ok_or_else(refusal)?.get());
+        }
+        show(global, "the witness", &client.add_witness(&witness, self.how.dry_run).await?.value, "is a voter")
+    }
+
     async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (Some(name), Some(peer_addr)) = (&self.name, &self.peer_addr) else {
+            return self.add_witness(global).await;
+        };
         let client = global.client()?;
         let replaces = match &self.replaces {
             Some(member) => Some(find(&client.cluster().await?.value, member)?.get()),
             None => None,
         };
         let member = AddMemberRequest {
-            name: self.name.to_string(),
-            peer_addr: self.peer_addr.to_string(),
+            name: name.to_string(),
+            peer_addr: peer_addr.to_string(),
             client_url: self.client_url.map(|url| url.to_string()),
             zone: self.zone.map(|zone| zone.to_string()),
             role: Some(if self.learner { MemberRole::Learner } else { MemberRole::Voter }),
@@ -258,10 +298,10 @@ fn report(out: &mut Output, before: &QuorumReport, after: &QuorumReport) -> Resu
 }
 
 async fn list(global: &Global) -> Result<(), Failure> {
-    let cluster = global.client()?.cluster().await?.value;
-    let mut out = global.out();
+    let overview = global.client()?.cluster_overview().await?.value;
+    let (cluster, mut out) = (&overview.cluster, global.out());
     if out.format == Format::Json {
-        out.json(&cluster)?;
+        if overview.witness.is_some() { out.json(&overview) } else { out.json(cluster) }?;
         return out.finish();
     }
     let columns = ["ID", "NAME", "ROLE", "ZONE", "PRIORITY", "PEER", "CLIENT", "REACHABLE", "LAG", "RTT", "VERSION"];
@@ -290,10 +330,18 @@ async fn list(global: &Global) -> Result<(), Failure> {
     }
     out.table(&rows)?;
     out.finish()?;
+    if let Some(witness) = super::witness::describe(&overview) {
+        super::failure::note(&witness);
+    }
     if cluster.view == ViewSource::Local {
         super::failure::note("no leader answers; this is the local view of the node that was asked");
     }
     Ok(())
+}
+
+fn find_witness(overview: &ClusterOverview, wanted: &str) -> Option<NodeId> {
+    let id = overview.witness.as_ref()?.id;
+    (wanted == "witness" || wanted == id.to_string()).then(|| NodeId::new(id))
 }
 
 /// Finds a member by name or id.

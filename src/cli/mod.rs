@@ -60,6 +60,7 @@ mod verify;
 mod version;
 mod warnings;
 mod watch;
+mod witness;
 mod workload;
 
 use std::io::IsTerminal as _;

@@ -232,7 +232,8 @@ fn fields(survivor: &Survivor) -> Vec<Field> {
             ("lost_end_offset", json!(lost.map(|end| end.offset))),
         ]);
     }
-    let others: Vec<Value> = survivor.cut_off().map(member_json).collect();
+    let others: Vec<Value> =
+        survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).map(member_json).collect();
     fields.push(("cut_off", Value::Array(others)));
     fields
 }
@@ -319,7 +320,14 @@ fn consequences(survivor: &Survivor) -> String {
         ),
         (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
     });
-    let others = survivor.cut_off().count();
+    if survivor.cut_off().any(|(_, member, _)| member.is_witness()) {
+        lines.push(
+            "Witness: delete this cluster's folder witness-CLUSTER-… from its store, or the other site serves as a \
+                    second cluster if it starts again. The new cluster has no witness."
+                .to_owned(),
+        );
+    }
+    let others = survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).count();
     if others > 0 {
         lines.push(format!("Cut off: {others} members. The new cluster rejects their data."));
     }

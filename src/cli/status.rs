@@ -6,7 +6,7 @@ use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, known};
 use super::version::{self, Program};
-use super::{Failure, level, quota, sync};
+use super::{Failure, level, quota, sync, witness};
 use crate::client::{Client, Error, Response};
 use crate::clock;
 use crate::config::Span;
@@ -60,6 +60,7 @@ impl Status {
         let all_reject = replies
             .iter()
             .all(|reply| matches!(reply, Err(Error::Refused(problem)) if problem.is_certificate_rejection()));
+        let responding = replies.iter().position(Result::is_ok).map(|at| &clients[at]);
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
         let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
@@ -98,11 +99,8 @@ impl Status {
         }
         open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
         quotas.iter().for_each(|quota| note(&quota::describe(quota)));
-        // Ignore errors: the caller may lack the permission to list syncs, and older nodes have none.
-        if silent.len() < global.endpoints()?.len()
-            && let Ok(reply) = sync::known_to_leader(global).await
-        {
-            reply.syncs.iter().for_each(|one| note(&sync::describe(one)));
+        if let Some(client) = responding {
+            note_witness_and_syncs(global, client).await;
         }
         match silent.first() {
             None => self.wait.and(unready).map_or(Ok(()), |unready| Err(Failure::unavailable(unready))),
@@ -112,6 +110,13 @@ impl Status {
             }
         }
     }
+}
+
+/// Ignores errors: the caller may lack the permission to list syncs, and older nodes have none.
+async fn note_witness_and_syncs(global: &Global, client: &Client) {
+    let (overview, syncs) = futures::join!(client.cluster_overview(), sync::known_to_leader(global));
+    overview.iter().filter_map(|overview| witness::describe(&overview.value)).for_each(|text| note(&text));
+    syncs.iter().flat_map(|reply| &reply.syncs).for_each(|one| note(&sync::describe(one)));
 }
 
 fn silent_row(endpoint: &str) -> Vec<String> {

@@ -11,8 +11,8 @@ use super::call::Call;
 use super::{Client, Error, Response};
 use crate::types::{NodeId, Revision};
 use crate::wire::{
-    AddMemberRequest, ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest,
-    MemberChangeReply, StatusReply, TransferPreview, UpdateMemberRequest,
+    AddMemberRequest, AddWitnessRequest, ClusterOverview, ClusterReply, CompactReply, CompactRequest, LeaderReply,
+    LeaderRequest, LevelReply, LevelRequest, MemberChangeReply, StatusReply, TransferPreview, UpdateMemberRequest,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -31,6 +31,14 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn cluster(&self) -> Result<Response<ClusterReply>, Error> {
+        self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
+    }
+
+    /// [`Self::cluster`], with the zones and the witness.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn cluster_overview(&self) -> Result<Response<ClusterOverview>, Error> {
         self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
     }
 
@@ -89,6 +97,18 @@ impl Client {
         options: MemberOptions,
     ) -> Result<Response<MemberChangeReply>, Error> {
         self.change_members(Method::POST, String::new(), options, Some(member)).await
+    }
+
+    /// Adds or replaces the witness. [`Self::remove_member`] removes it.
+    ///
+    /// # Errors
+    /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
+    pub async fn add_witness(
+        &self,
+        witness: &AddWitnessRequest,
+        dry_run: bool,
+    ) -> Result<Response<MemberChangeReply>, Error> {
+        self.post_json(&format!("/v1/cluster/witness?dry_run={dry_run}"), witness).await
     }
 
     /// Changes a member's name, addresses, zone, priority or role.

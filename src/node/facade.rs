@@ -28,7 +28,7 @@ use super::status::{ClusterStatus, SnapshotFile};
 use super::{Node, kv};
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::{Fatal, Roster};
+use crate::raft::{Fatal, Roster, WitnessStatus};
 use crate::state::{Level, Principal, Quota, Quotas, RequestId, StateReader, Txn, TxnReply, UserChange, Users};
 use crate::transport::PeerHandler;
 use crate::types::{LeaseId, Member, NodeId, Revision};
@@ -297,6 +297,13 @@ impl Node {
         self.0.view.status().await
     }
 
+    /// The witness, as the members that responded for `cluster` see it.
+    pub(crate) async fn witness(&self, cluster: &ClusterStatus) -> Option<WitnessStatus> {
+        let responding =
+            cluster.members.iter().filter(|member| member.version.is_some()).map(|member| member.id).collect();
+        self.0.context.started()?.witness_status(&responding).await
+    }
+
     /// The round-trip time to each other member.
     #[must_use]
     pub fn peer_latencies(&self) -> Vec<PeerLatency> {
@@ -339,14 +346,17 @@ impl Node {
     }
 
     /// If this node is the leader, transfers the leadership to another voter and waits until the members know. Call it
-    /// before [`Self::stop`], while clients and peers are still served. It also ends local reads, so that writes do
-    /// not wait for the stopped node.
+    /// before [`Self::stop`], while clients and peers are still served. It also ends local reads and engages a
+    /// witness, so that writes do not wait for the stopped node.
     pub async fn step_down(&self) {
         if let Some(raft) = self.0.context.started() {
             raft.disable_local_reads().await;
         }
         if let Ok(transfers) = Transfers::of(&self.0.context, &self.0.prober) {
             transfers.step_down().await;
+        }
+        if let Some(raft) = self.0.context.started() {
+            raft.announce_stop().await;
         }
     }
 

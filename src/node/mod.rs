@@ -28,6 +28,7 @@ mod status;
 mod tasks;
 mod trends;
 mod verify;
+mod witness_stores;
 
 use std::sync::{Arc, OnceLock};
 
@@ -36,6 +37,7 @@ use tokio::runtime::Handle;
 
 #[doc(hidden)]
 pub use crate::compat::names::node::*;
+pub(crate) use crate::raft::WitnessStatus;
 pub use alarms::Alarm;
 pub use archiving::{
     ArchiveConfig, ArchivedPosition, ArchivedSnapshot, ArchivingFailure, BackupChange, BackupChangeOptions,

@@ -309,7 +309,8 @@ pub(super) fn watch_leadership(
 
 /// The replication progress of the other members; empty unless this node is the leader.
 fn followers(metrics: &RaftMetrics<TypeConfig>, me: NodeId) -> Vec<Follower> {
-    let replication = metrics.replication.iter().flatten().filter(|(id, _)| **id != me);
+    let is_witness = |id| metrics.membership_config.membership().get_node(id).is_some_and(|member| member.is_witness());
+    let replication = metrics.replication.iter().flatten().filter(|(id, _)| **id != me && !is_witness(*id));
     let heard = |id| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
     replication.map(|(id, matched)| Follower { matched: matched.map(|id| id.index), heard: heard(id) }).collect()
 }

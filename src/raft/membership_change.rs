@@ -16,6 +16,7 @@ use openraft::raft::Precondition;
 
 use tokio_util::task::TaskTracker;
 
+use super::quorum::{data_members, is_voter};
 use super::read::grants::Grants;
 use super::store::state_store::StateStore;
 use super::types::{LogId, StoredMembership, TypeConfig};
@@ -29,7 +30,7 @@ pub struct Roster {
     pub position: Option<LogPosition>,
     /// Whether that entry is known to be committed.
     pub committed: bool,
-    /// All members, voters and learners.
+    /// All members, voters and learners. A witness is no member: it is only among the voters.
     pub members: BTreeMap<NodeId, Member>,
     /// The voters; in a joint membership, those of the new configuration.
     pub voters: BTreeSet<NodeId>,
@@ -44,7 +45,7 @@ impl Roster {
         Self {
             position: effective.log_id().map(Into::into),
             committed: effective.log_id() == committed.log_id(),
-            members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+            members: data_members(effective).map(|(id, member)| (*id, member.clone())).collect(),
             voters: configs.next().unwrap_or_default(),
             leaving_voters: configs.next(),
         }
@@ -76,17 +77,23 @@ pub enum ChangeError {
 
 type WriteFailure = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
-/// Changes the membership, if it is still the one set at `seen`. Waits for the commit until `deadline`.
+/// Changes the membership, if it is still the one set at `seen`. Waits for the commit until `deadline`, and
+/// returns its position.
 pub(super) async fn change(
     raft: &openraft::Raft<TypeConfig, StateStore>,
     tasks: &TaskTracker,
     grants: &Grants,
     seen: Option<LogPosition>,
-    members: BTreeMap<NodeId, Member>,
+    mut members: BTreeMap<NodeId, Member>,
     voters: BTreeSet<NodeId>,
     deadline: Instant,
-) -> Result<(), ChangeError> {
-    let goal = (members.clone(), voters.clone());
+) -> Result<Option<LogPosition>, ChangeError> {
+    let mut goal = (members.clone(), voters.clone());
+    goal.0.retain(|_, member| !member.is_witness());
+    // A witness that loses its vote stays as an idle learner until the next change.
+    let current = raft.server_metrics().borrow_watched().membership_config.clone();
+    let witness = current.membership().nodes().find(|(id, member)| member.is_witness() && is_voter(&current, **id));
+    members.extend(witness.map(|(id, member)| (*id, member.clone())));
     let changes =
         ChangeMembers::Batch(vec![ChangeMembers::ReplaceAllNodes(members), ChangeMembers::ReplaceAllVoters(voters)]);
     let as_seen = Precondition::LastMembershipLogId { last_membership_log_id: seen.map(LogId::from) };
@@ -99,7 +106,7 @@ pub(super) async fn change(
         changing.change_membership_if(changes, true, [as_seen]).await
     });
     match tokio::time::timeout_at(deadline, steps).await {
-        Ok(Ok(Ok(_))) => Ok(()),
+        Ok(Ok(Ok(response))) => Ok(Some(response.log_id.into())),
         Ok(Ok(Err(error))) => {
             // The error is that of the last step. An earlier step may have taken effect.
             let now = roster(raft);

@@ -34,6 +34,7 @@ mod runtime;
 mod store;
 mod suspension;
 pub mod types;
+mod witness;
 
 pub use background::lower_thread_priority;
 pub use config::{RTT_MAX, RaftConfig, Timers};
@@ -45,6 +46,7 @@ pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogMedium, LogReco
 pub use membership_change::{ChangeError, Roster};
 pub use proposer::ProposeError;
 pub use proposer::clocks::{ClockError, ClockReading, Clocks};
+pub(crate) use raft_node::WitnessStatus;
 pub use raft_node::{CommittedError, OpenError, RaftIdentity, RaftNode, RaftRole, RaftStatus};
 pub use read::barrier::BarrierError;
 #[cfg(test)]
@@ -64,6 +66,8 @@ pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 pub(crate) use store::throttle::bulk_pause;
+pub(crate) use witness::record::{WitnessLocation, WitnessReport};
+pub(crate) use witness::series::{WitnessStore, WitnessStores};
 
 #[doc(hidden)]
 pub use crate::compat::names::raft::*;

@@ -5,9 +5,14 @@ use std::collections::BTreeSet;
 use super::types::StoredMembership;
 use crate::types::{Member, NodeId};
 
-/// The voters; during a membership change, those of both configurations.
+/// The voters and learners, without a witness.
+pub(super) fn data_members(membership: &StoredMembership) -> impl Iterator<Item = (&NodeId, &Member)> {
+    membership.membership().nodes().filter(|(_, member)| !member.is_witness())
+}
+
+/// The voters without a witness; during a membership change, those of both configurations.
 pub(super) fn voters(membership: &StoredMembership) -> Vec<(NodeId, &Member)> {
-    let members = membership.membership().nodes();
+    let members = data_members(membership);
     members.filter(|(id, _)| is_voter(membership, **id)).map(|(id, member)| (*id, member)).collect()
 }
 

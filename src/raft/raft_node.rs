@@ -11,6 +11,7 @@ mod peers;
 mod repair;
 mod retry;
 mod status;
+mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use tokio_util::task::TaskTracker;
 pub use self::committed::CommittedError;
 pub use self::open::{OpenError, RaftIdentity};
 pub use self::status::{RaftRole, RaftStatus};
+pub(crate) use self::witness::WitnessStatus;
 use super::fatal::Fatal;
 use super::leader_transfer::{LeaderTransfer, LeaderTransferError};
 use super::leadership::{Leader, Leadership, LeadershipChanges};
@@ -265,6 +267,17 @@ impl RaftNode {
         voters: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
+        self.set_members(seen, members, voters, deadline).await.map(drop)
+    }
+
+    /// As [`Self::change_members`]. Returns the position of the new membership.
+    pub(crate) async fn set_members(
+        &self,
+        seen: Option<LogPosition>,
+        members: BTreeMap<NodeId, Member>,
+        voters: BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> Result<Option<LogPosition>, ChangeError> {
         let (Inner { raft, tasks, .. }, grants) = (&*self.0, &self.0.server.read_index.lease.grants);
         tokio::select! {
             biased;

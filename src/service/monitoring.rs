@@ -13,14 +13,23 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use super::{Caller, ServiceError};
 use crate::clock::Instant;
-use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role};
+use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role, WitnessStatus};
 use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId};
 
 /// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden
 /// by default.
-const PUBLIC_ALARMS: [&str; 8] =
-    ["audit_failing", "certificate_", "clock_", "disk_", "member_", "no_leader", "open_", "quorum_lost"];
+const PUBLIC_ALARMS: [&str; 9] = [
+    "audit_failing",
+    "certificate_",
+    "clock_",
+    "disk_",
+    "member_",
+    "no_leader",
+    "open_",
+    "quorum_lost",
+    "witness_engaged",
+];
 
 /// Replaces the prefix of a quota.
 const HIDDEN_SUBJECT: &str = "(hidden)";
@@ -206,6 +215,19 @@ impl MonitoringService {
         let cluster = self.context.node.cluster().await.map_err(ReadError::NotReady)?;
         self.context.check_known(caller)?;
         Ok(cluster)
+    }
+
+    /// The status of the witness. Its URL is empty unless the caller is an administrator.
+    pub(crate) async fn witness(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterStatus,
+    ) -> Result<Option<WitnessStatus>, ServiceError> {
+        let Some(mut witness) = self.context.node.witness(cluster).await else { return Ok(None) };
+        if !matches!(self.visibility(caller)?, Visibility::All) {
+            witness.url.clear();
+        }
+        Ok(Some(witness))
     }
 
     /// The time series of all members for the last hour. They describe whole nodes only, so every user may see them.

@@ -74,6 +74,8 @@ impl Level {
     pub(crate) const SHARED_SNAPSHOTS: Self = Self(10);
     /// Followers ask for grants to serve local reads, and flush notices name those readers.
     pub(crate) const LOCAL_READS: Self = Self(10);
+    /// The first level whose membership can have a witness.
+    pub(crate) const WITNESS: Self = Self(10);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(10);
 

@@ -40,6 +40,13 @@ pub struct Member {
 const UNSTARTED: &str = "(unstarted-";
 
 impl Member {
+    /// The name of a witness, which is a voter without a node. Its `client_url` describes its store.
+    pub(crate) const WITNESS_NAME: &str = "(witness)";
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.name == Self::WITNESS_NAME
+    }
+
     /// A member that is added before its node runs, as etcd's clients do it.
     pub(crate) fn unstarted(id: NodeId, peer_addr: String, wish: DesiredRole) -> Self {
         Self { name: format!("{UNSTARTED}{id})"), peer_addr, wish, ..Self::default() }

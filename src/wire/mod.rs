@@ -35,6 +35,7 @@ mod txn_reply;
 mod users;
 mod verify;
 mod watch;
+mod witness;
 
 #[doc(hidden)]
 pub use crate::compat::names::wire::*;
@@ -65,9 +66,9 @@ pub use members::{AddMemberRequest, MemberChangeReply, QuorumReport, UpdateMembe
 pub use operation::{
     QueryOptions, SortBy, SortOrder, TxnDelete, TxnDeleteWithPrev, TxnGet, TxnOp, TxnPut, TxnQuery, TxnUpdate,
 };
-pub(crate) use overview::{AnySyncsReply, AnyTransferReply, ClusterWithZones};
+pub(crate) use overview::{AnySyncsReply, AnyTransferReply};
 pub use overview::{
-    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, LeaderSyncsReply, MirroredPrefix,
+    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, ClusterOverview, LeaderSyncsReply, MirroredPrefix,
     PermissionsReply, RestoreWindow, TransferPreview, ZoneStatus,
 };
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
@@ -92,6 +93,7 @@ pub use verify::{
     VerifyReply,
 };
 pub use watch::{WatchEvent, WatchMessage};
+pub use witness::{AddWitnessRequest, WitnessInfo};
 
 #[cfg(test)]
 mod tests;

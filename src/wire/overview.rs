@@ -12,7 +12,7 @@ use super::byte_fields::PrefixField;
 use super::kv::any_of;
 use super::{
     ClusterReply, LeaderInfo, LeaderReply, MemberRole, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo,
-    SyncsReply, ViewSource,
+    SyncsReply, ViewSource, WitnessInfo,
 };
 
 /// The responses of `POST /v1/cluster/leader`, for the OpenAPI document.
@@ -59,13 +59,21 @@ pub struct MirroredPrefix {
     pub prefix: Bytes,
 }
 
-/// The status of the cluster, with its zones.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct ClusterWithZones {
+/// The status of the cluster, with its zones and its witness.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = ClusterWithZones)]
+#[non_exhaustive]
+pub struct ClusterOverview {
+    /// The members and the quorum. The quorum counts a witness as a voter.
     #[serde(flatten)]
-    pub(crate) cluster: ClusterReply,
+    pub cluster: ClusterReply,
     /// One entry per zone, by name. Members without a zone are listed under an empty name.
-    pub(crate) zones: Vec<ZoneStatus>,
+    #[serde(default)]
+    #[schema(required)]
+    pub zones: Vec<ZoneStatus>,
+    /// The witness, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<WitnessInfo>,
 }
 
 /// A zone (data centre), and whether the cluster survives its failure.
@@ -87,7 +95,8 @@ pub struct ZoneStatus {
 }
 
 impl ClusterReply {
-    /// One entry per zone, by name. Members without a zone are listed under an empty name.
+    /// One entry per zone, by name. Members without a zone are listed under an empty name. With a witness, only
+    /// [`ClusterOverview::zones`] is exact.
     #[must_use]
     pub fn zones(&self) -> Vec<ZoneStatus> {
         let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();

@@ -131,6 +131,7 @@ async fn pending_changes(node: &Member, authorization: &str) -> Vec<Pending> {
         ("POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })),
         ("POST /v1/cluster/leader", json!({ "to": 1 })),
         ("POST /v1/cluster/members?dry_run=true", json!({ "name": "n9", "peer_addr": node.peer_addr })),
+        ("POST /v1/cluster/witness?dry_run=true", json!({ "url": node.dir })),
         ("PATCH /v1/cluster/members/1", json!({ "zone": "elsewhere" })),
         ("PATCH /v1/backups/main", json!({})),
         ("POST /v1/backups/main/run", json!({})),

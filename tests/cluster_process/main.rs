@@ -71,6 +71,7 @@ mod targets;
 mod tls;
 mod trace;
 mod verification;
+mod witness;
 mod zones;
 
 /// Modules whose tests check a time limit, or run five members under load.

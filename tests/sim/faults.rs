@@ -35,6 +35,7 @@ enum FaultEffect {
     SlowDisk(MachineIndex, DiskBehaviour),
     Store(StoreBehaviour),
     StoreCut(MachineIndex),
+    LateWrites(MachineIndex),
 }
 
 impl World {
@@ -85,6 +86,8 @@ impl World {
                     self.boot(*place)?;
                 }
             }
+            Fault::SetWitness(is_wanted) => self.set_witness(*is_wanted),
+            Fault::DeleteWitnessObjects => self.store.delete_witness_objects(),
             Fault::ModelTcp { round_trip } => self.wire.model_tcp(*round_trip),
             Fault::ResetOldConnections => self.wire.reset_old_connections(),
             Fault::Partition { .. }
@@ -95,6 +98,7 @@ impl World {
             | Fault::Storm { .. }
             | Fault::SlowDisk { .. }
             | Fault::Store { .. }
+            | Fault::LateWrites { .. }
             | Fault::StoreCut { .. } => {
                 self.begin(fault);
             }
@@ -178,6 +182,10 @@ impl World {
                 self.store.set_behaviour(*behaviour);
                 (*steps, FaultEffect::Store(*behaviour))
             }
+            Fault::LateWrites { place, delay, steps } => {
+                self.store.delay_writes(*place, Some(*delay));
+                (*steps, FaultEffect::LateWrites(*place))
+            }
             Fault::StoreCut { place, steps } => {
                 self.store.cut(*place, true);
                 (*steps, FaultEffect::StoreCut(*place))
@@ -232,6 +240,7 @@ impl World {
                 };
                 self.store.set_behaviour(self.active_faults.iter().rev().find_map(away).unwrap_or(self.plan.store));
             }
+            FaultEffect::LateWrites(place) => self.store.delay_writes(place, None),
             FaultEffect::StoreCut(place) => self.store.cut(place, false),
         }
     }

@@ -31,9 +31,17 @@ impl Geography {
         Self { zones: [""; MACHINES], delays: [[0; MACHINES]; MACHINES], clock_rates: [TRUE_RATE; MACHINES] };
 
     /// Three zones. `delay` is called for each direction of each link between two zones.
-    pub(crate) fn zoned(mut delay: impl FnMut() -> u64) -> Self {
-        let from = |from: usize| std::array::from_fn(|to| if ZONES[from] == ZONES[to] { 0 } else { delay() });
-        Self { zones: ZONES, delays: std::array::from_fn(from), ..Self::LOCAL }
+    pub(crate) fn zoned(delay: impl FnMut() -> u64) -> Self {
+        Self::of_zones(ZONES, delay)
+    }
+
+    pub(crate) fn two_sites(delay: impl FnMut() -> u64) -> Self {
+        Self::of_zones(["a", "b", "a", "b", "a"], delay)
+    }
+
+    fn of_zones(zones: [&'static str; MACHINES], mut delay: impl FnMut() -> u64) -> Self {
+        let from = |from: usize| std::array::from_fn(|to| if zones[from] == zones[to] { 0 } else { delay() });
+        Self { zones, delays: std::array::from_fn(from), ..Self::LOCAL }
     }
 
     /// Draws the clock rates; most are at one of the two bounds.

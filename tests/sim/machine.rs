@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use object_store::ObjectStore;
 use parking_lot::Mutex;
 use quorate::api::{self, ApiMetrics};
 use quorate::backup::care::MaintenanceSettings;
@@ -208,8 +207,7 @@ pub(crate) struct Machine {
     /// The newest format level that it claims to know.
     level: Arc<AtomicU8>,
     host: SimulatedHost,
-    /// The object store as this machine reaches it.
-    store: Arc<dyn ObjectStore>,
+    pub(crate) store: Store,
     pub(crate) engines: MemoryEngines,
     folder: PathBuf,
     random: SmallRng,
@@ -242,7 +240,7 @@ impl Machine {
             is_mirrored: false,
             level: Arc::new(AtomicU8::new(state::Level::NEWEST.get())),
             host: SimulatedHost::new(seed),
-            store: store.line(place),
+            store: store.clone(),
             engines: MemoryEngines::default(),
             folder: home.join(format!("n{}", place + 1)),
             random: SmallRng::seed_from_u64(seed ^ 0xD15C),
@@ -278,9 +276,9 @@ impl Machine {
             catchup_bytes_per_second: 50 * 1024 * 1024,
             engines: Engines::Memory(self.engines.clone()),
         };
-        let stores = Stores::Given(Arc::clone(&self.store));
+        let stores = Stores::Given(self.store.line(self.place));
         let places = settings.archive.iter().map(backup_target).collect();
-        let archive = ArchiveConfig { places, stores, ..ArchiveConfig::default() };
+        let archive = ArchiveConfig { places, stores, declare: quorate::config::DECLARE, ..ArchiveConfig::default() };
         let policy = MemberPolicy::default();
         // Rejoining would quarantine files, but the corrupt data here is in memory.
         let rejoins = !self.is_damaged;

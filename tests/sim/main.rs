@@ -30,6 +30,7 @@ mod trace;
 mod users;
 mod watchdog;
 mod watchers;
+mod witness;
 mod world;
 
 use std::collections::BTreeMap;
@@ -99,7 +100,7 @@ impl RunOptions {
 }
 
 fn plan_of(seed: u64, steps: u64) -> Plan {
-    corruption::plan(seed).unwrap_or_else(|| Plan::draw(seed, steps))
+    corruption::plan(seed).or_else(|| witness::plan(seed)).unwrap_or_else(|| Plan::draw(seed, steps))
 }
 
 fn command(seed: u64, steps: u64, only: Option<&[usize]>) -> String {

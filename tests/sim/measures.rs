@@ -53,6 +53,8 @@ pub(crate) struct Sample {
 pub(crate) struct Measures {
     /// Corrupt replicas that were quarantined and refilled.
     pub(crate) repairs: u64,
+    /// Records of an engaged witness that were stored.
+    pub(crate) engagements: u64,
     pub(crate) fast_paths: FastPaths,
     /// In the order of their responses.
     pub(crate) writes: Vec<Sample>,

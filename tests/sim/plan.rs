@@ -99,6 +99,12 @@ pub(crate) enum Fault {
     Store { behaviour: StoreBehaviour, steps: u64 },
     /// A machine can't reach the object store.
     StoreCut { place: MachineIndex, steps: u64 },
+    /// A machine's writes of the witness's record fail, and are executed `delay` steps later.
+    LateWrites { place: MachineIndex, delay: u64, steps: u64 },
+    /// The witness is added or replaced (`true`), or removed.
+    SetWitness(bool),
+    /// All objects of witnesses are deleted. Random plans never use this.
+    DeleteWitnessObjects,
     /// A machine with an empty disk joins.
     Join { place: MachineIndex },
     /// A member is removed, and its disk wiped.
@@ -127,6 +133,7 @@ impl Fault {
             | Self::FirstRevision { place }
             | Self::Quota { place, .. }
             | Self::StoreCut { place, .. }
+            | Self::LateWrites { place, .. }
             | Self::Join { place }
             | Self::Remove { place }
             | Self::Vote { place, .. } => vec![place],
@@ -140,6 +147,8 @@ impl Fault {
             Self::Blackout { .. }
             | Self::ModelTcp { .. }
             | Self::ResetOldConnections
+            | Self::SetWitness(_)
+            | Self::DeleteWitnessObjects
             | Self::Storm { .. }
             | Self::Store { .. } => Vec::new(),
         }

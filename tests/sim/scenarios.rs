@@ -6,6 +6,7 @@
 mod large_txns;
 mod local_reads;
 mod stale_reads;
+mod witness;
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
@@ -19,6 +19,7 @@ use object_store::{
     ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 use parking_lot::Mutex;
+use quorate::types::{LogPosition, NodeId};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -38,7 +39,26 @@ pub(crate) struct StoreBehaviour {
     pub(crate) unanswered: u32,
 }
 
+/// The part of a witness's record that protects acknowledged writes.
+#[derive(Clone, serde::Deserialize)]
+pub(crate) struct WitnessRecord {
+    pub(crate) floor: Option<LogPosition>,
+    pub(crate) replicas: Vec<NodeId>,
+}
+
+/// The folder of the witness, if this is one of its records.
+fn witness_of(location: &Path) -> Option<&str> {
+    let (folder, name) = location.as_ref().split_once('/')?;
+    (folder.starts_with("witness-") && name.ends_with(".json")).then_some(folder)
+}
+
 struct StoreState {
+    /// The last record that each witness has stored.
+    records: BTreeMap<String, WitnessRecord>,
+    engagements: u64,
+    /// The delay of each machine's late writes, and the writes with the time at which they are executed.
+    write_delays: BTreeMap<MachineIndex, Option<u64>>,
+    late_writes: Vec<(u64, Path, PutPayload)>,
     behaviour: StoreBehaviour,
     random: SmallRng,
     /// The true time, in milliseconds since the epoch.
@@ -72,6 +92,10 @@ enum Fate {
 impl Store {
     pub(crate) fn new(random: SmallRng, behaviour: StoreBehaviour) -> Self {
         let inside = StoreState {
+            records: BTreeMap::new(),
+            engagements: 0,
+            write_delays: BTreeMap::new(),
+            late_writes: Vec::new(),
             behaviour,
             random,
             now: 0,
@@ -96,6 +120,50 @@ impl Store {
 
     pub(crate) fn set_now(&self, now: u64) {
         self.inside.lock().now = now;
+        let due: Vec<_> = self.inside.lock().late_writes.extract_if(.., |(at, ..)| *at <= now).collect();
+        for (_, location, payload) in due {
+            drop(self.put(&location, payload, PutMode::Create.into()).now_or_never().expect("memory does not wait"));
+        }
+    }
+
+    pub(crate) fn delay_writes(&self, place: MachineIndex, delay: Option<u64>) {
+        self.inside.lock().write_delays.insert(place, delay);
+    }
+
+    pub(crate) fn witness_records(&self) -> Vec<WitnessRecord> {
+        self.inside.lock().records.values().cloned().collect()
+    }
+
+    pub(crate) fn engagements(&self) -> u64 {
+        self.inside.lock().engagements
+    }
+
+    pub(crate) fn delete_witness_objects(&self) {
+        for location in self.inside.lock().stored.keys().filter(|location| witness_of(location).is_some()) {
+            drop(self.objects.delete(location).now_or_never().expect("memory does not wait"));
+        }
+    }
+
+    async fn put(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        let done = self.objects.put_opts(location, payload.clone(), opts).await?;
+        self.note_stored(location);
+        if let Some(witness) = witness_of(location) {
+            let object: serde_json::Value = serde_json::from_slice(&bytes::Bytes::from(payload)).expect("JSON");
+            let record: WitnessRecord = serde_json::from_value(object["record"].clone()).expect("a record");
+            let mut inside = self.inside.lock();
+            inside.engagements += u64::from(!record.replicas.is_empty());
+            inside.records.insert(witness.to_owned(), record);
+        }
+        Ok(done)
+    }
+
+    /// Keeps a write for later if it is to be late. Returns whether it is.
+    fn postpones(&self, from: MachineIndex, location: &Path, payload: &PutPayload) -> bool {
+        let mut inside = self.inside.lock();
+        let at =
+            witness_of(location).and(inside.write_delays.get(&from).copied().flatten()).map(|delay| inside.now + delay);
+        inside.late_writes.extend(at.map(|at| (at, location.clone(), payload.clone())));
+        at.is_some()
     }
 
     pub(crate) fn set_forgets(&self, on: bool) {
@@ -204,8 +272,10 @@ impl ObjectStore for Line {
             if opts.mode != PutMode::Create {
                 self.store.offend(format!("machine {} puts {location} without asking that it be new", self.from));
             }
-            let done = self.store.objects.put_opts(location, payload, opts).await?;
-            self.store.note_stored(location);
+            if self.store.postpones(self.from, location, &payload) {
+                return Err(failed("timed out"));
+            }
+            let done = self.store.put(location, payload, opts).await?;
             if self.store.forgets(location) {
                 self.store.objects.delete(location).await?;
             }

@@ -96,7 +96,7 @@ impl fmt::Display for Report {
              {installations} installations, {votes} votes and acceptances, {compactions} compactions on {compacted} machines, {refused} reads refused for them, {quotas} quotas counted, {by_others} of them by the next leader, {over} writes refused for them, {repeated} writes came again, {watched} changes watched, {leases} leases ended, {archived} entries archived in {objects} objects, {restored} points restored, the same everywhere after {converged_after} steps",
             struck.0, struck.1
         )?;
-        write!(f, "; {:?}", self.measures.fast_paths)?;
+        write!(f, "; {:?}, {} engagements", self.measures.fast_paths, self.measures.engagements)?;
         let Events { access, delivered, mirrored, level, .. } = coverage;
         match access.changes {
             0 => Ok(()),
@@ -292,7 +292,7 @@ impl World {
 
     fn report(&self, converged_after: u64) -> Report {
         let (writes, reads) = self.checks.judged();
-        let mut measures = self.measures.clone();
+        let mut measures = Measures { engagements: self.store.engagements(), ..self.measures.clone() };
         self.machines.iter().for_each(|machine| measures.fast_paths += machine.fast_paths());
         Report {
             trace: self.trace.hash(),

@@ -62,6 +62,37 @@ def the_verdict_follows_a_lost_member_and_a_lost_quorum(console: Console) -> Non
 
 
 @scenario()
+def a_witness_is_on_standby_then_engaged_and_excludes_the_other_site(console: Console) -> None:
+    with console.lab.other("w1", "w2", bootstrap=False) as lab:
+        lab.nodes["w2"].flags[1] = "lisbon"
+        lab.bootstrap()
+        folder = lab.site.folder / "witness"
+        folder.mkdir()
+        lab.cli("member", "add", "--witness", folder)
+        ignore_host_alarms(console.page)
+        page = console.open(lab=lab, node="w1")
+        expect(verdict(page)).to_contain_text("witness on standby")
+        expect(page.locator(".zone").filter(has_text="Redundant")).to_have_count(2)
+
+        lab.stop("w2")
+        expect(verdict(page)).to_contain_text("new writes may be stored only on w1")
+        expect(zone(page, "dublin")).to_contain_text("Needed")
+        expect(page.locator(".alarm").filter(has_text="witness_engaged")).to_be_visible()
+
+        lab.stop("w1")
+        lab.relaunch("w2")
+        wait_until("w2 listens", lambda: lab.request("GET", "/healthz").status == 200)
+        console.open(lab=lab, node="w2")
+        expect(verdict(page).get_by_role("heading")).to_have_text("No quorum: w1 is unreachable")
+        expect(verdict(page)).to_contain_text("stored only on w1")
+        expect(page.locator(".alarm").filter(has_text="witness_engaged")).to_contain_text("can't be elected")
+
+        lab.heal()
+        expect(verdict(page)).to_contain_text("witness on standby")
+        expect(page.locator("#health")).to_have_text("Healthy")
+
+
+@scenario()
 def an_operator_can_sign_in_without_a_quorum(console: Console) -> None:
     lab = console.lab
     lab.stop("n2")

@@ -14,3 +14,4 @@ mod syncs;
 mod tests;
 mod txn;
 mod verify;
+mod witness;

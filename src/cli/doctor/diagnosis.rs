@@ -46,6 +46,9 @@ pub(super) struct Diagnosis {
     pub(super) rtt_ms: Vec<Vec<Option<f64>>>,
     /// The Raft timers, if all members that responded use the same ones.
     pub(super) timers: Option<Timers>,
+    /// The status of the witness, as a sentence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) witness: Option<String>,
     pub(super) warnings: Vec<Warning>,
 }
 
@@ -112,6 +115,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRep
         members: diagnoses,
         rtt_ms,
         timers: Some(timers).filter(|timers| timers.len() == 1).and_then(|timers| timers.first().copied()),
+        witness: None,
         warnings,
     }
 }
@@ -217,7 +221,7 @@ fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberRep
         {
             warnings.push(Warning { code, text: format!("{} {meaning}; see 'quorate verify --status'", status.name) });
         }
-        for code in ["certificate_rejected", "disk_stalled"] {
+        for code in ["certificate_rejected", "disk_stalled", "witness_engaged", "witness_unreachable"] {
             for alarm in status.alarms.iter().filter(|alarm| alarm.name == code) {
                 warnings.push(Warning { code, text: format!("{}: {}; {}", status.name, alarm.detail, alarm.action) });
             }
@@ -227,7 +231,9 @@ fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberRep
 
 fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     let voters = voters(cluster);
-    let (count, needed) = (voters.len(), majority(voters.len()));
+    let has_witness = cluster.quorum.voters > voters.len() as u64;
+    let count = voters.len() + usize::from(has_witness);
+    let needed = majority(count);
     if count > 0 && count.is_multiple_of(2) {
         let text = match count {
             2 => "2 voters tolerate no failure; use one or three".to_owned(),
@@ -242,6 +248,11 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     for voter in voters.iter().filter(|voter| !voter.zone.is_empty()) {
         *zones.entry(&voter.zone).or_default() += 1;
+    }
+    if zones.len() == 2 && zones.values().sum::<usize>() == count {
+        let text = "the voters are in two zones; with one or two in each and a bucket as the witness, either zone can \
+                    fail: see 'quorate member add --help'";
+        warnings.push(Warning { code: "witness_advised", text: text.to_owned() });
     }
     for (zone, inside) in zones {
         let warning = if inside >= needed {

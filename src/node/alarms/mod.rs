@@ -14,6 +14,7 @@ mod disk;
 pub(super) mod no_space;
 mod quorum;
 mod stall;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,6 +32,7 @@ use self::cause::{Cause, Causes};
 use self::disk::Disk;
 use self::quorum::QuorumAlarms;
 use self::stall::StallAlarm;
+use self::witness::WitnessAlarms;
 use super::auth::AuthState;
 use super::cluster::probes::Prober;
 use super::context::Context;
@@ -130,10 +132,12 @@ impl AlarmChecks {
             registry.register_collector(Box::new(quorum.metrics()));
             registry.register_collector(Box::new(disk.metrics()));
         });
+        let mut witness = metrics.register(WitnessAlarms::register);
         let (context, mut stall) = (self.context.clone(), StallAlarm::default());
         context.tasks.spawn_until_stopped(async move {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
+                found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
                 found.extend(disk.causes(self.raft.disk()));
                 found.extend(stall.cause(self.raft.pending_flush()));
                 found.extend(quotas.causes(&self.raft));

@@ -18,7 +18,7 @@ use super::cause::{Cause, Causes};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::{self, Prober};
 use crate::node::context::Context;
-use crate::raft::{LostEntries, RaftNode, Roster};
+use crate::raft::{LostEntries, RaftNode, Roster, WitnessReport};
 use crate::types::{NodeId, WallTime};
 
 /// How long a member may be unreachable without an alarm. A reboot usually takes less.
@@ -44,17 +44,35 @@ struct View {
     /// The members that have responded recently, and this node.
     reachable: BTreeSet<NodeId>,
     leader: Option<NodeId>,
+    witness: Option<(NodeId, WitnessReport)>,
 }
 
 impl View {
     /// Whether enough voters are reachable to elect a leader and to write.
     fn has_quorum(&self) -> bool {
-        let configs = [Some(&self.roster.voters), self.roster.leaving_voters.as_ref()];
-        configs.into_iter().flatten().all(|voters| self.reachable_of(voters) > voters.len() / 2)
+        // A follower does not know whether its leader counts the witness.
+        let is_engaged = self.witness.as_ref().is_some_and(|(_, report)| !report.replicas.is_empty());
+        self.is_quorum(&self.reachable) || (is_engaged && self.leader.is_some())
     }
 
-    fn reachable_of(&self, voters: &BTreeSet<NodeId>) -> usize {
-        voters.intersection(&self.reachable).count()
+    fn is_quorum(&self, members: &BTreeSet<NodeId>) -> bool {
+        let configs = [Some(&self.roster.voters), self.roster.leaving_voters.as_ref()];
+        configs.into_iter().flatten().all(|voters| self.votes_of(members, voters) > voters.len() / 2)
+    }
+
+    fn votes_of(&self, members: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> usize {
+        let witness = self.witness.iter().filter(|(id, report)| voters.contains(id) && report.supports(members));
+        voters.intersection(members).count() + witness.count()
+    }
+
+    /// For each zone, whether the reachable voters elsewhere are a quorum.
+    fn zones(&self) -> BTreeMap<String, bool> {
+        let members = &self.roster.members;
+        let may_fail = |zone: &String| {
+            let others = members.iter().filter(|(id, member)| member.zone != *zone && self.reachable.contains(id));
+            (zone.clone(), self.is_quorum(&others.map(|(id, _)| *id).collect()))
+        };
+        members.values().map(|member| &member.zone).filter(|zone| !zone.is_empty()).map(may_fail).collect()
     }
 
     fn name(&self, id: NodeId) -> String {
@@ -66,7 +84,7 @@ impl View {
         let voters = &self.roster.voters;
         format!(
             "{} of {} voters are reachable, and a quorum needs {}",
-            self.reachable_of(voters),
+            self.votes_of(&self.reachable, voters),
             voters.len(),
             voters.len() / 2 + 1
         )
@@ -89,6 +107,7 @@ struct QuorumMetrics {
     /// The members by name, and whether each is reachable.
     members: BTreeMap<String, bool>,
     has_quorum: bool,
+    zones: BTreeMap<String, bool>,
 }
 
 impl QuorumAlarms {
@@ -107,7 +126,8 @@ impl QuorumAlarms {
         }
         let answering = prober.peer_latencies().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
         let reachable = answering.chain([me]).collect();
-        let view = View { me, roster, reachable, leader: context.leader().map(|(id, _)| id) };
+        let view =
+            View { me, roster, reachable, leader: context.leader().map(|(id, _)| id), witness: raft.witness_report() };
         // After this grace period, the probes have found out which members are unreachable.
         let mut found = self.evaluate(&view, probes::silence(context.timers));
         // A node that rejects log entries because its disk is full still has a leader. The disk has its own alarm.
@@ -127,7 +147,7 @@ impl QuorumAlarms {
         let members = view.roster.members.iter();
         let members = members.map(|(id, member)| (member.name.clone(), view.reachable.contains(id))).collect();
         let has_quorum = view.has_quorum();
-        *self.metrics.lock() = Some(QuorumMetrics { members, has_quorum });
+        *self.metrics.lock() = Some(QuorumMetrics { members, has_quorum, zones: view.zones() });
         self.quorate = has_quorum.then(|| self.quorate.unwrap_or_else(Since::now));
         if view.leader.is_none() {
             let Since(begun, since) = *self.leaderless.get_or_insert_with(Since::now);
@@ -213,6 +233,11 @@ impl Collector for QuorumCollector {
         for (member, reachable) in metrics.iter().flat_map(|metrics| &metrics.members) {
             gauge(*reachable).encode(family.encode_family(&[("member", member.as_str())])?)?;
         }
+        let help = "Whether the voters that this node reaches outside a zone are a quorum";
+        let mut family = encoder.encode_descriptor("zone_may_fail", help, None, of_type)?;
+        for (zone, may_fail) in metrics.iter().flat_map(|metrics| &metrics.zones) {
+            gauge(*may_fail).encode(family.encode_family(&[("zone", zone.as_str())])?)?;
+        }
         Ok(())
     }
 }
@@ -237,7 +262,7 @@ mod tests {
             voters: ID.into(),
             leaving_voters: None,
         };
-        View { me: ID[0], roster, reachable: reachable.iter().copied().collect(), leader }
+        View { me: ID[0], roster, reachable: reachable.iter().copied().collect(), leader, witness: None }
     }
 
     fn alarms(group: &mut QuorumAlarms, view: &View) -> Vec<(String, &'static str)> {

@@ -154,6 +154,9 @@ impl Transfers {
         if !self.peers.raft.leads() {
             return Err(TransferError::NoQuorum);
         }
+        if self.peers.raft.is_irreplaceable_leader() {
+            return Err(TransferError::NotReady("an election needs the witness, which is unreachable".into()));
+        }
         let Ok(_pause) = tokio::time::timeout_at(deadline, self.peers.raft.pause_grants()).await else {
             return Err(TransferError::NotReady(
                 "followers still serve local reads; use a timeout of 2s or more".into(),

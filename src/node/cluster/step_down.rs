@@ -85,6 +85,9 @@ impl Transfers {
 
     /// The best voter to transfer the leadership to; `None` if no voter qualifies.
     pub(in crate::node) async fn best_target(&self) -> Option<NodeId> {
+        if self.peers.raft.is_irreplaceable_leader() {
+            return None;
+        }
         let me = self.peers.raft.id();
         let others: Vec<_> = self.peers.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
         self.choose_target(&others).await
@@ -108,7 +111,12 @@ impl Transfers {
             let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
             Some(TransferTarget { id: *id, priority: member.priority, lag, lacks_space: self.lacks_space(*id) })
         });
-        choose(join_all(asked).await.into_iter().flatten())
+        let targets: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        // This node's whole site may be stopping. Only a leader in the other site can then engage a witness.
+        let (raft, members) = (&self.peers.raft, self.peers.raft.roster().members);
+        let zone = |id| members.get(&id).map(|member| &member.zone);
+        let remote = targets.iter().copied().filter(|target| zone(target.id) != zone(raft.id()) && !target.lacks_space);
+        raft.witness().and_then(|_| choose(remote)).or_else(|| choose(targets))
     }
 
     /// Returns once every reachable member has reached `term`, and the requests that they forwarded earlier have

@@ -165,7 +165,7 @@ impl SpaceCheck {
         if worst == Fit::Yes {
             return Ok(true);
         }
-        let roster = raft.roster();
+        let roster = raft.storing_roster();
         let report =
             |id| if id == raft.id() { Some(own) } else { self.prober.recent_reply(id).map(|reply| reply.disk) };
         let voters: Vec<_> = roster.voters.iter().map(|id| (*id, report(*id))).collect();

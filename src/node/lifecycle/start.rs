@@ -35,6 +35,7 @@ use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::peer_rpc::RunningHandlers;
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
+use crate::node::witness_stores::StoreOpener;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
@@ -110,6 +111,7 @@ impl Node {
             opened => opened?,
         };
         self.open_verifier(config, &raft, metrics);
+        raft.set_witness_stores(Arc::new(StoreOpener::new(&config.archive)));
         // Set before anything can fail, so that stopping the node stops Raft.
         let raft = context.set_raft(raft);
         let initialized = raft.is_initialized().await?;

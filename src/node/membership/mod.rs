@@ -17,10 +17,12 @@ mod address_change;
 mod joining;
 mod own_entry;
 mod plan;
+mod quorums;
 mod reconciler;
 mod removal;
 mod steps;
 mod unstarted;
+mod witness;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,8 +33,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
 pub(super) use self::joining::join;
-pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember, Quorums, ZoneQuorum};
+pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember};
 use self::plan::{Plan, Refusal};
+pub use self::quorums::{Quorums, ZoneQuorum};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
@@ -284,6 +287,9 @@ impl Membership {
             return self.start_member(&roster, id, new, options, deadline).await;
         }
         let (id, plan) = match change {
+            Change::Add(new) if new.is_witness() => {
+                return Box::pin(self.add_witness(&roster, new, options, deadline)).await;
+            }
             Change::Add(new) if new.name.is_empty() => self.add_unstarted(&roster, new, options, deadline).await?,
             Change::Add(new) => match self.adding(&roster, new, options, deadline).await? {
                 adding::AddPlan::Already(id, plan) => (Some(id), plan),
@@ -321,14 +327,23 @@ impl Membership {
         if roster.is_settled() { Ok(roster) } else { Err(MemberError::Busy) }
     }
 
-    /// The members that responded recently, including a node being added, which has just answered a probe.
+    /// The members that responded recently, including a node being added, which has just answered a probe. Also the
+    /// witness, if they can use it.
     fn reachable(&self, roster: &Roster, plan: &Plan) -> BTreeSet<NodeId> {
         let (me, status) = (self.raft().id(), self.raft().status());
         let silence = self.peers.timers.leader_silence();
         let heard = |id: &NodeId| {
             *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < silence)
         };
-        plan.members.keys().copied().filter(heard).collect()
+        let mut reachable: BTreeSet<NodeId> = plan.members.keys().copied().filter(heard).collect();
+        if let Some((witness, report)) = self.raft().witness_report() {
+            // Without the witness, all writes would wait for a site that responds but has not caught up.
+            if report.is_counted && !plan.voters.contains(&witness) {
+                reachable.retain(|id| report.replicas.contains(id));
+            }
+            reachable.extend(report.supports(&reachable).then_some(witness));
+        }
+        reachable
     }
 
     /// Refuses a plan after which no quorum would be reachable, unless it is forced. Returns the reachable members.
@@ -398,6 +413,9 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
+        if matches!(change, Change::Add(new) if new.is_witness()) {
+            self.check_witness_level()?;
+        }
         let mut changed = self.carry_out(change, options, deadline).await?;
         if !options.dry_run {
             changed.done = self.await_pending(context, change, &changed, deadline).await;
@@ -422,6 +440,7 @@ impl Membership {
             let is_unstarted = roster.members.get(&id).is_some_and(Member::is_unstarted);
             let is_complete = match change {
                 Change::Remove(_) => wish.is_none(),
+                Change::Add(new) if new.is_witness() => true,
                 Change::Add(_) | Change::Update(..) => is_unstarted || wish == Some(DesiredRole::Stay),
             };
             if roster.position >= changed.position && roster.is_settled() && is_complete {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::quorums::{Quorums, majority};
 use crate::raft::Roster;
 use crate::types::{DesiredRole, Member, NodeId};
 
@@ -28,7 +29,7 @@ pub enum Change {
 impl Change {
     /// Whether the change only adds the node with this name.
     pub(super) fn is_for(&self, name: &str) -> bool {
-        matches!(self, Self::Add(new) if new.name == name)
+        matches!(self, Self::Add(new) if new.name == name && !new.is_witness())
     }
 }
 
@@ -53,6 +54,10 @@ pub struct NewMember {
 }
 
 impl NewMember {
+    pub(super) fn is_witness(&self) -> bool {
+        self.name == Member::WITNESS_NAME
+    }
+
     /// Whether the node is a member that has lost its data, and asks to replace itself under a new id.
     pub(super) fn is_rejoining(&self) -> bool {
         matches!(&self.replaces, Some(MemberRef::Name(name)) if *name == self.name)
@@ -109,86 +114,6 @@ pub(super) enum Refusal {
     WouldLoseQuorum(String),
 }
 
-/// The number and distribution of the voters, before or after a change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Quorums {
-    /// How many members vote.
-    pub voters: u64,
-    /// How many of them must agree.
-    pub needed: u64,
-    /// How many of them are reachable now.
-    pub reachable: u64,
-    /// By data centre, in the order of their names; an empty name stands for members without one.
-    pub zones: Vec<ZoneQuorum>,
-}
-
-/// One data centre.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ZoneQuorum {
-    /// Its name.
-    pub zone: String,
-    /// Voters in it.
-    pub voters: u64,
-    /// Learners in it.
-    pub learners: u64,
-    /// Whether the voters elsewhere are a quorum without it.
-    pub may_fail: bool,
-}
-
-fn majority(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
-impl Quorums {
-    pub(super) fn of(
-        members: &BTreeMap<NodeId, Member>,
-        voters: &BTreeSet<NodeId>,
-        reachable: &BTreeSet<NodeId>,
-    ) -> Self {
-        let needed = majority(voters.len());
-        let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        for (id, member) in members {
-            let (votes, learns) = zones.entry(&member.zone).or_default();
-            *if voters.contains(id) { votes } else { learns } += 1;
-        }
-        let zones = zones.into_iter().map(|(zone, (votes, learners))| ZoneQuorum {
-            zone: zone.to_owned(),
-            voters: votes as u64,
-            learners: learners as u64,
-            may_fail: voters.len() - votes >= needed,
-        });
-        Self {
-            voters: voters.len() as u64,
-            needed: needed as u64,
-            reachable: voters.intersection(reachable).count() as u64,
-            zones: zones.collect(),
-        }
-    }
-
-    /// The risks of this distribution of voters, one sentence each.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let Self { voters, needed, reachable, zones } = self;
-        if voters % 2 == 0 {
-            warnings.push(format!(
-                "{voters} voters survive no more failures than {} would: an odd number is better",
-                voters - 1
-            ));
-        }
-        if reachable <= needed && *voters > 1 {
-            let one_more = format!("{reachable} of {voters} voters are reachable and {needed} are needed");
-            warnings.push(format!("{one_more}: one more failure stops writes"));
-        }
-        let named = zones.iter().filter(|zone| !zone.zone.is_empty());
-        if named.clone().count() > 1 {
-            for zone in named.filter(|zone| !zone.may_fail) {
-                warnings.push(format!("without {}, the other data centres have no quorum", zone.zone));
-            }
-        }
-        warnings
-    }
-}
-
 impl Plan {
     /// Plans any change other than [`Change::Add`].
     pub(super) fn of(change: &Change, roster: &Roster) -> Result<Self, Refusal> {
@@ -220,7 +145,7 @@ impl Plan {
             voters.remove(was);
             members.entry(*was).and_modify(|theirs| theirs.wish = DesiredRole::Leave);
         }
-        check_voter_remains(&voters, &member)?;
+        check_voter_remains(roster, &voters, &member)?;
         members.insert(id, member);
         Ok(Self::with(members, voters))
     }
@@ -262,7 +187,7 @@ impl Plan {
         Ok(Self::with(members, voters))
     }
 
-    fn with(members: BTreeMap<NodeId, Member>, voters: BTreeSet<NodeId>) -> Self {
+    pub(super) fn with(members: BTreeMap<NodeId, Member>, voters: BTreeSet<NodeId>) -> Self {
         let (mut final_voters, mut final_members) = (voters.clone(), members.keys().copied().collect::<BTreeSet<_>>());
         for (id, member) in &members {
             match member.wish {
@@ -301,7 +226,8 @@ impl Plan {
         for voters in [&self.voters, &self.final_voters] {
             let (there, needed) = (voters.intersection(reachable).count(), majority(voters.len()));
             if *voters != roster.voters && there < needed {
-                let missing = voters.difference(reachable).map(|id| name_of(&self.members, *id));
+                let missing =
+                    voters.difference(reachable).map(|id| self.members.get(id).map_or("the witness", |one| &one.name));
                 return Err(Refusal::WouldLoseQuorum(format!(
                     "{} voters would be left, of which {needed} must agree, but only {there} of them can be reached \
                      (not {}); nothing was changed. Bring those back or remove them first, or force it",
@@ -345,7 +271,7 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
         };
         if !votes {
             voters.remove(&id);
-            check_voter_remains(&voters, &member)?;
+            check_voter_remains(roster, &voters, &member)?;
         }
     }
     check_unique(roster, id, &member, &BTreeSet::new())?;
@@ -354,10 +280,13 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
 }
 
 fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
-    let member = find(roster, id)?;
     let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
-    voters.remove(&id);
-    check_voter_remains(&voters, member)?;
+    if voters.remove(&id) && !members.contains_key(&id) {
+        // The witness.
+        return Ok(Plan::with(members, voters));
+    }
+    let member = find(roster, id)?;
+    check_voter_remains(roster, &voters, member)?;
     if member.is_unstarted() {
         // An unstarted member has no node to notify, so it is removed at once.
         members.remove(&id);
@@ -371,8 +300,8 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
     Ok(Plan::with(members, voters))
 }
 
-fn check_voter_remains(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal> {
-    if voters.is_empty() {
+fn check_voter_remains(roster: &Roster, voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal> {
+    if !voters.iter().any(|id| roster.members.contains_key(id)) {
         return Err(Refusal::WouldLoseQuorum(format!(
             "{} is the only voter, and a cluster needs at least one. Add another voter first",
             member.name

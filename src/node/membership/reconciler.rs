@@ -101,7 +101,8 @@ impl Membership {
             MemberProgress { reachable, silent, matched: status.matched(id), leaving, lacks_space }
         };
         let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, progress(*id))).collect();
-        LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence }
+        let view = LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence, witness: None };
+        LeaderView { witness: self.raft().witness_for(&view.reachable()), ..view }
     }
 
     /// Transfers the leadership to a preferred voter, once that voter has been eligible for a while.
@@ -115,7 +116,7 @@ impl Membership {
         let election = self.peers.timers.election_max;
         let urgent = replaces_leader(roster, view);
         let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, view) };
-        let Some(wanted) = wanted else {
+        let Some(wanted) = wanted.filter(|_| !self.raft().is_irreplaceable_leader()) else {
             state.preferred = None;
             return;
         };

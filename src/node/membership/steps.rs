@@ -39,6 +39,8 @@ pub(super) struct LeaderView {
     pub(super) others: BTreeMap<NodeId, MemberProgress>,
     /// A member that does not respond for this long counts as down.
     pub(super) silence: Duration,
+    /// The witness, if the reachable members can use it.
+    pub(super) witness: Option<NodeId>,
 }
 
 /// A leaving member that responds, but does not replicate the entry about its removal, is removed after this many
@@ -61,9 +63,9 @@ pub(super) struct MemberProgress {
 }
 
 impl LeaderView {
-    fn reachable(&self) -> BTreeSet<NodeId> {
+    pub(super) fn reachable(&self) -> BTreeSet<NodeId> {
         let others = self.others.iter().filter(|(_, progress)| progress.reachable).map(|(id, _)| *id);
-        others.chain([self.me]).collect()
+        others.chain([self.me]).chain(self.witness).collect()
     }
 
     fn progress(&self, id: NodeId) -> MemberProgress {
@@ -179,7 +181,9 @@ fn remove_unreachable(roster: &Roster, view: &LeaderView, policy: &MemberPolicy)
     roster.members.keys().filter(silent).find_map(|id| {
         let plan: Result<Plan, Refusal> = Plan::of(&Change::Remove(*id), roster);
         let plan = plan.ok().filter(|plan| plan.check_quorum(roster, &view.reachable()).is_ok())?;
-        if roster.voters.contains(id) && plan.voters.len() < policy.voters_min {
+        // With a witness, the silent voters may be the other site, which must be able to return.
+        let has_witness = roster.voters.iter().any(|id| !roster.members.contains_key(id));
+        if roster.voters.contains(id) && (has_witness || plan.voters.len() < policy.voters_min) {
             return None;
         }
         let name = &roster.members[id].name;

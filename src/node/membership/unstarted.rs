@@ -19,7 +19,9 @@ use crate::types::{DesiredRole, Member, NodeId};
 pub(super) fn waiting_for(roster: &Roster, new: &NewMember) -> Option<NodeId> {
     let waits = |member: &Member| member.is_unstarted() && member.peer_addr == new.peer_addr;
     let found = roster.members.iter().find(|(_, member)| waits(member));
-    found.filter(|_| !new.name.is_empty() && (new.replaces.is_none() || new.is_rejoining())).map(|(id, _)| *id)
+    found
+        .filter(|_| !new.name.is_empty() && !new.is_witness() && (new.replaces.is_none() || new.is_rejoining()))
+        .map(|(id, _)| *id)
 }
 
 impl Membership {

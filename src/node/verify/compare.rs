@@ -195,7 +195,8 @@ impl Verifier {
     /// on all other voters, or on a majority that includes no unconfirmed copy.
     async fn confirm_copy(&self, mine: StateMark, answers: &Answers) {
         let (raft, roster) = (self.raft.clone(), self.raft.roster());
-        let mut voters = roster.voters.iter().chain(roster.leaving_voters.iter().flatten());
+        let voters = roster.voters.iter().chain(roster.leaving_voters.iter().flatten());
+        let mut voters = voters.filter(|id| roster.members.contains_key(id));
         let is_unanimous = voters.all(|id| *id == raft.id() || answers.marks.get(id) == Some(&mine));
         let equal = verdict::groups(answers.votes()).remove(&mine).unwrap_or_default();
         if raft.copy_marker().is_set()

@@ -81,7 +81,7 @@ impl Verifier {
         if status.is_fenced || status.is_disputed {
             return (Confirmation::Disputed, BTreeSet::new());
         }
-        let (roster, request) = (self.raft.roster(), &request);
+        let (roster, request) = (self.raft.storing_roster(), &request);
         let mut others = &roster.voters | &roster.leaving_voters.clone().unwrap_or_default();
         others.remove(&self.raft.id());
         let is_possible = !others.is_empty() && self.raft.reader().applied().level >= known_from;

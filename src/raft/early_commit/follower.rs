@@ -7,7 +7,7 @@ use openraft::raft::AppendEntriesRequest;
 use super::EarlyCommit;
 use super::notifier::Announcement;
 use super::outcomes::{EarlyOutcomes, Ticket};
-use crate::raft::quorum::{is_joint, is_quorum, voters};
+use crate::raft::quorum::{data_members, is_joint, is_quorum, voters};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
@@ -110,7 +110,7 @@ impl EarlyCommit {
             let Some(flushed) = point.last_log_id else { continue };
             let (leader, membership) = (point.vote, self.0.leadership.membership());
             let excluded = [self.0.leadership.me(), leader.leader_id.node_id];
-            let followers = membership.membership().nodes().filter(|(id, _)| !excluded.contains(id));
+            let followers = data_members(&membership).filter(|(id, _)| !excluded.contains(id));
             let recipients = followers.map(|(id, member)| (*id, member.clone())).collect();
             self.0.notifier.announce(Announcement { leader, flushed, recipients, readers: Vec::new() });
         }

@@ -9,7 +9,7 @@ use super::notifier::Announcement;
 use crate::clock::Instant;
 use crate::latest_value;
 use crate::raft::log_store::AppendWatch;
-use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
+use crate::raft::quorum::{data_members, is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::messages::{LeadershipStatus, Placement};
 use crate::raft::suspension::Suspension;
 use crate::raft::types::LogId;
@@ -101,7 +101,7 @@ impl EarlyCommit {
             *shared.read_floor.lock() = Some(entry);
             // A later grant has an index at or after this entry.
             let (membership, readers) = (shared.leadership.membership(), shared.grants.readers());
-            let others = membership.membership().nodes().filter(|(id, _)| **id != shared.leadership.me());
+            let others = data_members(&membership).filter(|(id, _)| **id != shared.leadership.me());
             let others = others.filter(|(id, _)| is_voter(&membership, **id) || readers.contains(id));
             let recipients = others.map(|(id, member)| (*id, member.clone())).collect();
             shared.notifier.announce(Announcement { leader: point.vote, flushed: entry, recipients, readers });

@@ -65,6 +65,7 @@ impl Probe {
 }
 
 /// The task of one node that watches the leader.
+#[derive(Clone)]
 pub(in crate::raft) struct Failover {
     pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
     pub(in crate::raft) peers: Peers,
@@ -216,7 +217,7 @@ impl Failover {
             let first = attempts.filter(|(_, last)| is_recent(*last)).map_or(now, |(first, _)| first);
             attempts = Some((first, now));
             let may_campaign = || self.is_eligible() && self.detector().suspected() == Some(vote);
-            if may_campaign() && self.wins_pre_vote(vote, Some(vote.leader_id.node_id)).await && may_campaign() {
+            if may_campaign() && self.wins_pre_vote(vote, Some(vote.leader_id.node_id), None).await && may_campaign() {
                 if self.votes.campaign(&self.raft, vote).await.unwrap_or(false) {
                     tracing::info!(
                         leader = vote.leader_id.node_id.get(),
@@ -247,7 +248,7 @@ impl Failover {
             tokio::time::sleep_until(next).await;
             self.votes.promise_ended().await;
             next = clock::now() + self.timers.heartbeat;
-            if self.is_eligible() && self.wins_pre_vote(vote, None).await && self.is_eligible() {
+            if self.is_eligible() && self.wins_pre_vote(vote, None, None).await && self.is_eligible() {
                 if self.votes.campaign(&self.raft, vote).await.unwrap_or(false) {
                     tracing::info!("the last election has failed; starting another");
                 }
@@ -256,14 +257,24 @@ impl Failover {
         }
     }
 
+    pub(in crate::raft) fn last_log_id(&self) -> Option<LogId> {
+        self.log.last().max(self.state.applied().borrow().position).map(LogId::from)
+    }
+
     fn is_eligible(&self) -> bool {
         self.may_campaign.load(Ordering::Relaxed) && !self.state.integrity.is_fenced()
     }
 
-    /// Whether a quorum would vote for this node. A voter with a longer log refuses, and campaigns itself.
-    async fn wins_pre_vote(&self, vote: Vote, suspect: Option<NodeId>) -> bool {
+    /// Whether a quorum would vote for this node, if `witness` does. A voter with a longer log refuses, and campaigns
+    /// itself.
+    pub(in crate::raft) async fn wins_pre_vote(
+        &self,
+        vote: Vote,
+        suspect: Option<NodeId>,
+        witness: Option<NodeId>,
+    ) -> bool {
         let (me, membership) = (self.peers.me, self.leadership.membership());
-        let last_log_id = self.log.last().max(self.state.applied().borrow().position).map(LogId::from);
+        let last_log_id = self.last_log_id();
         let request = Request::PreVote(VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), last_log_id));
         let mut responses = FuturesUnordered::new();
         for (id, member) in voters(&membership) {
@@ -274,7 +285,7 @@ impl Failover {
                 });
             }
         }
-        let mut granted = BTreeSet::from([me]);
+        let mut granted: BTreeSet<NodeId> = witness.into_iter().chain([me]).collect();
         while !is_quorum(&membership, &granted) {
             let Some(voter) = responses.next().await else { return false };
             granted.extend(voter);

@@ -111,7 +111,7 @@ impl VoteGate {
     }
 
     /// Starts an election, unless this node has voted or found a leader since `vote`; returns whether it did.
-    pub(super) async fn campaign(&self, raft: &Raft, vote: Vote) -> Result<bool, Fatal<TypeConfig>> {
+    pub(in crate::raft) async fn campaign(&self, raft: &Raft, vote: Vote) -> Result<bool, Fatal<TypeConfig>> {
         let _voting = self.0.voting.lock().await;
         let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
         // A restarted leader's vote is committed on disk but not in memory. That difference is not a new vote.

@@ -47,6 +47,7 @@ use crate::raft::store::snapshot_store::{SnapshotStore, SnapshotStoreError};
 use crate::raft::store::startup::{StartupError, UncheckedState, open_machine};
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
+use crate::raft::witness;
 use crate::telemetry::Metrics;
 use crate::transport::{BoxFuture, Transport};
 use crate::types::{ClusterId, NodeId};
@@ -276,7 +277,18 @@ fn network(
     let pipelined = config.timers.far() && transport.has_pipes();
     let (notices, contacts) = (Default::default(), Contacts::new(config.timers));
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
-    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), compressor, notices, contacts };
+    let peers = Peers {
+        transport,
+        cluster,
+        me,
+        book,
+        clocks,
+        zone: zone.into(),
+        compressor,
+        notices,
+        contacts,
+        witness: Arc::default(),
+    };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
     let (refusals, voter_logs) = (Arc::default(), VoterLogs::new(config.timers));
@@ -344,8 +356,8 @@ fn read_index_source(
     }
 }
 
-/// Starts the quorum watch, early commit, the renewal of read leases and grants, and fast failover. Returns the flag
-/// that allows fast failover to campaign.
+/// Starts the quorum watch, early commit, the renewal of read leases and grants, fast failover and the witness.
+/// Returns the flag that allows fast failover to campaign.
 fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
@@ -361,12 +373,13 @@ fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<At
         elections: counters.fast_elections.clone(),
     };
     let ReadIndexSource { raft, peers, leadership, lease, timers, .. } = source.clone();
-    let tasks: [BoxFuture<'static, ()>; 5] = [
+    let tasks: [BoxFuture<'static, ()>; 6] = [
         Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),
         Box::pin(source.clone().renew_lease(server.votes.clone())),
         Box::pin(source.clone().renew_grant(server.state.clone())),
-        Box::pin(failover.run()),
+        Box::pin(failover.clone().run()),
+        Box::pin(witness::task::run(failover)),
     ];
     for task in tasks {
         host::spawn(&server.tasks, server.shutdown.clone().run_until_cancelled_owned(task));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use openraft::{Instant as _, RaftMetrics, ServerState};
 
+use crate::raft::quorum::data_members;
 use crate::raft::types::TypeConfig;
 use crate::types::{LogPosition, Member, NodeId, Term};
 
@@ -83,7 +84,9 @@ impl RaftStatus {
     pub fn members(&self) -> Vec<(NodeId, Member, bool)> {
         let membership = self.metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
+        data_members(&self.metrics.membership_config)
+            .map(|(id, member)| (*id, member.clone(), voters.contains(id)))
+            .collect()
     }
 
     /// The last entry known to be replicated to a member; `None` unless this node is the leader.

@@ -230,6 +230,7 @@ impl Cluster {
     /// An RPC client that calls other members as member `me`.
     fn peers(&self, me: u64) -> Peers {
         Peers {
+            witness: Default::default(),
             notices: Default::default(),
             contacts: Default::default(),
             transport: Arc::new(self.network.endpoint(&address(me))),

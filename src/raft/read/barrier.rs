@@ -25,7 +25,7 @@ use openraft::error::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::confirmation::{LastFailure, Witnesses};
+use super::confirmation::{LastFailure, Selection};
 use super::lease::ReadLease;
 use super::local::LocalReads;
 use crate::clock::{self, Instant};
@@ -256,7 +256,11 @@ impl ReadIndexSource {
                 ReadIndexRefusal::NoQuorum => BarrierError::NoQuorum,
             }),
             Leader::Other(id, member) => {
-                if let Some(result) = self.confirm_leadership(id, Some(&member), Witnesses::Needed).await.transpose() {
+                // Only the leader can count the witness.
+                if !self.peers.witness.is_known_engaged()
+                    && let Some(result) =
+                        self.confirm_leadership(id, Some(&member), Selection::Needed).await.transpose()
+                {
                     self.leadership.set_leader_lacks_quorum(false);
                     return result;
                 }
@@ -286,8 +290,9 @@ impl ReadIndexSource {
         }
         // On a high-latency network, openraft's confirmations prove no read. It takes the response to a pipelined
         // append for that to a later empty one, and `voter_logs` answers some appends locally. It also sends one
-        // confirmation at a time.
-        if self.timers.far() {
+        // confirmation at a time. The witness's acknowledgements prove no read either.
+        let witness_idle = self.peers.witness.idle_period();
+        if self.timers.far() || witness_idle.is_none() {
             return self.confirmed_by_members(timeout).await;
         }
         if let Some(index) = self.confirmed_by_nearest().await {
@@ -296,6 +301,7 @@ impl ReadIndexSource {
         // A zero age asks for a confirmation that was sent after this call: ReadIndex, not a lease.
         let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
         match self.raft.get_read_linearizer(option).await {
+            Ok(_) if self.peers.witness.idle_period() != witness_idle => Err(ReadIndexRefusal::NoQuorum),
             Ok(linearizer) => Ok(LogIndex::new(linearizer.read_log_id().index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(ReadIndexRefusal::NotLeader(forward.leader_id))

@@ -40,7 +40,7 @@ use crate::types::{LogIndex, Member, NodeId};
 /// The timeout for the other voters' responses, as a multiple of the leader's response time or the longest round trip
 /// to them, whichever is greater. After it, a follower leaves the confirmation to the leader, and a leader asks all
 /// voters.
-const WITNESS_TIMEOUT_FACTOR: u32 = 2;
+const VOTER_TIMEOUT_FACTOR: u32 = 2;
 
 /// A leader on a local network waits for two round trips of `--rtt` instead, and at least this long. A busy voter often
 /// takes several measured round trips there.
@@ -56,7 +56,7 @@ pub(in crate::raft) struct LastFailure(Arc<Mutex<Option<Instant>>>);
 
 /// Which voters to ask in addition to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum Witnesses {
+pub(in crate::raft) enum Selection {
     /// Only enough for a quorum, because cancelling a call closes its connection.
     Needed,
     /// Every voter, with the heartbeat interval as the timeout.
@@ -96,14 +96,14 @@ impl ReadIndexSource {
     /// The read index of this node, if it leads and a quorum confirms that within `timeout`.
     pub(in crate::raft) async fn confirmed_by_members(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
         let asking = async {
-            let mut selection = Witnesses::Needed;
+            let mut selection = Selection::Needed;
             loop {
                 match self.confirm_leadership(self.peers.me, None, selection).await {
                     Ok(Some(index)) => return Ok(index),
                     Ok(None) => {}
                     Err(_) => return Err(ReadIndexRefusal::NotLeader(self.leadership.leader().id())),
                 }
-                selection = Witnesses::All;
+                selection = Selection::All;
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         };
@@ -115,7 +115,7 @@ impl ReadIndexSource {
         if self.last_failure.0.lock().is_some_and(|at| at.elapsed() < FALLBACK_TIME) {
             return None;
         }
-        let index = self.confirm_leadership(self.peers.me, None, Witnesses::Needed).await.ok().flatten();
+        let index = self.confirm_leadership(self.peers.me, None, Selection::Needed).await.ok().flatten();
         if index.is_none() {
             *self.last_failure.0.lock() = Some(clock::now());
         }
@@ -128,14 +128,18 @@ impl ReadIndexSource {
         &self,
         leader: NodeId,
         member: Option<&Member>,
-        selection: Witnesses,
+        selection: Selection,
     ) -> Result<Option<LogIndex>, BarrierError> {
         let Ok((own, membership)) = self.leadership_status().await else { return Err(BarrierError::Stopping) };
         let me = self.peers.me;
-        let is_quorum = |confirmed: &BTreeSet<NodeId>| quorum::is_quorum(&membership, confirmed);
-        let witnesses = self.witnesses(leader, &membership, selection, is_quorum);
+        let is_quorum = |confirmed: &BTreeSet<NodeId>| match self.peers.witness.confirms(own.vote.leader_id, confirmed)
+        {
+            Some(witness) if member.is_none() => quorum::is_quorum(&membership, &(confirmed | &[witness].into())),
+            _ => quorum::is_quorum(&membership, confirmed),
+        };
+        let voters = self.voters_to_ask(leader, &membership, selection, is_quorum);
         let mut others: FuturesUnordered<_> =
-            witnesses.iter().map(|(id, member)| async move { (*id, self.status_of(*id, member).await) }).collect();
+            voters.iter().map(|(id, member)| async move { (*id, self.status_of(*id, member).await) }).collect();
         let began = clock::now();
         let mut heard = vec![(me, own.vote.leader_id)];
         let mut leaders_answer = std::pin::pin!(async {
@@ -163,14 +167,13 @@ impl ReadIndexSource {
         let Some(committed) = committed.filter(|_| leader_status.membership == own.membership) else { return Ok(None) };
         let mut confirmed = BTreeSet::from([leader]);
         confirmed.extend(heard.into_iter().filter(|(_, follows)| *follows == leader_id).map(|(id, _)| id));
-        let far_witness =
-            witnesses.iter().filter_map(|(_, witness)| self.peers.transport.rtt(&witness.peer_addr)).max();
+        let farthest = voters.iter().filter_map(|(_, voter)| self.peers.transport.rtt(&voter.peer_addr)).max();
         let timeout = match selection {
-            Witnesses::Needed if member.is_none() && !self.timers.far() => {
-                (self.timers.rtt * WITNESS_TIMEOUT_FACTOR).max(LOCAL_TIMEOUT_MIN)
+            Selection::Needed if member.is_none() && !self.timers.far() => {
+                (self.timers.rtt * VOTER_TIMEOUT_FACTOR).max(LOCAL_TIMEOUT_MIN)
             }
-            Witnesses::Needed => began.elapsed().max(far_witness.unwrap_or(self.timers.rtt)) * WITNESS_TIMEOUT_FACTOR,
-            Witnesses::All => self.timers.heartbeat,
+            Selection::Needed => began.elapsed().max(farthest.unwrap_or(self.timers.rtt)) * VOTER_TIMEOUT_FACTOR,
+            Selection::All => self.timers.heartbeat,
         };
         while !is_quorum(&confirmed) {
             match tokio::time::timeout_at(began + timeout, others.next()).await {
@@ -182,13 +185,13 @@ impl ReadIndexSource {
         Ok(Some(LogIndex::new(committed.index)))
     }
 
-    /// The voters to ask in addition to the leader. For [`Witnesses::Needed`], prefers those that have responded
+    /// The voters to ask in addition to the leader. For [`Selection::Needed`], prefers those that have responded
     /// recently, and then the nearest.
-    fn witnesses<'a>(
+    fn voters_to_ask<'a>(
         &self,
         leader: NodeId,
         membership: &'a StoredMembership,
-        selection: Witnesses,
+        selection: Selection,
         is_quorum: impl Fn(&BTreeSet<NodeId>) -> bool,
     ) -> Vec<(NodeId, &'a Member)> {
         let mut asked = BTreeSet::from([leader, self.peers.me]);
@@ -196,16 +199,15 @@ impl ReadIndexSource {
             return Vec::new();
         }
         let (now, transport) = (clock::now(), &self.peers.transport);
-        let voters: BTreeSet<NodeId> = membership.membership().voter_ids().collect();
-        let others = membership.membership().nodes().filter(|(id, _)| voters.contains(*id) && !asked.contains(*id));
-        let mut others: Vec<(NodeId, &Member)> = others.map(|(id, member)| (*id, member)).collect();
-        if selection == Witnesses::All {
+        let (mut others, replicas) = (quorum::voters(membership), self.peers.witness.counted_replicas());
+        others.retain(|(id, _)| !asked.contains(id));
+        if selection == Selection::All {
             return others;
         }
-        others.sort_by_key(|(_, member)| {
+        others.sort_by_key(|(id, member)| {
             let heard = transport.last_ok(&member.peer_addr);
             let silent = heard.is_none_or(|at| now.saturating_duration_since(at) > SILENT_AFTER);
-            (silent, transport.rtt(&member.peer_addr).unwrap_or(Duration::MAX))
+            (!replicas.contains(id), silent, transport.rtt(&member.peer_addr).unwrap_or(Duration::MAX))
         });
         let enough = others.iter().position(|(id, _)| {
             asked.insert(*id);

@@ -91,7 +91,8 @@ fn surveyed(file: &SnapshotHandle) -> Option<SurveyedSnapshot> {
 
 fn listed(membership: &Membership) -> Vec<(NodeId, Member, bool)> {
     let voters: Vec<NodeId> = membership.voter_ids().collect();
-    membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
+    let members = membership.nodes().filter(|(id, member)| !member.is_witness() || voters.contains(id));
+    members.map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
 }
 
 /// Counts entries as they pass.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::wire;
 use crate::codec::shared;
 use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
+use crate::raft::witness::record::{WitnessLocation, WitnessReport};
 use crate::state::Outcome;
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::{ClusterId, LogIndex, NodeId};
@@ -125,6 +126,12 @@ pub(in crate::raft) enum Request {
     ReadGrant,
     /// A leader's [`Self::FlushNotice`], with the readers that must have an entry before it is committed early.
     FlushNoticeWithReaders(FlushNotice, Vec<NodeId>),
+    /// Asks a voter whether it can use the store of a new witness. From format level 10 on, as are the next two.
+    CheckWitness(WitnessLocation),
+    /// Asks a member what it knows about the witness with this id.
+    WitnessReport(NodeId),
+    /// Notifies the leader of a cluster with a witness that the sender is about to stop.
+    StopNotice,
 }
 
 impl Request {
@@ -213,6 +220,12 @@ pub(in crate::raft) enum Response {
     LeasePromise(bool),
     /// To [`Request::ReadGrant`].
     ReadGrant(Result<ReadGrant, GrantRefusal>),
+    /// To [`Request::CheckWitness`].
+    CheckWitness(Result<(), String>),
+    /// To [`Request::WitnessReport`].
+    WitnessReport(WitnessReport),
+    /// To [`Request::StopNotice`]: `false` if the sender should wait.
+    MayStop(bool),
 }
 
 /// For `length_ms` on the leader's clock, no entry after `index` commits unless the reader has it.

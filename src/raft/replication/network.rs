@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use openraft::base::BoxFuture;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, stream_append_sequential};
+use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
@@ -39,6 +39,8 @@ use crate::raft::proposer::clocks::Clocks;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::store::snapshot_store::SnapshotHandle;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
+use crate::raft::witness::adapter::{self, WitnessClient};
+use crate::raft::witness::state::WitnessState;
 use crate::transport::{CallError, Channel, Pipe, Transport};
 use crate::types::{ClusterId, Member, NodeId};
 
@@ -68,6 +70,7 @@ pub(in crate::raft) struct Peers {
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) notices: CommitNotices,
     pub(in crate::raft) contacts: Contacts,
+    pub(in crate::raft) witness: Arc<WitnessState>,
 }
 
 impl Peers {
@@ -292,6 +295,11 @@ pub(in crate::raft) struct PeerClient {
 }
 
 impl PeerClient {
+    /// The client that answers instead, if the target is a witness.
+    fn witness(&self) -> Option<WitnessClient> {
+        self.member.is_witness().then(|| WitnessClient { state: self.peers.witness.clone(), id: self.target })
+    }
+
     /// Whether this append or heartbeat may be sent now (`quorum_watch`).
     pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
         let contacts = &self.peers.contacts;
@@ -389,7 +397,9 @@ impl PeerClient {
     {
         Box::pin(async move {
             let (grants, target) = (self.lease.grants.clone(), self.target);
-            Ok(if self.pipelined {
+            Ok(if let Some(witness) = self.witness() {
+                grants.withhold(witness.append(input), 1)
+            } else if self.pipelined {
                 grants.withhold(grants.record(target, pipeline::append(self, input, &option)), pipeline::APPENDS_MAX)
             } else if self.channel == Channel::Append {
                 let input = self.peers.notices.coalesce(input);
@@ -429,6 +439,11 @@ type BoxedResponses<'s> = BoxFuture<'s, Result<Responses<'s>, RPCError<TypeConfi
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotHandle;
+
+    fn backoff(&self) -> Option<Backoff> {
+        // The witness's client has waited before each error.
+        self.member.is_witness().then(|| Backoff::new(std::iter::repeat(Duration::ZERO)))
+    }
 
     async fn append_entries(
         &mut self,
@@ -474,6 +489,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if !rpc.leadership_transfer {
             self.votes.promise_ended().await;
         }
+        if let Some(witness) = self.witness() {
+            return witness.vote(&rpc).await.ok_or_else(adapter::unreachable);
+        }
         let response = self.ask_for_vote(Request::Vote(rpc.clone()), &option).await?;
         self.voter_logs.record(self.target, &rpc, &response);
         Ok(response)
@@ -484,6 +502,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // `witness::candidate` decides when to campaign with the witness.
+        if self.member.is_witness() {
+            return Err(adapter::unreachable());
+        }
         self.ask_for_vote(Request::PreVote(rpc), &option).await
     }
 
@@ -494,7 +516,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let send = snapshot_transfer::send(self, &self.outgoing, vote, &snapshot);
+        let send = async {
+            let Some(witness) = self.witness() else {
+                return snapshot_transfer::send(self, &self.outgoing, vote, &snapshot).await;
+            };
+            // The wait can be long, and must not keep the file.
+            let last = snapshot.meta.last_log_id;
+            drop(snapshot);
+            witness.flushed(vote.leader_id, last).await;
+            Ok(SnapshotResponse::new(vote))
+        };
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -508,6 +539,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.lease.end(*request.from_leader());
+        if self.member.is_witness() {
+            return Ok(Ok(()));
+        }
         // `leader_transfer` has waited already, unless it was cancelled or openraft began this transfer.
         let _pause = self.lease.grants.pause().await;
         let request = Request::TransferLeader {
@@ -571,6 +605,7 @@ mod tests {
                 clocks,
                 notices: Default::default(),
                 contacts: Contacts::default(),
+                witness: Arc::default(),
             },
             transport,
         )

@@ -280,6 +280,7 @@ mod tests {
             clocks,
             notices: Default::default(),
             contacts: Default::default(),
+            witness: Default::default(),
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
         let (refusals, acknowledged, votes, lease, voter_logs) = Default::default();

@@ -114,6 +114,7 @@ impl QuorumWatch {
             while let Some((id, response)) = responses.next().await {
                 let Ok(status) = response else { continue };
                 responders.insert(id);
+                responders.extend(self.peers.witness.confirms(vote.leader_id, &responders));
                 // After a leadership transfer has begun, openraft never sends a heartbeat again.
                 let can_resume = is_quorum(membership, &responders) && !self.lease.has_ended(vote);
                 // openraft learns of a later vote only from the response to a heartbeat.

@@ -101,6 +101,9 @@ impl PeerServer {
                         | Request::FlushNotice(_)
                         | Request::FlushNoticeWithReaders(..)
                         | Request::ReadGrant
+                        | Request::CheckWitness(_)
+                        | Request::WitnessReport(_)
+                        | Request::StopNotice
                         | Request::LeasePromise { .. }
                 );
                 let silence = self.read_index.timers.leader_silence();
@@ -127,7 +130,7 @@ impl PeerServer {
     }
 
     async fn answer(&self, from: NodeId, channel: Channel, request: Request) -> io::Result<Response> {
-        let detector = self.leadership.detector();
+        let (detector, witness) = (self.leadership.detector(), &self.read_index.peers.witness);
         Ok(match request {
             Request::Append(mut rpc) => {
                 self.check_disk_space(&rpc).await?;
@@ -181,17 +184,17 @@ impl PeerServer {
                 Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(&self.votes, leader)).await)
             }
             Request::ReadGrant => Response::ReadGrant(Box::pin(self.read_index.grant(from, &self.state)).await),
+            Request::CheckWitness(location) => Response::CheckWitness(Box::pin(witness.check(location)).await),
+            Request::WitnessReport(id) => Response::WitnessReport(witness.report(id)),
+            Request::StopNotice => Response::MayStop(witness.note_stop(from)),
             Request::FlushNotice(notice) => self.receive_notice(from, notice, Vec::new()),
             Request::FlushNoticeWithReaders(notice, readers) => self.receive_notice(from, notice, readers),
             Request::Forward { commands, timeout_ms } => {
                 Response::Forward(self.propose(commands, timeout_ms, None).await)
             }
             Request::ForwardWithTicket { commands, timeout_ms, ticket } => {
-                let origin = self.read_index.early_commit.can_complete_quorum(from).then_some(Origin {
-                    follower: from,
-                    ticket,
-                    received_at: clock::now(),
-                });
+                let origin = Origin { follower: from, ticket, received_at: clock::now() };
+                let origin = self.read_index.early_commit.can_complete_quorum(from).then_some(origin);
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })

@@ -14,6 +14,7 @@ use super::committed_log::CommittedLog;
 use super::reference::Reference;
 use crate::clients::{End, Op, OpKind};
 use crate::machine::Machine;
+use crate::store::WitnessRecord;
 
 #[derive(Default)]
 pub(super) struct Acknowledged {
@@ -120,6 +121,13 @@ fn on_a_majority(
         committed_log.membership_at(index).iter().flat_map(|members| members.learner_ids()).collect();
     let may_vote = |machine: &&Machine| ids[machine.place].is_none_or(|id| !learners.contains(&id));
     let holders = machines.iter().filter(may_vote).filter(|machine| machine.log.durably_holds(position)).count();
+    // A witness counts as a disk if its record keeps every member without the entry from getting its vote.
+    let lacks =
+        |id: &NodeId| machines.iter().any(|one| ids[one.place] == Some(*id) && !one.log.durably_holds(position));
+    let protects = |record: &WitnessRecord| {
+        record.floor >= Some(position) || (!record.replicas.is_empty() && !record.replicas.iter().any(lacks))
+    };
+    let holders = holders + usize::from(machines[0].store.witness_records().iter().any(protects));
     // During a membership change this is a lower bound.
     let needed = committed_log.membership_at(index).map_or(1, |membership| {
         let sizes = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1);

@@ -106,9 +106,12 @@ fn risky_voter_counts_and_zone_placements_cause_warnings() {
     assert_eq!(check(&["a", "b", "c"]), Vec::<&str>::new());
     assert_eq!(check(&["", "", ""]), Vec::<&str>::new());
     assert_eq!(check(&["a"]), Vec::<&str>::new());
-    assert_eq!(check(&["a", "a", "b"]), ["majority_in_one_zone"]);
-    assert_eq!(check(&["a", "a", "b", "b"]), ["even_voters", "zone_loses_quorum", "zone_loses_quorum"]);
-    assert_eq!(check(&["a", "b"]), ["even_voters", "zone_loses_quorum", "zone_loses_quorum"]);
+    assert_eq!(check(&["a", "a", "b"]), ["witness_advised", "majority_in_one_zone"]);
+    assert_eq!(
+        check(&["a", "a", "b", "b"]),
+        ["even_voters", "witness_advised", "zone_loses_quorum", "zone_loses_quorum"]
+    );
+    assert_eq!(check(&["a", "b"]), ["even_voters", "witness_advised", "zone_loses_quorum", "zone_loses_quorum"]);
     assert_eq!(check(&["a", "a", "a", "b", "c"]), ["majority_in_one_zone"]);
 }
 

@@ -30,6 +30,8 @@ export const RUNBOOKS = {
   "No quorum, no leader": { quorum_lost: "The quorum is lost", no_leader: "There is no leader" },
   "A node is down": { member_unreachable: "A member is unreachable" },
   "A member lost acknowledged entries": { member_forgot: "A member lost acknowledged entries" },
+  "The witness is engaged": { witness_engaged: "Writes may be in one site only" },
+  "The witness is unreachable": { witness_unreachable: "The witness is unreachable" },
   "A member lags": { member_lag_growing: "A member is falling behind" },
   "The network between members is slow": { member_link_slow: "A link is much slower than usual" },
   "A disk is slow": { disk_slow: "A disk is much slower than usual", disk_stalled: "A log disk hangs" },

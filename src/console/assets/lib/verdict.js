@@ -25,8 +25,18 @@ export const hasLeader = ({ leader, quorum }) => leader !== null && quorum.reach
 /** @param {Member[]} members */
 const names = (members) => list(members.map((member) => member.name));
 
+/**
+ * The only members that are sure to have all writes. Empty unless the witness is engaged.
+ * @param {Cluster} cluster
+ */
+const soleReplicas = ({ members, witness }) => members.filter((member) => witness?.replicas.includes(member.id));
+
 /** @param {Cluster} cluster */
-function tolerance({ quorum }) {
+function tolerance(cluster) {
+  const { quorum, witness } = cluster;
+  if (witness?.engaged) {
+    return `The witness is engaged: new writes may be stored only on ${names(soleReplicas(cluster))}.`;
+  }
   if (quorum.spare > 0) {
     return `${plural(quorum.spare, quorum.reachable < quorum.voters ? "more voter" : "voter")} can fail.`;
   }
@@ -38,7 +48,8 @@ function tolerance({ quorum }) {
  * @param {Cluster} cluster
  * @returns {Verdict}
  */
-function withoutLeader({ status }, { members, quorum }) {
+function withoutLeader({ status }, cluster) {
+  const { members, quorum } = cluster;
   const impact = "Writes and linearizable reads are rejected.";
   if (quorum.reachable >= quorum.needed) {
     return {
@@ -51,12 +62,14 @@ function withoutLeader({ status }, { members, quorum }) {
   }
   const down = members.filter((member) => member.role === "voter" && !member.reachable);
   const missing = quorum.needed - quorum.reachable;
+  const lost = soleReplicas(cluster).filter((member) => !member.reachable);
   return {
     tone: "bad",
     label: "No quorum",
     title: `No quorum: ${names(down)} ${down.length === 1 ? "is" : "are"} unreachable`,
     impact:
-      `${impact} ${status.name} reaches ${quorum.reachable} of ${quorum.voters} voters, and ${quorum.needed} are needed.`,
+      `${impact} ${status.name} reaches ${quorum.reachable} of ${quorum.voters} voters, and ${quorum.needed} are needed.` +
+      (lost.length ? ` ${tolerance(cluster)}` : ""),
     action: `Start or reconnect ${missing < down.length ? `at least ${missing} of ` : ""}${names(down)}. ` +
       `If they are running, ${status.name} may be the one cut off: open another member's console. ` +
       "Use quorate recover only if they are lost for good.",

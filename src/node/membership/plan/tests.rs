@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::node::membership::ZoneQuorum;
 
 fn id(id: u64) -> NodeId {
     NodeId::new(id)

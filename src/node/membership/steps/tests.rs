@@ -39,7 +39,7 @@ fn with_role(number: u64, wish: DesiredRole) -> Roster {
 fn view() -> LeaderView {
     let progress = MemberProgress { reachable: true, matched: Some(at(1_000)), ..MemberProgress::default() };
     let others = (2..=4).map(|number| (id(number), progress)).collect();
-    LeaderView { me: id(1), last: 1_000, others, silence: SILENCE }
+    LeaderView { me: id(1), last: 1_000, others, silence: SILENCE, witness: None }
 }
 
 fn with(number: u64, progress: MemberProgress) -> LeaderView {
@@ -203,4 +203,12 @@ fn an_unstarted_member_is_not_promoted_even_if_its_address_responds() {
     let mut roster = roster();
     roster.members.insert(id(4), Member::unstarted(id(4), "h4".into(), DesiredRole::Vote { replaces: None }));
     assert_eq!(next_step(&roster, &view(), &never()), None);
+}
+
+#[test]
+fn with_a_witness_only_learners_are_removed_for_silence() {
+    let policy = MemberPolicy { remove_silent_after: Some(Duration::from_secs(100)), voters_min: 1 };
+    let roster = Roster { voters: ids(&[1, 2, 9]), ..roster() };
+    let step = |number| next_step(&roster, &LeaderView { witness: Some(id(9)), ..with(number, silent(100)) }, &policy);
+    assert_eq!((step(2), step(4).unwrap().voters), (None, ids(&[1, 2, 9])));
 }

@@ -168,7 +168,7 @@ pub(super) fn remove_orphaned_folders(dir: &Path, files: &[SnapshotHandle], skip
 }
 
 fn has_one_voter(applied: &Applied) -> bool {
-    decode_membership(&applied.membership).is_ok_and(|stored| stored.membership().voter_ids().count() == 1)
+    decode_membership(&applied.membership).is_ok_and(|stored| crate::raft::quorum::voters(&stored).len() == 1)
 }
 
 impl SnapshotStore {

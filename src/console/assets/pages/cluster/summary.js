@@ -12,6 +12,12 @@ import { highest, latest, READS, total, WRITES } from "./series.js";
 /** @typedef {import("./series.js").Series} Series */
 
 /** @param {Cluster} cluster */
+function witnessNote({ witness }) {
+  if (!witness) return "";
+  return `; witness ${witness.engaged ? "engaged" : witness.unreachable_from.length ? "unreachable" : "on standby"}`;
+}
+
+/** @param {Cluster} cluster */
 function zoneTolerance({ zones, members }) {
   const label = "Can survive losing";
   if (members.every((member) => !member.zone)) return stat("Data centres", "–", "No member has a zone");
@@ -44,7 +50,7 @@ function figures(cluster, status, series) {
     stat(
       "Voters reachable",
       h("span", { class: tone }, `${quorum.reachable} of ${quorum.voters}`),
-      `A quorum is ${quorum.needed}`,
+      `A quorum is ${quorum.needed}${witnessNote(cluster)}`,
     ),
     zoneTolerance(cluster),
     stat("Requests per second", compact(requests), writes !== null && `${compact(writes)} are writes`),

@@ -1,0 +1,85 @@
+//! Asks for the witness's vote when there has been no leader for a while.
+//!
+//! The store can take longer than openraft waits for a vote. So the vote is written first, and the campaign follows.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::raft::VoteRequest;
+
+use super::progress::{TICK, ask_after};
+use super::series::{Series, Version};
+use crate::raft::election::failover::Failover;
+use crate::raft::leadership::Leader;
+use crate::raft::quorum::is_voter;
+use crate::raft::types::{LeaderId, LogId, Vote};
+use crate::types::{NodeId, Term};
+
+pub(super) struct Candidate<'a> {
+    pub(super) node: &'a Failover,
+    pub(super) witness: NodeId,
+    pub(super) series: &'a Series,
+}
+
+/// Moves this node to a later term, as a vote request would. The vote names no member, so it elects none.
+pub(super) async fn adopt_term(node: &Failover, term: Term) {
+    let vote = Vote::new(term, NodeId::ZERO);
+    let last_log_id = Some(LogId { leader_id: vote.leader_id, index: 0 });
+    // The flag makes openraft ignore the current leader. The call fails only if Raft has stopped.
+    let _ = node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer: true }).await;
+}
+
+impl Candidate<'_> {
+    pub(super) async fn run(&self) {
+        let mut waited = Duration::ZERO;
+        loop {
+            tokio::time::sleep(TICK).await;
+            waited = if self.needs_leader() { waited + TICK } else { Duration::ZERO };
+            if self.series.cached().is_some_and(|newest| self.may_ask(&newest, waited)) {
+                self.campaign(waited).await;
+                tokio::time::sleep(self.node.timers.election_min).await;
+            }
+        }
+    }
+
+    fn needs_leader(&self) -> bool {
+        let Failover { leadership, timers, peers, .. } = self.node;
+        leadership.leader() != Leader::Me
+            && leadership.leader_heard(timers.failover_silence()) == Leader::None
+            && is_voter(&leadership.membership(), peers.me)
+            && self.node.may_campaign.load(Ordering::Relaxed)
+            && !leadership.rejects_data()
+    }
+
+    fn may_ask(&self, Version { record, seen_at, .. }: &Version, waited: Duration) -> bool {
+        let (timers, me) = (self.node.timers, self.node.peers.me);
+        // While the witness is engaged, the other site can't compete.
+        let wait = if record.is_engaged() { timers.election_max } else { ask_after(timers) };
+        // A quarantined voter asks last. It must ask, because it votes for no member with a shorter log.
+        let wait = wait + timers.election_max * 2 * u32::from(self.node.state.integrity.is_fenced());
+        // The writer of the record gets the same time to engage it, or the sites could depose each other forever.
+        let is_settled = seen_at.elapsed() >= if record.vote().node_id == me { timers.election_max } else { wait };
+        waited + timers.failover_silence() >= wait
+            && is_settled
+            && self.needs_leader()
+            && record.accepts(me, self.node.last_log_id())
+    }
+
+    async fn campaign(&self, waited: Duration) -> Option<()> {
+        let (node, vote) = (self.node, self.node.leadership.vote());
+        node.votes.promise_ended().await;
+        node.wins_pre_vote(vote, None, Some(self.witness)).await.then_some(())?;
+        let newest = self.series.read().await.ok().filter(|newest| self.may_ask(newest, waited))?;
+        let candidate = LeaderId { term: vote.leader_id.term.next(), node_id: node.peers.me };
+        if newest.record.vote() > candidate {
+            adopt_term(node, newest.record.vote().term).await;
+            return None;
+        }
+        let record = self.series.write(newest, candidate, |_| ()).await?;
+        *node.peers.witness.granted_vote.lock() = Some((self.witness, record));
+        if node.votes.campaign(&node.raft, vote).await.ok()? {
+            tracing::info!(term = candidate.term.get(), "starting an election with the witness's vote");
+        }
+        Some(())
+    }
+}

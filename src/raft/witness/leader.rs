@@ -1,0 +1,220 @@
+//! Engages and releases the witness, for one leader.
+//!
+//! The witness makes no promise for a read lease. So unlike in W4 and W8, there is no promise to outwait.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::RaftMetrics;
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+
+use super::candidate::adopt_term;
+use super::progress::{Decision, ProgressTracker, Sample, TICK, engage_after};
+use super::series::Series;
+use super::state::{Engagement, StopPhase, WitnessState};
+use crate::clock::{self, Instant};
+use crate::raft::election::failover::Failover;
+use crate::raft::quorum::voters;
+use crate::raft::replication::messages::Request;
+use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::transport::Channel;
+use crate::types::NodeId;
+
+pub(super) struct WitnessLeader<'a> {
+    pub(super) node: &'a Failover,
+    pub(super) witness: NodeId,
+    pub(super) series: &'a Series,
+    pub(super) vote: Vote,
+    pub(super) decision: Mutex<Decision>,
+    /// When each voter last responded as quickly as a heartbeat requires.
+    pub(super) responses: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl Drop for WitnessLeader<'_> {
+    fn drop(&mut self) {
+        self.state().stop_counting();
+    }
+}
+
+impl WitnessLeader<'_> {
+    fn state(&self) -> &WitnessState {
+        &self.node.peers.witness
+    }
+
+    pub(super) async fn run(&self) {
+        futures::future::join5(self.ping(), self.track(), self.write(), self.acknowledge(), self.step_down()).await;
+    }
+
+    /// The last entry of this leader that a member has flushed.
+    fn flushed(&self, metrics: &RaftMetrics<TypeConfig>, member: NodeId) -> Option<LogId> {
+        metrics.replication.as_ref()?.get(&member)?.filter(|entry| entry.leader_id == self.vote.leader_id)
+    }
+
+    fn flushed_by_all(&self, metrics: &RaftMetrics<TypeConfig>, replicas: &BTreeSet<NodeId>) -> Option<LogId> {
+        replicas.iter().map(|id| self.flushed(metrics, *id)).min().flatten()
+    }
+
+    /// Heartbeats can't show which voters respond, because a leader without a quorum sends none.
+    async fn ping(&self) {
+        let Failover { peers, timers, leadership, .. } = self.node;
+        loop {
+            let (membership, mut pings) = (leadership.membership(), Vec::new());
+            for (id, member) in voters(&membership) {
+                pings.extend((id != peers.me).then_some(async move {
+                    let ping = peers.call_located(
+                        id,
+                        member,
+                        Channel::Heartbeat,
+                        &Request::LeadershipStatus,
+                        timers.heartbeat,
+                    );
+                    if ping.await.is_ok() {
+                        self.responses.lock().insert(id, clock::now());
+                    }
+                }));
+            }
+            futures::future::join(futures::future::join_all(pings), tokio::time::sleep(timers.heartbeat)).await;
+        }
+    }
+
+    /// Updates the decision at each tick, also while the store is slow.
+    async fn track(&self) {
+        let (Failover { peers, timers, raft, .. }, state) = (self.node, self.state());
+        let mut has_won_with_witness =
+            state.granted_vote.lock().as_ref().is_some_and(|(_, record)| record.vote() == self.vote.leader_id);
+        let mut tracker = ProgressTracker::default();
+        loop {
+            tokio::time::sleep(TICK).await;
+            let metrics = raft.metrics().borrow_watched().clone();
+            let Some(flushed) = self.flushed(&metrics, peers.me) else { continue };
+            let (stopping, report) = (state.stopping_members(), self.series.report());
+            let responds = |id| {
+                id == peers.me
+                    || self.responses.lock().get(&id).is_some_and(|at| at.elapsed() < timers.failover_silence())
+            };
+            let voters = voters(&metrics.membership_config).into_iter().map(|(id, _)| id);
+            let responding = voters.filter(|id| responds(*id) && !stopping.contains(id));
+            let sample = Sample {
+                membership: &metrics.membership_config,
+                witness: self.witness,
+                committed: metrics.local_committed,
+                flushed,
+                responding: responding.map(|id| (id, self.flushed(&metrics, id))).collect(),
+                counted: state.counted_replicas(),
+                is_urgent: has_won_with_witness || !report.replicas.is_empty() || !stopping.is_empty(),
+            };
+            let decision = tracker.decide(&sample, *timers);
+            has_won_with_witness &= decision != Decision::Release;
+            let is_final = matches!(decision, Decision::Release | Decision::NoQuorum) || report.error.is_some();
+            for member in stopping {
+                if is_final || !(sample.counted.is_empty() || sample.counted.contains(&member)) {
+                    state.allow_stop(member);
+                }
+            }
+            *self.decision.lock() = decision;
+        }
+    }
+
+    /// Carries out the decisions. Only this loop writes for the leader, so its writes are in order (W3).
+    async fn write(&self) {
+        // An engagement without a response may still be stored, until a later write has taken its number.
+        let (mut may_be_engaged, mut floor) = (false, None);
+        loop {
+            tokio::time::sleep(TICK).await;
+            let (decision, report) = (self.decision.lock().clone(), self.series.report());
+            let counted = self.state().counted_replicas();
+            let result = match decision {
+                // Stopping a whole cluster must not leave it dependent on one site.
+                Decision::Engage(_) if *self.state().stop.borrow() != StopPhase::Running => continue,
+                Decision::Engage(replicas) if counted.is_empty() || (counted != replicas && report.is_reachable()) => {
+                    (may_be_engaged, floor) = (true, None);
+                    self.engage(replicas).await
+                }
+                Decision::Release if may_be_engaged || !report.replicas.is_empty() => {
+                    self.release(&mut floor).await.inspect(|()| may_be_engaged = false)
+                }
+                Decision::Release if report.is_reachable() => self.write_vote().await,
+                _ => continue,
+            };
+            if result.is_none() {
+                tokio::time::sleep(self.node.timers.election_min).await;
+            }
+        }
+    }
+
+    /// W4
+    async fn engage(&self, replicas: BTreeSet<NodeId>) -> Option<()> {
+        let (raft, leader) = (&self.node.raft, self.vote.leader_id);
+        let newest = self.series.read().await.ok()?;
+        // The store may have been slow.
+        matches!(&*self.decision.lock(), Decision::Engage(wanted) if *wanted == replicas).then_some(())?;
+        self.state().stop_counting();
+        let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()??;
+        let has_log = |metrics: &RaftMetrics<TypeConfig>| self.flushed_by_all(metrics, &replicas) >= Some(last);
+        raft.wait(Some(engage_after(self.node.timers))).metrics(has_log, "the witness's replicas").await.ok()?;
+        self.series.write(newest, leader, |record| record.replicas.clone_from(&replicas)).await?;
+        let members: Vec<u64> = replicas.iter().map(|id| id.get()).collect();
+        tracing::warn!(?members, "engaged the witness; writes now need only these members");
+        self.state().start_counting(Engagement { witness: self.witness, leader, replicas, flushed: Some(last) });
+        raft.trigger().heartbeat().await.ok()
+    }
+
+    /// W8. `floor` is an entry that was appended and committed since the witness was last counted.
+    async fn release(&self, floor: &mut Option<LogId>) -> Option<()> {
+        let leader = self.vote.leader_id;
+        self.state().stop_counting();
+        if floor.is_none() {
+            let commit = tokio::time::timeout(engage_after(self.node.timers), self.node.raft.write_blank());
+            *floor = Some(commit.await.ok()?.ok()?.log_id).filter(|entry| entry.leader_id == leader);
+        }
+        let (floor, newest) = ((*floor)?.into(), self.series.read().await.ok()?);
+        let release = self.series.write(newest, leader, |record| {
+            record.replicas.clear();
+            record.floor = record.floor.max(Some(floor));
+        });
+        release.await.map(|_| tracing::info!("released the witness; writes need a majority of the voters without it"))
+    }
+
+    /// W9: a late engagement of an earlier leader must fail, or it would block the next failover.
+    async fn write_vote(&self) -> Option<()> {
+        if self.series.cached()?.record.vote() < self.vote.leader_id {
+            self.series.write(self.series.read().await.ok()?, self.vote.leader_id, |_| ()).await?;
+        }
+        Some(())
+    }
+
+    /// Passes the replicas' progress to the adapter (W5).
+    async fn acknowledge(&self) {
+        let (mut engagements, mut metrics) = (self.state().engagement.subscribe(), self.node.raft.metrics());
+        loop {
+            self.state().engagement.send_if_modified(|engagement| {
+                let Some(engagement) = engagement else { return false };
+                let flushed = self.flushed_by_all(&metrics.borrow_and_update(), &engagement.replicas);
+                std::mem::replace(&mut engagement.flushed, flushed) != flushed
+            });
+            let is_counted = engagements.borrow_and_update().is_some();
+            tokio::select! {
+                biased;
+                () = engagements.next_change() => {}
+                Ok(()) = metrics.changed(), if is_counted => {}
+            }
+        }
+    }
+
+    /// Ends a leadership that can't use the witness any more, because openraft's leaders never campaign.
+    async fn step_down(&self) {
+        let (mut transferring, next_term) = (TICK, self.vote.leader_id.term.next());
+        loop {
+            tokio::time::sleep(TICK).await;
+            transferring += TICK * u32::from(self.node.lease.has_ended(self.vote));
+            let stored = self.series.cached().map(|newest| newest.record.vote());
+            if let Some(later) = stored.filter(|stored| *stored > self.vote.leader_id) {
+                tracing::warn!(member = later.node_id.get(), "stepping down: the witness has a later vote");
+                return adopt_term(self.node, later.term.max(next_term)).await;
+            } else if transferring > engage_after(self.node.timers) {
+                tracing::warn!("stepping down: the target of a leadership transfer was not elected");
+                return adopt_term(self.node, next_term).await;
+            }
+        }
+    }
+}

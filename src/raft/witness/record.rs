@@ -1,0 +1,89 @@
+//! What is stored about a witness: its location in the membership, and its record in the bucket.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::raft::quorum::is_voter;
+use crate::raft::types::{LeaderId, LogId, StoredMembership};
+use crate::types::{LogPosition, Member, NodeId, Term};
+
+/// Where a witness keeps its objects. It has no secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WitnessLocation {
+    pub(crate) url: String,
+    /// The settings of the store, in the JSON form of a backup target.
+    pub(crate) declaration: String,
+    /// The folder below the URL. It is random, so that no two witnesses share one.
+    pub(crate) folder: String,
+}
+
+impl WitnessLocation {
+    pub(crate) fn to_member(&self) -> Member {
+        let client_url = serde_json::to_string(self).expect("serializing strings can't fail");
+        Member { name: Member::WITNESS_NAME.to_owned(), client_url, ..Member::default() }
+    }
+
+    /// The witness that votes in this membership.
+    pub(in crate::raft) fn of(membership: &StoredMembership) -> Option<(NodeId, Self)> {
+        let mut nodes = membership.membership().nodes();
+        let (id, member) = nodes.find(|(id, member)| member.is_witness() && is_voter(membership, **id))?;
+        Some((*id, serde_json::from_str(&member.client_url).ok()?))
+    }
+}
+
+/// The durable state of a witness.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The term and the member id of its vote.
+    pub(super) vote: (Term, NodeId),
+    /// A candidate's log must reach this entry.
+    pub(super) floor: Option<LogPosition>,
+    /// The members that have every entry which the witness acknowledges (R). Empty unless the witness is engaged.
+    pub(super) replicas: BTreeSet<NodeId>,
+}
+
+impl Record {
+    pub(super) fn vote(&self) -> LeaderId {
+        LeaderId { term: self.vote.0, node_id: self.vote.1 }
+    }
+
+    pub(super) fn is_engaged(&self) -> bool {
+        !self.replicas.is_empty()
+    }
+
+    /// Whether the witness may vote for a candidate whose log ends at `last` (W7).
+    pub(super) fn accepts(&self, candidate: NodeId, last: Option<LogId>) -> bool {
+        let is_replica = !self.is_engaged() || self.replicas.contains(&candidate);
+        is_replica && last >= self.floor.map(LogId::from)
+    }
+}
+
+/// What one member knows about the witness.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WitnessReport {
+    /// The number of the newest object that the member has seen.
+    pub(crate) number: Option<u64>,
+    /// The members that are sure to have all acknowledged writes. Empty unless the witness is engaged.
+    pub(crate) replicas: BTreeSet<NodeId>,
+    /// Whether the member leads, and commits with the witness.
+    pub(crate) is_counted: bool,
+    /// Why the member can't use the store.
+    pub(crate) error: Option<String>,
+}
+
+impl WitnessReport {
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.number.is_some() && self.error.is_none()
+    }
+
+    /// Whether these members can count on the witness for a quorum.
+    pub(crate) fn supports(&self, members: &BTreeSet<NodeId>) -> bool {
+        if self.replicas.is_empty() {
+            return self.is_reachable();
+        }
+        // An engagement that is counted needs the store only when it changes.
+        (self.is_counted && self.replicas.is_subset(members))
+            || (self.is_reachable() && !self.replicas.is_disjoint(members))
+    }
+}

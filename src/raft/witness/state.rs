@@ -1,0 +1,134 @@
+//! What this node keeps in memory about the witness. None of it survives a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::record::{Record, WitnessLocation, WitnessReport};
+use super::series::{Series, WitnessStores};
+use crate::clock::{self, Instant};
+use crate::latest_value;
+use crate::raft::types::{LeaderId, LogId};
+use crate::types::NodeId;
+
+/// A member counts as stopping for this long after its last notice. By then it counts as silent.
+const NOTICE_AGE_MAX: Duration = Duration::from_secs(2);
+
+type Reports = BTreeMap<NodeId, WitnessReport>;
+
+/// An engagement that this node has written as leader, and under which it answers for the witness (W3).
+#[derive(Debug, Clone)]
+pub(super) struct Engagement {
+    pub(super) witness: NodeId,
+    pub(super) leader: LeaderId,
+    pub(super) replicas: BTreeSet<NodeId>,
+    /// The last entry that all of `replicas` have flushed.
+    pub(super) flushed: Option<LogId>,
+}
+
+/// How far a planned stop of this node has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::raft) enum StopPhase {
+    #[default]
+    Running,
+    Requested,
+    /// The leader no longer needs this node, or can't do without it.
+    Allowed,
+}
+
+#[derive(Default)]
+pub(in crate::raft) struct WitnessState {
+    pub(in crate::raft) stores: latest_value::Sender<Option<Arc<dyn WitnessStores>>>,
+    pub(in crate::raft) stop: latest_value::Sender<StopPhase>,
+    /// When the last round of reports began, its witness, and its result. The lock is held during a round.
+    pub(in crate::raft) last_reports: tokio::sync::Mutex<Option<(Instant, NodeId, Reports)>>,
+    /// The witness of the membership. `task` owns the series.
+    pub(super) series: Mutex<(NodeId, Weak<Series>)>,
+    pub(super) engagement: latest_value::Sender<Option<Engagement>>,
+    engagements: AtomicU64,
+    /// The witness that last voted for this node, and the record of that vote.
+    pub(super) granted_vote: Mutex<Option<(NodeId, Record)>>,
+    /// The last notice of each member that is stopping, and whether it may stop.
+    stop_notices: Mutex<BTreeMap<NodeId, (Instant, bool)>>,
+}
+
+impl WitnessState {
+    pub(in crate::raft) fn open(&self, location: WitnessLocation) -> Result<Series, String> {
+        Ok(Series::new(location, self.stores.borrow().clone().ok_or("the member is starting")?))
+    }
+
+    pub(in crate::raft) async fn check(&self, location: WitnessLocation) -> Result<(), String> {
+        self.open(location)?.check().await
+    }
+
+    pub(super) fn series_of(&self, witness: NodeId) -> Option<Arc<Series>> {
+        let (id, series) = &*self.series.lock();
+        series.upgrade().filter(|_| *id == witness)
+    }
+
+    pub(in crate::raft) fn report(&self, witness: NodeId) -> WitnessReport {
+        let report = self.series_of(witness).map(|series| series.report()).unwrap_or_default();
+        WitnessReport { is_counted: self.idle_period().is_none(), ..report }
+    }
+
+    /// Whether the newest record that this node has seen is an engagement.
+    pub(in crate::raft) fn is_known_engaged(&self) -> bool {
+        self.series
+            .lock()
+            .1
+            .upgrade()
+            .and_then(|series| series.cached())
+            .is_some_and(|newest| newest.record.is_engaged())
+    }
+
+    pub(super) fn start_counting(&self, engagement: Engagement) {
+        self.engagement.send_modify(|current| {
+            self.engagements.fetch_add(1, Ordering::SeqCst);
+            *current = Some(engagement);
+        });
+    }
+
+    pub(super) fn stop_counting(&self) {
+        self.engagement.send_if_modified(|current| current.take().is_some());
+    }
+
+    /// `None` while the witness is counted. Two equal numbers show that it was not counted in between.
+    pub(in crate::raft) fn idle_period(&self) -> Option<u64> {
+        let engagement = self.engagement.borrow();
+        engagement.is_none().then(|| self.engagements.load(Ordering::SeqCst))
+    }
+
+    /// The replicas of the engagement that is counted; empty if there is none.
+    pub(in crate::raft) fn counted_replicas(&self) -> BTreeSet<NodeId> {
+        self.engagement.borrow().as_ref().map(|engagement| engagement.replicas.clone()).unwrap_or_default()
+    }
+
+    /// The witness, if it confirms `leader` because all its replicas are among `members` (W6).
+    pub(in crate::raft) fn confirms(&self, leader: LeaderId, members: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let engagement = self.engagement.borrow();
+        let engagement = engagement.as_ref().filter(|engagement| engagement.leader == leader)?;
+        engagement.replicas.is_subset(members).then_some(engagement.witness)
+    }
+
+    /// Records that a member is about to stop. Returns whether it may.
+    pub(in crate::raft) fn note_stop(&self, member: NodeId) -> bool {
+        let mut notices = self.stop_notices.lock();
+        notices.retain(|_, (at, _)| at.elapsed() < NOTICE_AGE_MAX);
+        let may_stop = notices.get(&member).is_some_and(|(_, may_stop)| *may_stop);
+        notices.insert(member, (clock::now(), may_stop));
+        may_stop
+    }
+
+    pub(super) fn stopping_members(&self) -> BTreeSet<NodeId> {
+        let mut notices = self.stop_notices.lock();
+        notices.retain(|_, (at, _)| at.elapsed() < NOTICE_AGE_MAX);
+        notices.keys().copied().collect()
+    }
+
+    pub(super) fn allow_stop(&self, member: NodeId) {
+        self.stop_notices.lock().entry(member).and_modify(|(_, may_stop)| *may_stop = true);
+    }
+}

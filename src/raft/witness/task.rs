@@ -1,0 +1,122 @@
+//! The task that uses the witness on each member, for as long as the membership has one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::candidate::Candidate;
+use super::leader::WitnessLeader;
+use super::progress::TICK;
+use super::record::WitnessLocation;
+use super::series::Series;
+use super::state::StopPhase;
+use crate::clock;
+use crate::raft::election::failover::Failover;
+use crate::raft::leadership::{Leader, Leadership};
+use crate::raft::quorum::is_voter;
+use crate::raft::replication::messages::{Request, Response};
+use crate::transport::Channel;
+use crate::types::NodeId;
+
+/// How often each member reads the record while the cluster is healthy, and otherwise.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const SHORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A node that still runs this long after it stepped down is not stopping.
+const STOP_TIME_MAX: Duration = Duration::from_secs(15);
+
+pub(in crate::raft) async fn run(node: Failover) {
+    let (node, state) = (&node, &node.peers.witness);
+    let Ok(Some(stores)) = state.stores.subscribe().wait_for(Option::is_some).await else { return };
+    let current = || WitnessLocation::of(&node.leadership.membership());
+    restart_on_change(&node.leadership, current, |(witness, location)| {
+        let series = Arc::new(Series::new(location, stores.clone()));
+        *state.series.lock() = (witness, Arc::downgrade(&series));
+        async move {
+            let candidate = Candidate { node, witness, series: &series };
+            let lead = lead(node, witness, &series);
+            futures::future::join4(poll(node, &series), candidate.run(), lead, announce_stops(node)).await;
+        }
+    })
+    .await;
+}
+
+/// Runs `work` with the value of `current`, and starts again whenever that changes.
+async fn restart_on_change<T: Clone + PartialEq, F: Future<Output = ()>>(
+    leadership: &Leadership,
+    current: impl Fn() -> Option<T>,
+    work: impl Fn(T) -> F,
+) {
+    loop {
+        let (mut changes, value) = (leadership.subscribe(), current());
+        let working = async {
+            if let Some(value) = value.clone() {
+                Box::pin(work(value)).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        let changed = async {
+            while current() == value {
+                changes.changed().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = working => {}
+        }
+    }
+}
+
+async fn lead(node: &Failover, witness: NodeId, series: &Series) {
+    let leadership = &node.leadership;
+    let own_vote = || {
+        let vote = leadership.vote();
+        (vote.committed && vote.leader_id.node_id == node.peers.me && leadership.leader() == Leader::Me).then_some(vote)
+    };
+    let work = |vote| async move {
+        WitnessLeader { node, witness, series, vote, decision: <_>::default(), responses: <_>::default() }.run().await
+    };
+    restart_on_change(leadership, own_vote, work).await;
+}
+
+/// Keeps the record current for the status, and finds a failure of the store before the witness is needed.
+async fn poll(node: &Failover, series: &Series) {
+    loop {
+        // An engagement may soon follow a new record, or a time without a leader.
+        let is_settled = series.read().await.is_ok_and(|newest| newest.seen_at.elapsed() >= POLL_INTERVAL);
+        let has_leader = || node.leadership.leader_heard(node.timers.failover_silence()) != Leader::None;
+        let is_standby = is_settled && has_leader();
+        let next = clock::now() + POLL_INTERVAL;
+        tokio::time::sleep(SHORT_POLL_INTERVAL).await;
+        while is_standby && !node.peers.witness.is_known_engaged() && has_leader() && clock::now() < next {
+            tokio::time::sleep(TICK).await;
+        }
+    }
+}
+
+async fn announce_stops(node: &Failover) {
+    let phase = &node.peers.witness.stop;
+    while phase.subscribe().wait_for(|phase| *phase != StopPhase::Running).await.is_ok() {
+        let _ = tokio::time::timeout(STOP_TIME_MAX, announce_stop(node)).await;
+        phase.send_replace(StopPhase::Running);
+    }
+}
+
+/// Keeps asking the leader to do without this node.
+async fn announce_stop(Failover { peers, leadership, timers, .. }: &Failover) {
+    let phase = &peers.witness.stop;
+    loop {
+        let must_wait = match leadership.leader() {
+            Leader::Other(id, leader) if is_voter(&leadership.membership(), peers.me) => {
+                let notice =
+                    peers.call_located(id, &leader, Channel::Control, &Request::StopNotice, timers.election_min);
+                matches!(notice.await, Ok(Response::MayStop(false)))
+            }
+            _ => false,
+        };
+        if !must_wait {
+            phase.send_replace(StopPhase::Allowed);
+        }
+        tokio::time::sleep(TICK).await;
+    }
+}

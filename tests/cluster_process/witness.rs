@@ -1,0 +1,135 @@
+//! Two members in two zones, with a shared directory as the witness.
+
+use std::fs;
+use std::path::PathBuf;
+
+use tokio::time::{Instant, sleep};
+
+use crate::alarms::reaches;
+use crate::load::Load;
+use crate::membership::{await_members, votes};
+use crate::operator::quorate;
+use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files};
+
+/// Repeats a command until its output or its error has these words.
+async fn until(node: &Member, line: &str, words: &str) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let output = quorate(node, "", line).unwrap_or_else(|(_, error)| error);
+        if output.contains(words) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{line}: {output}\n{}", node.logs());
+        sleep(POLL * 4).await;
+    }
+}
+
+fn folder(cluster: &Cluster, name: &str) -> PathBuf {
+    let path = cluster.dir.path().join(name);
+    fs::create_dir_all(&path).unwrap();
+    path
+}
+
+fn add(cluster: &Cluster, name: &str) -> String {
+    format!("member add --witness {}", folder(cluster, name).display())
+}
+
+async fn two_sites() -> Cluster {
+    let addresses = [address(), address()];
+    let mut cluster = Cluster::prepare_behind(&Settings::default(), &addresses, &addresses).await;
+    for (node, zone) in cluster.nodes.iter_mut().zip(["east", "west"]) {
+        node.settings.flags.extend(["--zone".to_owned(), zone.to_owned()]);
+    }
+    cluster.start_all().await;
+    until(&cluster.nodes[0], "doctor", "a bucket as the witness").await;
+    cluster
+}
+
+async fn redundant(node: &Member) {
+    until(node, "doctor", "on standby; east or west can fail").await;
+}
+
+async fn with_witness() -> Cluster {
+    let cluster = two_sites().await;
+    until(&cluster.nodes[0], &add(&cluster, "witness"), "is a voter").await;
+    redundant(&cluster.nodes[0]).await;
+    cluster
+}
+
+#[apply(concurrent_test!)]
+async fn either_site_serves_alone_and_no_acknowledged_write_is_lost() {
+    let mut cluster = with_witness().await;
+    let mut load = Load::start(&cluster.endpoints(), 2);
+    for (lost, left, zone) in [(0, 1, "west"), (1, 0, "east")] {
+        let may_fail = format!("quorate_zone_may_fail{{zone=\"{zone}\"}}");
+        load.acknowledged(20).await;
+        cluster.nodes[lost].kill();
+        let node = &cluster.nodes[left];
+        until(node, "doctor", &format!("stored only on {}; no zone can fail", node.name)).await;
+        reaches(node, "quorate_alarm{name=\"witness_engaged\",subject=\"witness\"}", 1.0).await;
+        reaches(node, &may_fail, 0.0).await;
+        load.acknowledged(20).await;
+        cluster.nodes[lost].start();
+        reaches(&cluster.nodes[left], &may_fail, 1.0).await;
+        redundant(&cluster.nodes[left]).await;
+    }
+    load.stop().await.check(&cluster).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_lost_site_is_replaced_while_the_other_serves_and_archives() {
+    let mut cluster = with_witness().await;
+    let archive = folder(&cluster, "archive").display().to_string();
+    until(&cluster.nodes[0], &format!("backup add main {archive}"), "main").await;
+    cluster.nodes[1].kill();
+    reaches(&cluster.nodes[0], "quorate_witness_engaged", 1.0).await;
+    until(&cluster.nodes[0], "put kept yes --offsite --output json", "\"revision\"").await;
+    cluster.nodes[1] = cluster.later("n3", &["--replaces", "n2"]);
+    cluster.nodes[1].settings.flags[1] = "west".into();
+    cluster.nodes[1].start();
+    await_members(&cluster.nodes[0], "n3 votes", |all| all.len() == 2 && votes(all, "n3") == Some(true)).await;
+    redundant(&cluster.nodes[1]).await;
+    cluster.nodes[0].kill();
+    until(&cluster.nodes[1], "get kept", "yes").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_site_that_lacks_writes_stays_down_and_is_recovered_without_the_witness() {
+    let mut cluster = with_witness().await;
+    cluster.nodes[1].terminate().await;
+    reaches(&cluster.nodes[0], "quorate_witness_engaged", 1.0).await;
+    cluster.nodes[0].kill();
+    let node = &mut cluster.nodes[1];
+    node.start();
+    until(node, "doctor", "can't be elected, because acknowledged writes may be stored only on n1").await;
+    reaches(node, "quorate_raft_has_quorum", 0.0).await;
+    node.terminate().await;
+    quorate(node, "", "recover --data-dir n2 --as-new-cluster --yes").unwrap();
+    node.start();
+    node.ready().await;
+    assert!(!quorate(node, "", "member list --output json").unwrap().contains("witness"));
+}
+
+#[apply(concurrent_test!)]
+async fn a_witness_is_checked_replaced_after_its_loss_and_removed() {
+    let cluster = two_sites().await;
+    let (node, first, second) = (&cluster.nodes[0], add(&cluster, "first"), add(&cluster, "second"));
+    until(node, &format!("{first} --dry-run"), "what would happen").await;
+    until(node, &format!("{first}/unmounted"), "there is no such folder").await;
+    until(node, &format!("{first} --credentials-file /credentials"), "backup_declare_allow").await;
+    assert_eq!(files(&folder(&cluster, "first")), [] as [PathBuf; 0]);
+    for _ in 0..2 {
+        until(node, &first, "is a voter").await;
+    }
+    until(node, &second, "is the witness already").await;
+
+    fs::rename(folder(&cluster, "first"), cluster.dir.path().join("moved")).unwrap();
+    reaches(node, "quorate_alarm{name=\"witness_unreachable\",subject=\"witness\"}", 1.0).await;
+    until(node, "doctor", "no zone can fail").await;
+    until(node, &format!("{second} --replaces witness"), "is a voter").await;
+    redundant(node).await;
+    until(node, "member remove witness", "is removed").await;
+    reaches(node, "quorate_witness_configured", 0.0).await;
+    until(node, "member remove n2", "n2 (id 2) is").await;
+    until(node, &second, "needs 2 or 4 voters").await;
+}

@@ -1,0 +1,238 @@
+//! Directed runs for the witness. The invariants reject a lost write, a stale read, and a write that neither a majority
+//! of the disks nor the witness's record protects.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::{RTT, Scenario};
+use crate::episodes::{Schedule, slow_disks};
+use crate::geography::Geography;
+use crate::measures::{Measures, latency};
+use crate::network::MachineIndex;
+use crate::plan::{Fault, MACHINES, Plan, archiving, random_for};
+use crate::run_through;
+use crate::store::StoreBehaviour;
+use crate::witness::{ADDED, ARMED, site, site_loss};
+
+/// By this step, the leader has engaged the witness after a fault at [`ARMED`].
+const ENGAGED: u64 = ARMED + 4_000;
+
+/// A failover is over after this many steps.
+const FAILOVER: u64 = 8_000;
+
+/// Two sites, 50 ms apart, with read leases and local reads. Machine 0 leads.
+fn plan(voters: usize, steps: u64, faults: Schedule) -> Plan {
+    let mut scenario = Scenario::far(voters, &[0, 1], &[0, 1]);
+    scenario.settings.geography = Geography::two_sites(|| RTT / 2 - 2);
+    (scenario.settings.local_reads, scenario.settings.snapshot_log_bytes) = ([true; MACHINES], 24 << 10);
+    let plan = scenario.plan(steps, [vec![(ADDED, Fault::SetWitness(true))], faults].concat());
+    Plan { store: StoreBehaviour { delay: (10, 20), refused: 0, unanswered: 0 }, clients_from: ARMED - 200, ..plan }
+}
+
+fn measure(plan: &Plan) -> Measures {
+    let report = run_through(plan);
+    println!("{report}\nelections: {:?}\nvoters: {:?}", report.measures.elections, report.measures.voters);
+    assert_eq!(report.measures.leader_at(ARMED), Some(0));
+    assert_eq!(report.measures.voters_at(ARMED), Some(plan.settings.founders + 1));
+    report.measures
+}
+
+fn run(voters: usize, steps: u64, faults: Schedule) -> Measures {
+    measure(&plan(voters, steps, faults))
+}
+
+/// The machines that acknowledged a write within these steps.
+fn serving(measures: &Measures, steps: Range<u64>) -> Vec<MachineIndex> {
+    let writes = measures.writes.iter().filter(|write| steps.contains(&write.answered));
+    writes.map(|write| write.place).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+fn cut(at: u64, steps: u64) -> (u64, Fault) {
+    (at, Fault::Partition { side: site(1, MACHINES), steps })
+}
+
+#[test]
+fn one_site_is_lost_and_after_its_return_the_other() {
+    let second = ENGAGED + 4_000;
+    for voters in [2, 4] {
+        let faults = [site_loss(ARMED, 1, voters, ENGAGED - ARMED), site_loss(second, 0, voters, FAILOVER)].concat();
+        let measures = run(voters, second + FAILOVER, faults);
+        assert_eq!(serving(&measures, ARMED + 100..ENGAGED), [0]);
+        assert_eq!(serving(&measures, second + 100..second + FAILOVER), [1]);
+        assert!(latency(&measures.reads, 1, second + 100..second + FAILOVER, 50) < RTT / 2);
+    }
+}
+
+#[test]
+fn the_leaders_site_alone_serves_while_the_link_is_cut() {
+    let healed = ARMED + FAILOVER;
+    for voters in [2, 4] {
+        let measures = run(voters, healed + 3_000, vec![cut(ARMED, FAILOVER)]);
+        assert_eq!((serving(&measures, ARMED + 100..healed), measures.elections_in(ARMED..healed)), (vec![0], 0));
+        assert!(latency(&measures.writes, 0, healed + 2_500..healed + 3_000, 0) >= RTT - 5);
+    }
+}
+
+#[test]
+fn the_other_site_stays_down_until_the_engaged_site_restarts() {
+    let back = ENGAGED + FAILOVER;
+    let faults = [vec![cut(ARMED, 20_000)], site_loss(ENGAGED, 0, 2, FAILOVER)].concat();
+    let measures = run(2, back + 3_000, faults);
+    assert!(serving(&measures, ENGAGED + 100..back).is_empty() && serving(&measures, back..back + 3_000) == [0]);
+}
+
+#[test]
+fn a_site_that_fails_two_seconds_after_its_link_does_not_engage_the_witness() {
+    let faults = [vec![cut(ARMED, FAILOVER)], site_loss(ARMED + 2_000, 0, 2, FAILOVER)].concat();
+    assert_eq!(serving(&run(2, ARMED + FAILOVER, faults), ARMED + 100..ARMED + FAILOVER), [1]);
+}
+
+#[test]
+fn a_healthy_cluster_serves_and_purges_its_log_without_the_store() {
+    let (steps, end) = (7_000, ARMED + 7_000);
+    let faults = (0..2).map(|place| (ARMED, Fault::StoreCut { place, steps }));
+    let snapshots = (1..5).map(|nth| (ARMED + 1_000 * nth, Fault::Snapshot { place: 0 }));
+    let report = run_through(&Plan { clients: 8, ..plan(2, end, faults.chain(snapshots).collect()) });
+    assert!(report.measures.longest_outage(ARMED..end) < 3 * RTT && report.coverage.purges > 0, "{report}");
+}
+
+#[test]
+fn a_leader_that_reaches_the_store_too_late_does_not_engage_it() {
+    let end = ARMED + FAILOVER + 2_000;
+    let faults = vec![cut(ARMED, end), (ARMED, Fault::StoreCut { place: 0, steps: FAILOVER })];
+    assert_eq!(serving(&run(2, end, faults), ARMED + 100..end), [1]);
+}
+
+#[test]
+fn an_engagement_without_a_response_is_not_counted_and_fails_when_it_lands() {
+    let end = ARMED + FAILOVER + 2_000;
+    let faults = vec![cut(ARMED, end), (ARMED, Fault::LateWrites { place: 0, delay: 6_000, steps: end })];
+    assert_eq!(serving(&run(2, end, faults), ARMED + 100..end), [1]);
+}
+
+#[test]
+fn a_late_engagement_does_not_block_the_next_failover() {
+    let (late, lost) = (Fault::LateWrites { place: 0, delay: 6_000, steps: 3_600 }, ENGAGED + 3_000);
+    let faults = [vec![cut(ARMED, 3_400), (ARMED, late)], site_loss(lost, 0, 2, FAILOVER)].concat();
+    assert_eq!(serving(&run(2, lost + FAILOVER, faults), lost + 100..lost + FAILOVER), [1]);
+}
+
+#[test]
+fn a_release_without_a_response_ends_the_engagement_before_it_lands() {
+    let (late, end) = (Fault::LateWrites { place: 0, delay: 2_000, steps: 20_000 }, ENGAGED + 5_000);
+    let faults = vec![cut(ARMED, ENGAGED - ARMED), (ENGAGED, late), cut(ENGAGED + 2_500, end)];
+    assert!(serving(&run(2, end, faults), ENGAGED + 2_600..end).is_empty());
+}
+
+/// Each request takes longer than openraft waits for a vote.
+#[test]
+fn two_sites_without_a_leader_agree_through_a_slow_store() {
+    let (behaviour, end) = (StoreBehaviour { delay: (400, 500), refused: 0, unanswered: 0 }, ARMED + 18_000);
+    let restart = Fault::Kill { place: 0, back_after: 10 };
+    let measures =
+        run(2, end, vec![cut(ARMED, end), (ARMED, restart), (ARMED + 500, Fault::Store { behaviour, steps: end })]);
+    assert_eq!((serving(&measures, ARMED + 100..end).len(), measures.elections_in(ARMED..end)), (1, 1));
+}
+
+#[test]
+fn a_deleted_series_gives_no_site_a_vote() {
+    let end = ENGAGED + FAILOVER;
+    let restart = Fault::Kill { place: 1, back_after: 10 };
+    let measures = run(2, end, vec![cut(ARMED, end), (ENGAGED, Fault::DeleteWitnessObjects), (ENGAGED, restart)]);
+    assert_eq!(serving(&measures, ENGAGED..end), [0]);
+}
+
+#[test]
+fn the_witness_acknowledges_only_what_its_replicas_have_flushed() {
+    for (voters, slow) in [(2, 0), (4, 2)] {
+        let faults = [vec![cut(ARMED, ENGAGED - ARMED)], slow_disks(ENGAGED, [slow], 200, 2_000)].concat();
+        let mut plan = plan(voters, ENGAGED + 2_000, faults);
+        plan.settings.read_leases = false;
+        assert!(serving(&measure(&plan), ENGAGED + 500..ENGAGED + 2_000).contains(&0));
+    }
+}
+
+/// Each half has one replica and one member of the other site. Only the half without the leader reaches the store.
+#[test]
+fn the_witness_confirms_no_read_without_all_of_its_replicas() {
+    let (steps, end) = (6_000, ENGAGED + 6_000);
+    let halves = [Fault::Partition { side: vec![0, 1], steps }, Fault::StoreCut { place: 0, steps }];
+    for is_far in [true, false] {
+        let faults = halves.iter().map(|fault| (ENGAGED, fault.clone())).chain([cut(ARMED, ENGAGED - ARMED)]);
+        let mut plan = Plan { writers: vec![2], ..plan(4, end, faults.collect()) };
+        if !is_far {
+            (plan.settings.timers, plan.settings.geography) = (<_>::default(), Geography::two_sites(|| 0));
+        }
+        assert_eq!(serving(&measure(&plan), ENGAGED + 100..end), [2]);
+    }
+}
+
+#[test]
+fn a_member_that_was_replaced_while_it_was_cut_off_gets_no_vote() {
+    let end = ENGAGED + 14_000;
+    let faults =
+        vec![cut(ARMED, end), (ENGAGED, Fault::Join { place: 2 }), (ENGAGED + 3_000, Fault::Remove { place: 1 })];
+    let measures = run(2, end, faults);
+    assert_eq!((serving(&measures, ENGAGED..end), measures.voters_at(end)), (vec![0], Some(3)));
+    assert_eq!(measures.voters_at(ENGAGED + 3_000), Some(4));
+}
+
+#[test]
+fn a_rolling_restart_stalls_writes_for_less_than_two_seconds() {
+    let restart = |place| Fault::Restart { place, back_after: 2_500 };
+    let measures = run(2, ARMED + 13_000, vec![(ARMED, restart(1)), (ARMED + 7_000, restart(0))]);
+    assert!(measures.longest_outage(ARMED..ARMED + 13_000) < 2_000);
+}
+
+#[test]
+fn a_planned_stop_of_the_leaders_site_stalls_writes_for_less_than_two_seconds() {
+    let stops = [0, 2].map(|place| (ARMED, Fault::Restart { place, back_after: 4_000 }));
+    assert!(run(4, ARMED + 4_000, stops.into()).longest_outage(ARMED..ARMED + 4_000) < 2_000);
+}
+
+#[test]
+fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
+    let end = ARMED + FAILOVER;
+    let plan = plan(2, end, vec![(ARMED, Fault::SlowLink { from: 1, to: 0, delay: 250, steps: end })]);
+    assert!(measure(&Plan { clients_from: end - 1_000, ..plan }).longest_outage(end - 1_000..end) < 3 * RTT);
+}
+
+#[test]
+fn an_engaged_site_without_the_store_keeps_its_leader() {
+    let end = ENGAGED + 3_000;
+    let mut faults = site_loss(ARMED, 1, 4, end);
+    faults.extend([0, 2].map(|place| (ENGAGED, Fault::StoreCut { place, steps: end })));
+    faults.push((ENGAGED + 2_000, Fault::Transfer { to: 2 }));
+    assert!(run(4, end, faults).longest_outage(ENGAGED..end) < 3 * RTT);
+}
+
+#[test]
+fn leadership_moves_within_the_engaged_site() {
+    let end = ENGAGED + 1_500;
+    let measures = run(4, end, [site_loss(ARMED, 1, 4, end), vec![(ENGAGED, Fault::Transfer { to: 2 })]].concat());
+    assert_eq!((measures.leader_at(ENGAGED + 500), serving(&measures, end - 300..end)), (Some(2), vec![0]));
+}
+
+#[test]
+fn a_leader_is_elected_again_if_the_target_of_its_transfer_is_lost() {
+    let end = ARMED + 10_000;
+    let mut plan = plan(2, end, [vec![(ARMED, Fault::Transfer { to: 1 })], site_loss(ARMED + 40, 1, 2, end)].concat());
+    plan.settings.read_leases = false;
+    let measures = measure(&plan);
+    assert_eq!((serving(&measures, ARMED + 200..end), measures.elections_in(ARMED..end)), (vec![0], 1));
+}
+
+#[test]
+fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
+    let lost = ARMED + 2_500;
+    let replace = vec![(ARMED, Fault::DeleteWitnessObjects), (ARMED + 1, Fault::SetWitness(true))];
+    let mut plan = plan(2, lost + FAILOVER, [replace, site_loss(lost, 0, 2, FAILOVER)].concat());
+    plan.settings.archive = Some(archiving(&mut random_for(0, 0)));
+    assert_eq!(serving(&measure(&plan), lost + 100..lost + FAILOVER), [1]);
+}
+
+#[test]
+fn the_invariants_hold_in_random_runs_with_a_witness() {
+    let engagements = [1_007, 1_017].map(|seed| run_through(&crate::witness::plan(seed).unwrap()).measures.engagements);
+    assert_ne!(engagements, [0, 0]);
+}

@@ -102,6 +102,7 @@ struct LogKeeper {
 }
 
 /// One measurement of the disk.
+#[derive(Clone, Copy)]
 struct DiskCheck {
     usage: DiskUsage,
     sizes: DataSizes,
@@ -130,13 +131,14 @@ impl LogKeeper {
         let written = || found + self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
         let (mut written_at_check, mut activity) = (written(), LogActivity { at: clock::now(), written: written() });
         let (mut newest_since, mut was_freeing, mut pressure) = (clock::now(), false, Pressure::None);
+        let mut written_at_newest = covered;
         self.review_snapshots(pressure).await;
         loop {
             ticks.tick().await;
             let written_before = std::mem::replace(&mut written_at_check, written());
             let (newest_position, SnapshotSizes { rewrite: newest_bytes, reserve, data }) = self.newest();
             if newest_position != position {
-                (position, newest_since) = (newest_position, clock::now());
+                (position, newest_since, written_at_newest) = (newest_position, clock::now(), written());
                 covered = written_at_trigger.take().unwrap_or(written_before);
                 self.review_older_snapshots(pressure).await;
             }
@@ -156,26 +158,20 @@ impl LogKeeper {
                 }
                 self.holds.removed(index);
             }
-            if let Some(DiskCheck { usage, sizes, added }) = disk {
-                // If a purge is about to free space, measure once more before reporting a low disk, which rejects
-                // writes.
-                was_freeing = !was_freeing && usage.is_tight() && removable.is_some();
-                if !was_freeing {
-                    self.state.snapshots.disk.set(usage, sizes, added);
-                }
-            }
-            if !was_freeing {
-                self.state.snapshots.disk.first_measurement.cancel();
-            }
+            self.report_disk(disk, removable.is_some(), &mut was_freeing);
             if pressure > Pressure::None {
                 due_bytes = retention::tight_due_bytes(self.snapshot_log_bytes, newest_bytes);
                 self.state.reader().check_for_purged_chunks();
             }
-            let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
-                || self.state.snapshots.corrupt_shared().is_some()
-                || is_short && self.has_compacted_since(is_current);
+            let is_postponed =
+                retention::waits_for_compaction(written().saturating_sub(written_at_newest), due_bytes, pressure)
+                    && self.state.reader().is_removing_versions();
+            let mut due =
+                !is_current && !is_postponed && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
+                    || self.state.snapshots.corrupt_shared().is_some()
+                    || is_short && self.has_compacted_since(is_current);
             let is_check_due = clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL;
-            if (is_check_due || is_short) && self.review_snapshots(pressure).await {
+            if (is_check_due || is_short) && self.review_snapshots(pressure).await && !is_postponed {
                 due = due || self.state.snapshots.newest().is_some_and(|newest| newest.mark_outgrown());
             }
             if is_check_due {
@@ -183,7 +179,8 @@ impl LogKeeper {
                 due = due || self.state.snapshots.newest().is_some_and(|newest| self.is_outgrown(&newest));
                 state_checked_at = clock::now();
             }
-            if !due {
+            // A snapshot may have ended during these checks.
+            if !due || self.newest().0 != position {
                 continue;
             }
             // A snapshot at the same position covers no more log.
@@ -191,6 +188,19 @@ impl LogKeeper {
             if self.raft.trigger().snapshot().await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// If a purge is about to free space, waits for one more measurement, because a low disk rejects writes.
+    fn report_disk(&self, disk: Option<DiskCheck>, is_purging: bool, was_freeing: &mut bool) {
+        if let Some(DiskCheck { usage, sizes, added }) = disk {
+            *was_freeing = !*was_freeing && usage.is_tight() && is_purging;
+            if !*was_freeing {
+                self.state.snapshots.disk.set(usage, sizes, added);
+            }
+        }
+        if !*was_freeing {
+            self.state.snapshots.disk.first_measurement.cancel();
         }
     }
 

@@ -115,6 +115,11 @@ impl StateReader {
         Ok(self.store.engine.size_on_disk()?.saturating_sub(files.values().sum()))
     }
 
+    /// Whether versions of user keys are being removed, and no snapshot, scrub or watch holds that back.
+    pub(crate) fn is_removing_versions(&self) -> bool {
+        self.store.compaction.lock().can_remove_user_versions()
+    }
+
     /// Whether physical compaction has finished, and has removed versions of user keys since the snapshot with the
     /// marker `copy` was taken. Does not wait for the checkpointer.
     pub(crate) fn has_compacted_since(&self, copy: &Applied) -> bool {

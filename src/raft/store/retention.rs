@@ -161,6 +161,12 @@ pub(in crate::raft) fn due_bytes(configured: u64, newest_bytes: u64, me: NodeId)
     bytes.saturating_add(u64::try_from(offset).unwrap_or(0))
 }
 
+/// Whether the next snapshot waits while compaction runs, given the bytes logged since the last one was complete.
+/// Compaction can't remove records that a snapshot has not read, so snapshots without a gap would starve it.
+pub(in crate::raft) fn waits_for_compaction(logged_bytes: u64, due_bytes: u64, pressure: Pressure) -> bool {
+    pressure == Pressure::None && logged_bytes < due_bytes
+}
+
 /// How much log an idle node keeps, given the configured threshold and the size of the newest snapshot.
 pub(in crate::raft) fn idle_bytes_max(configured: u64, newest_bytes: u64) -> u64 {
     newest_bytes.saturating_mul(IDLE_TIMES).max(configured / SMALL_DIVISOR)
@@ -226,6 +232,12 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1024 * 1024;
+
+    #[test]
+    fn a_snapshot_waits_for_compaction_until_the_log_has_grown_by_its_threshold_or_space_is_tight() {
+        let cases = [(MIB - 1, Pressure::None), (MIB, Pressure::None), (0, Pressure::Tight)];
+        assert_eq!(cases.map(|(logged, pressure)| waits_for_compaction(logged, MIB, pressure)), [true, false, false]);
+    }
 
     const VIEW: LogView<'static> = LogView {
         purged: Some(1_000_000),

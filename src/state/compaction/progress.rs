@@ -191,6 +191,10 @@ impl CompactionState {
         self.removals[0].due(Revision::new(u64::MAX)).is_some()
     }
 
+    pub(super) fn can_remove_user_versions(&self) -> bool {
+        self.removals[0].due(self.oldest_held_revision(0)).is_some()
+    }
+
     /// Whether there is something to remove, now or once no reader needs it.
     pub(super) fn is_behind(&self) -> bool {
         self.removals.iter().any(|removal| removal.due(Revision::new(u64::MAX)).is_some())

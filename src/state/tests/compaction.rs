@@ -138,6 +138,19 @@ fn compaction_removes_no_version_that_a_reader_or_a_snapshot_may_need() {
 }
 
 #[test]
+fn compaction_counts_as_running_only_while_it_can_make_progress() {
+    let mut harness = history();
+    harness.done(compact(9));
+    harness.checkpoint().unwrap();
+    let (reader, copy) = (harness.machine.reader(), harness.machine.pin());
+    assert!(!reader.is_removing_versions());
+    drop(copy);
+    assert!(reader.is_removing_versions());
+    harness.compact().unwrap();
+    assert!(!reader.is_removing_versions());
+}
+
+#[test]
 fn compaction_removes_only_records_that_a_snapshot_in_progress_has_already_read() {
     for read_count in 0..=9 {
         let mut harness = history();

@@ -5,6 +5,7 @@ mod local_reads;
 mod mirrors;
 mod no_majority;
 mod shared_snapshots;
+mod witness;
 
 use std::fs;
 use std::ops::Bound::Unbounded;

@@ -40,6 +40,7 @@ scenes! {
     "runbooks" => the_runbooks_diagnose_and_repair_failures,
     "security" => certificates_users_and_the_audit_log_are_turned_on,
     "syncs" => a_mirror_replicates_switches_over_and_fails_over,
+    "topology" => two_sites_fail_over_with_a_witness_before_and_after_a_restore,
 }
 
 /// Blocks that no test runs: the page, words that identify the block, and what running it would need.

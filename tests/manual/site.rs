@@ -48,7 +48,10 @@ const NAMES: &[(&str, &str)] = &[
     ("/var/lib/", "${DISK}/lib/"),
     ("/etc/", "${DISK}/config/"),
     ("s3://bucket/prefix", "file://${SITE}/bucket"),
+    ("s3://example-witness/prod", "file://${SITE}/bucket/first"),
+    ("s3://other-bucket/prod", "file://${SITE}/bucket/second"),
     // The S3 bucket is replaced by a local folder, which takes no region option.
+    (" --store-option region=eu-west-1", ""),
     (" options.aws_region=eu-central-1", ""),
     ("age1...", "${RECIPIENT}"),
     ("URL,URL,URL", "${QUORATE_ENDPOINT}"),

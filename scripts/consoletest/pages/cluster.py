@@ -78,6 +78,7 @@ def a_witness_is_on_standby_then_engaged_and_excludes_the_other_site(console: Co
         expect(verdict(page)).to_contain_text("new writes may be stored only on w1")
         expect(zone(page, "dublin")).to_contain_text("Needed")
         expect(page.locator(".alarm").filter(has_text="witness_engaged")).to_be_visible()
+        expect(page.locator(".witness")).to_contain_text("Votes only for w1")
 
         lab.stop("w1")
         lab.relaunch("w2")

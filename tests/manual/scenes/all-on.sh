@@ -231,6 +231,18 @@ resume_syncs
 check restored 1 2
 printed recovery 'quorate backup status'
 
+# With a witness, one of the two serves alone.
+mkdir witness
+answers 403 "$BILLING" POST /v1/cluster/witness "{\"url\": \"file://$SITE/witness\"}"
+eventually quorate member add --witness "$SITE/witness"
+systemctl kill quorate
+at 1
+eventually says witness_engaged alarms
+check engaged 1
+at 2
+systemctl start quorate
+eventually says 'on standby' quorate member list
+
 # Switchover, while the source has a lock and a key with a TTL.
 at 11
 answers 201 "$QUORATE_TOKEN" POST /v1/leases '{"id": 88, "ttl_seconds": 3600}'

@@ -222,6 +222,20 @@ fn a_leader_is_elected_again_if_the_target_of_its_transfer_is_lost() {
     assert_eq!((serving(&measures, ARMED + 200..end), measures.elections_in(ARMED..end)), (vec![0], 1));
 }
 
+/// The first engagement is never released, because no member reaches the store while the link is up.
+#[test]
+fn a_new_leader_does_not_count_the_engagement_of_its_predecessor() {
+    let (second, end) = (ENGAGED + 4_000, ENGAGED + 9_000);
+    let faults = vec![
+        cut(ARMED, ENGAGED - ARMED),
+        (ENGAGED, Fault::StoreCut { place: 0, steps: end }),
+        (ENGAGED, Fault::StoreCut { place: 1, steps: 5_000 }),
+        (ENGAGED + 3_000, Fault::Transfer { to: 1 }),
+        cut(second, end),
+    ];
+    assert_eq!(serving(&run(2, end, faults), second + 100..end), [1]);
+}
+
 #[test]
 fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
     let lost = ARMED + 2_500;

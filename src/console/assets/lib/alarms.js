@@ -85,7 +85,7 @@ function describe(alarm) {
   const [runbook, titles] = Object.entries(RUNBOOKS).find(([, titles]) => Object.hasOwn(titles, alarm.name)) ?? [];
   // A newer member may raise an alarm that this version does not know.
   const headline = titles?.[alarm.name] ?? sentence(alarm.name.replaceAll("_", " ")).slice(0, -1);
-  const title = ["", "cluster"].includes(alarm.subject) ? headline : `${headline}: ${alarm.subject}`;
+  const title = ["", "cluster", "witness"].includes(alarm.subject) ? headline : `${headline}: ${alarm.subject}`;
   return { ...alarm, title, runbook: runbook ?? null, isCritical: CRITICAL.has(alarm.name), nodes: [alarm.node] };
 }
 

@@ -27,7 +27,7 @@
  * @property {Member[]} members
  * @property {Quorum} quorum
  * @property {Zone[]} zones
- * @property {{ engaged: boolean, replicas: number[], unreachable_from: number[] }} [witness]
+ * @property {{ url: string | null, engaged: boolean, replicas: number[], unreachable_from: number[] }} [witness]
  */
 /**
  * @typedef {object} Alarm

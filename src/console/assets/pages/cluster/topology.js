@@ -1,7 +1,7 @@
 // A diagram of the members by data centre, with the leader's on top. Links show round-trip time and replication lag.
 
 import { h, svg } from "../../lib/dom.js";
-import { count, latency } from "../../lib/format.js";
+import { count, latency, list } from "../../lib/format.js";
 import { hasLeader } from "../../lib/verdict.js";
 import { badge, dot } from "../../ui/controls.js";
 import { card } from "../../ui/layout.js";
@@ -117,6 +117,25 @@ function box(group, cluster) {
   );
 }
 
+/** @param {Cluster} cluster */
+function witnessBox({ witness, members }) {
+  if (!witness) return null;
+  /** @param {number[]} ids */
+  const names = (ids) => list(members.filter(({ id }) => ids.includes(id)).map(({ name }) => name));
+  const isUnreachable = witness.unreachable_from.length > 0;
+  const standby = isUnreachable ? badge("Unreachable", "warn") : badge("On standby", "ok");
+  return h(
+    "div.zone.witness",
+    h("div.zone-name", h("h3", "Witness"), witness.engaged ? badge("Engaged", "warn") : standby),
+    h(
+      "ul.small",
+      witness.url && h("li", h("span.truncate", { title: witness.url }, witness.url)),
+      witness.engaged && h("li", `Votes only for ${names(witness.replicas)}`),
+      isUnreachable && h("li.text-warn", `Unreachable from ${names(witness.unreachable_from)}`),
+    ),
+  );
+}
+
 /**
  * The lines from the group on top to the row below, with their labels.
  * @param {LinkState[]} states
@@ -166,6 +185,7 @@ export function topologyCard(cluster, status, series) {
       { "data-spokes": spokes.length > 4 ? "many" : spokes.length },
       box(hub, cluster),
       spokes.length > 0 && [band(states), h("div.spokes", row)],
+      witnessBox(cluster),
     ),
   );
 }

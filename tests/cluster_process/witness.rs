@@ -83,7 +83,7 @@ async fn a_lost_site_is_replaced_while_the_other_serves_and_archives() {
     until(&cluster.nodes[0], &format!("backup add main {archive}"), "main").await;
     cluster.nodes[1].kill();
     reaches(&cluster.nodes[0], "quorate_witness_engaged", 1.0).await;
-    until(&cluster.nodes[0], "put kept yes --offsite --output json", "\"revision\"").await;
+    until(&cluster.nodes[0], "put kept yes --offsite --output json", "\"mod_revision\"").await;
     cluster.nodes[1] = cluster.later("n3", &["--replaces", "n2"]);
     cluster.nodes[1].settings.flags[1] = "west".into();
     cluster.nodes[1].start();

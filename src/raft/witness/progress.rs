@@ -78,7 +78,7 @@ impl ProgressTracker {
         let has_committed = std::mem::replace(&mut self.committed, sample.committed) != sample.committed;
         count(&mut self.redundant, is_redundant);
         count(&mut self.degraded, !is_redundant);
-        count(&mut self.silent, !has_committed && !is_quorum(sample.responding.keys().copied().collect()));
+        count(&mut self.silent, !is_quorum(sample.responding.keys().copied().collect()));
         count(&mut self.stalled, !is_redundant && !has_committed);
         count(&mut self.outdated, sample.counted != replicas);
 
@@ -93,10 +93,13 @@ impl ProgressTracker {
         if replicas.is_empty() || !is_quorum(&replicas | &[sample.witness].into()) {
             return Decision::NoQuorum;
         }
+        // A single commit must not restart the wait. Over a slow link, each new leader commits once and is then deposed.
+        let is_lost =
+            self.silent + timers.failover_silence() >= engage_after(timers) && self.stalled >= timers.election_max;
         let is_due = if sample.counted.is_empty() {
             sample.is_urgent
                 || !is_quorum(voters(sample.membership).into_iter().map(|(id, _)| id).collect())
-                || self.silent + timers.failover_silence() >= engage_after(timers)
+                || is_lost
                 // The other site responds but stores nothing, as with a disk that hangs.
                 || self.stalled >= ask_after(timers)
         } else {

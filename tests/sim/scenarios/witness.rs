@@ -194,7 +194,12 @@ fn a_planned_stop_of_the_leaders_site_stalls_writes_for_less_than_two_seconds() 
 fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
     let end = ARMED + FAILOVER;
     let plan = plan(2, end, vec![(ARMED, Fault::SlowLink { from: 1, to: 0, delay: 250, steps: end })]);
-    assert!(measure(&Plan { clients_from: end - 1_000, ..plan }).longest_outage(end - 1_000..end) < 3 * RTT);
+    let mut plan = Plan { clients_from: end - 1_000, ..plan };
+    // A reader beyond the link still gets grants, so each write waits one round trip for it.
+    for (has_readers, delay) in [(false, 0), (true, 250)] {
+        plan.settings.local_reads = [has_readers; MACHINES];
+        assert!(measure(&plan).longest_outage(end - 1_000..end) < delay + 3 * RTT);
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::output::Format;
 use super::{Failure, next_steps};
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::node::{NewCluster, RecoverOptions, RecoverySource, Survivor};
-use crate::raft::LogConfig;
+use crate::raft::{LogConfig, WitnessLocation};
 use crate::types::{ClusterId, LogPosition, Member, NodeId};
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
@@ -320,13 +320,13 @@ fn consequences(survivor: &Survivor) -> String {
         ),
         (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
     });
-    if survivor.cut_off().any(|(_, member, _)| member.is_witness()) {
-        lines.push(
-            "Witness: delete this cluster's folder witness-CLUSTER-… from its store, or the other site serves as a \
-                    second cluster if it starts again. The new cluster has no witness."
-                .to_owned(),
-        );
-    }
+    let witness = survivor.cut_off().find_map(|(_, member, _)| WitnessLocation::from_member(member));
+    lines.extend(witness.map(|WitnessLocation { url, folder, .. }| {
+        format!(
+            "Witness: the other site can serve as a second cluster. Make sure that its members are stopped, not paused or \
+             cut off. Then delete {url}/{folder}, so that they can't be elected. The new cluster has no witness."
+        )
+    }));
     let others = survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).count();
     if others > 0 {
         lines.push(format!("Cut off: {others} members. The new cluster rejects their data."));

@@ -11,6 +11,7 @@ pub(super) fn describe(ClusterOverview { cluster, zones, witness }: &ClusterOver
     };
     let names = |ids: &[u64]| ids.iter().map(name).collect::<Vec<_>>().join(", ");
     let mut facts = vec![match witness.engaged {
+        _ if witness.stale => "unknown, so the other site may have acknowledged writes alone".to_owned(),
         true => format!("engaged, so writes may be stored only on {}", names(&witness.replicas)),
         false => "on standby".to_owned(),
     }];

@@ -16,37 +16,76 @@ use crate::transport::BoxFuture;
 
 const OBJECT_BYTES_MAX: usize = 16 * 1024;
 
+/// The most blocking calls at a time for one URL. A call to a hanging mount keeps its thread after its timeout.
+const BLOCKING_CALLS_MAX: usize = 8;
+
 pub(super) struct StoreOpener {
     parser: DeclarationParser,
     stores: StoreProvider,
-    /// One permit for each URL, so that a hanging mount blocks one thread and not one per attempt.
-    openings: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    permits: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
 impl StoreOpener {
     pub(super) fn new(config: &ArchiveConfig) -> Self {
-        Self { parser: config.declare.clone(), stores: config.stores.clone(), openings: <_>::default() }
+        Self { parser: config.declare.clone(), stores: config.stores.clone(), permits: <_>::default() }
     }
 
     fn permits(&self, url: &str) -> Arc<Semaphore> {
-        let mut openings = self.openings.lock();
-        openings.retain(|_, permits| Arc::strong_count(permits) > 1);
-        openings.entry(url.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(1))).clone()
+        let mut by_url = self.permits.lock();
+        by_url.retain(|_, permits| Arc::strong_count(permits) > 1);
+        by_url.entry(url.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(BLOCKING_CALLS_MAX))).clone()
     }
+}
+
+/// Holds a permit until `work` has ended, even if the caller stops waiting.
+async fn blocking<T: Send + 'static>(
+    permits: &Arc<Semaphore>,
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    let call = host::blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    call.await.map_err(|error| error.to_string())?
 }
 
 impl WitnessStores for StoreOpener {
     fn open<'a>(&'a self, location: &'a WitnessLocation) -> BoxFuture<'a, Result<Arc<dyn WitnessStore>, String>> {
         Box::pin(async move {
             let mut settings = (self.parser.read)(&location.declaration, &self.parser.allow)?;
-            let (permit, stores) = (self.permits(&location.url).acquire_owned().await, self.stores.clone());
-            let opening = host::blocking(move || {
-                let _permit = permit;
+            let (permits, stores) = (self.permits(&location.url), self.stores.clone());
+            let opening = blocking(&permits, move || {
                 settings.options.extend(settings.credentials.resolve()?);
                 stores.open_existing(&settings.url, &settings.options).map_err(|error| error.to_string())
             });
-            Ok(Arc::new(opening.await.map_err(|error| error.to_string())??) as _)
+            let store: Arc<dyn WitnessStore> = Arc::new(opening.await?);
+            Ok(if location.url.starts_with("file:") { Arc::new(SharedDirectory { store, permits }) } else { store })
         })
+    }
+}
+
+/// Keeps a hanging mount from using up the blocking threads that the log and the state need.
+struct SharedDirectory {
+    store: Arc<dyn WitnessStore>,
+    permits: Arc<Semaphore>,
+}
+
+/// Returns only when the request's file operations have ended, because dropping a runtime waits for its threads.
+fn run_to_end<T>(request: BoxFuture<'_, Result<T, String>>) -> Result<T, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.map_err(|error| error.to_string())?.block_on(request)
+}
+
+impl WitnessStore for SharedDirectory {
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
+        let (store, name) = (Arc::clone(&self.store), name.to_owned());
+        Box::pin(blocking(&self.permits, move || run_to_end(store.get(&name))))
+    }
+
+    fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<bool, String>> {
+        let (store, name) = (Arc::clone(&self.store), name.to_owned());
+        Box::pin(blocking(&self.permits, move || run_to_end(store.create(&name, content))))
     }
 }
 
@@ -67,5 +106,26 @@ impl WitnessStore for Repository {
                 result => result.map(|()| true).map_err(|error| error.to_string()),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::backup::target::open_existing;
+
+    #[tokio::test]
+    async fn an_abandoned_read_of_a_hanging_directory_keeps_its_permit_until_it_ends() {
+        let folder = tempfile::tempdir().unwrap();
+        let fifo = folder.path().join("hangs");
+        assert!(std::process::Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+        let store = Arc::new(open_existing(folder.path().to_str().unwrap(), &BTreeMap::new()).unwrap());
+        let directory = SharedDirectory { store, permits: Arc::new(Semaphore::new(1)) };
+        assert_eq!(directory.get("hangs").now_or_never(), None);
+        let free = directory.permits.available_permits();
+        std::fs::write(fifo, "").unwrap();
+        assert_eq!((free, directory.get("missing").await), (0, Ok(None)));
     }
 }

@@ -41,6 +41,8 @@ pub struct WitnessInfo {
     pub url: Option<String>,
     /// Whether writes may be stored only on `replicas`.
     pub engaged: bool,
+    /// Whether `engaged` and `replicas` may be outdated, because neither a quorum nor the store responds.
+    pub stale: bool,
     /// While it is engaged, the ids of the members that have all acknowledged writes.
     pub replicas: Vec<u64>,
     /// The ids of the responding voters that can't use its store.

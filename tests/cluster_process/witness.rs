@@ -104,6 +104,10 @@ async fn a_site_that_lacks_writes_stays_down_and_is_recovered_without_the_witnes
     until(node, "doctor", "can't be elected, because acknowledged writes may be stored only on n1").await;
     reaches(node, "quorate_raft_has_quorum", 0.0).await;
     node.terminate().await;
+    fs::remove_dir_all(cluster.dir.path().join("witness")).unwrap();
+    node.start();
+    until(node, "doctor", "unknown, so the other site may have acknowledged writes alone").await;
+    node.terminate().await;
     quorate(node, "", "recover --data-dir n2 --as-new-cluster --yes").unwrap();
     node.start();
     node.ready().await;
@@ -118,9 +122,11 @@ async fn a_witness_is_checked_replaced_after_its_loss_and_removed() {
     until(node, &format!("{first}/unmounted"), "there is no such folder").await;
     until(node, &format!("{first} --credentials-file /credentials"), "backup_declare_allow").await;
     assert_eq!(files(&folder(&cluster, "first")), [] as [PathBuf; 0]);
-    for _ in 0..2 {
-        until(node, &first, "is a voter").await;
+    until(node, &format!("{first} --replaces typo"), "typo is not the witness").await;
+    for end in ["", "", "/"] {
+        until(node, &format!("{first}{end}"), "is a voter").await;
     }
+    until(node, "member remove n2 --dry-run --output json", "can't restart without the witness's store").await;
     until(node, &second, "is the witness already").await;
 
     fs::rename(folder(&cluster, "first"), cluster.dir.path().join("moved")).unwrap();

@@ -11,6 +11,9 @@ use crate::wire::{AddWitnessRequest, ClusterOverview, ClusterReply, MemberRole, 
 impl AddWitnessRequest {
     pub(crate) fn into_change(self) -> Change {
         let Self { url, options, credentials_file, replaces } = self;
+        // A repeated request is recognized by its declaration.
+        let url =
+            url.strip_suffix('/').filter(|rest| !rest.ends_with('/') && !rest.is_empty()).unwrap_or(&url).to_owned();
         let declaration =
             json!({"name": "witness", "url": url, "options": options, "credentials_file": credentials_file});
         Change::add_witness(url, declaration.to_string(), replaces.map(NodeId::new))
@@ -39,6 +42,7 @@ impl ClusterOverview {
             id: witness.id.get(),
             url: Some(witness.url.clone()).filter(|url| !url.is_empty()),
             engaged: !replicas.is_empty(),
+            stale: reachable < needed && !witness.is_readable(),
             replicas: replicas.into_iter().map(NodeId::get).collect(),
             unreachable_from: reachable_outside(None).into_iter().filter(has_error).map(NodeId::get).collect(),
         };

@@ -236,7 +236,10 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     let needed = majority(count);
     if count > 0 && count.is_multiple_of(2) {
         let text = match count {
-            2 => "2 voters tolerate no failure; use one or three".to_owned(),
+            _ if has_witness => {
+                "a witness is for 2 or 4 voters; add a voter, or run 'quorate member remove witness'".to_owned()
+            }
+            2 => "2 voters tolerate no failure; use one or three, or add a witness".to_owned(),
             _ => format!(
                 "{count} voters tolerate the loss of {}, no more than {} voters would; add a voter, or make one a learner",
                 count - needed,

@@ -174,6 +174,7 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
         };
     }
     let missing = view.roster.members.keys().filter(|id| !view.reachable.contains(id)).map(|id| view.name(*id));
+    let missing = missing.collect::<Vec<_>>().join(", ");
     Cause {
         name: "quorum_lost",
         since: Some(since),
@@ -181,7 +182,7 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
             "this node accepts no writes, and serves stale reads only if authentication is disabled: {}. It gets no \
              response from {}",
             view.votes(),
-            missing.collect::<Vec<_>>().join(", ")
+            if missing.is_empty() { "the witness" } else { &missing }
         ),
         action: "start the missing members, or repair the network to them; run 'quorate recover' only if a majority \
          of the disks is permanently lost. To save this node's data, stop it and copy its data directory",

@@ -64,7 +64,13 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
     let (detail, action) = if has_leader || report.replicas.contains(&raft.id()) {
         (
             format!("new writes may be stored only on {names}; if that site fails, there is no failover"),
-            "start the other members, repair the link to them, or replace them; redundancy then returns by itself",
+            if members.keys().all(|id| report.replicas.contains(id)) {
+                "add members in the other site, or run 'quorate member remove witness'"
+            } else if report.error.is_some() {
+                "repair or replace the witness, and bring back any member that is down; redundancy needs both"
+            } else {
+                "start the other members, repair the link to them, or replace them; redundancy then returns by itself"
+            },
         )
     } else {
         (

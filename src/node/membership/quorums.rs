@@ -66,7 +66,13 @@ impl Quorums {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let Self { voters, needed, reachable, zones } = self;
-        if voters % 2 == 0 {
+        let has_witness = zones.iter().map(|zone| zone.voters).sum::<u64>() < *voters;
+        if has_witness && *voters == 2 {
+            let advice = "add a voter, or run 'quorate member remove witness'";
+            warnings.push(format!("the only voter can't restart without the witness's store: {advice}"));
+        } else if has_witness && voters % 2 == 0 {
+            warnings.push("a witness is for 2 or 4 voters: add a voter, or run 'quorate member remove witness'".into());
+        } else if voters % 2 == 0 {
             warnings.push(format!(
                 "{voters} voters survive no more failures than {} would: an odd number is better",
                 voters - 1
@@ -81,6 +87,10 @@ impl Quorums {
             for zone in named.filter(|zone| !zone.may_fail) {
                 warnings.push(format!("without {}, the other data centres have no quorum", zone.zone));
             }
+        } else if has_witness && *voters > 2 {
+            warnings.push(
+                "the voters are not in two zones, so the status can't show which site can fail: set --zone".into(),
+            );
         }
         warnings
     }

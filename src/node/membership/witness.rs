@@ -24,6 +24,10 @@ fn conflict(why: impl std::fmt::Display) -> MemberError {
     MemberError::Conflict(format!("{why}; nothing was changed"))
 }
 
+fn invalid_url(error: impl std::fmt::Display) -> MemberError {
+    conflict(format!("a witness takes the same URLs as a backup target: {error}"))
+}
+
 impl Membership {
     /// Checked before a request is forwarded too, because an older leader would take it for a node.
     pub(super) fn check_witness_level(&self) -> Result<(), MemberError> {
@@ -42,7 +46,7 @@ impl Membership {
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
         self.check_witness_level()?;
-        let (raft, url) = (self.raft(), address::parse(&new.peer_addr).map_err(conflict)?.into());
+        let (raft, url) = (self.raft(), address::parse(&new.peer_addr).map_err(invalid_url)?.into());
         let folder = format!("witness-{}-{:016x}", self.peers.cluster, host::random());
         let location = WitnessLocation { url, declaration: new.client_url.clone().unwrap_or_default(), folder };
         let mut reachable = self.reachable(roster, &Plan::unchanged(roster));
@@ -52,8 +56,8 @@ impl Membership {
             Some((id, current)) if current.declaration == location.declaration => {
                 return Ok(outcome_of(roster, &Plan::unchanged(roster), Some(id), &reachable));
             }
-            Some((id, WitnessLocation { url, .. })) => {
-                return Err(conflict(format!("{url} is the witness already; to replace it, add '--replaces {id}'")));
+            Some((_, WitnessLocation { url, .. })) => {
+                return Err(conflict(format!("{url} is the witness already; to replace it, add '--replaces witness'")));
             }
             None => {}
         }

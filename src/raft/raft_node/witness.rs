@@ -35,6 +35,11 @@ impl WitnessStatus {
         newest.map(|report| report.replicas.clone()).unwrap_or_default()
     }
 
+    /// Whether any of the members can read the store.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.reports.values().any(WitnessReport::is_reachable)
+    }
+
     /// Whether these voters can count on the witness for a quorum. Any of them may have to write to the store.
     pub(crate) fn supports(&self, voters: &BTreeSet<NodeId>) -> bool {
         let is_counted = self.reports.values().any(|report| report.is_counted);

@@ -25,7 +25,7 @@ const NEARLY_FULL_DIVISOR: usize = 8;
 
 /// The pause for each byte, for each percent by which garbage collection lags. Each [`GARBAGE_STEP_PERCENT`] of
 /// lag adds as much again, so that a slow collector is matched before the files have grown much. At 100 %, that admits
-/// 2 MB a second.
+/// 2 MB a second, unless [`USUAL_PAUSE_MAX`] cuts the pause short.
 const GARBAGE_PAUSE: Duration = Duration::from_nanos(1);
 const GARBAGE_STEP_PERCENT: u32 = 25;
 

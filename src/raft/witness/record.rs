@@ -24,11 +24,16 @@ impl WitnessLocation {
         Member { name: Member::WITNESS_NAME.to_owned(), client_url, ..Member::default() }
     }
 
+    /// `None` for a member that stores data.
+    pub(crate) fn from_member(member: &Member) -> Option<Self> {
+        member.is_witness().then(|| serde_json::from_str(&member.client_url).ok())?
+    }
+
     /// The witness that votes in this membership.
     pub(in crate::raft) fn of(membership: &StoredMembership) -> Option<(NodeId, Self)> {
         let mut nodes = membership.membership().nodes();
         let (id, member) = nodes.find(|(id, member)| member.is_witness() && is_voter(membership, **id))?;
-        Some((*id, serde_json::from_str(&member.client_url).ok()?))
+        Some((*id, Self::from_member(member)?))
     }
 }
 

@@ -27,7 +27,15 @@
  * @property {Member[]} members
  * @property {Quorum} quorum
  * @property {Zone[]} zones
- * @property {{ url: string | null, engaged: boolean, replicas: number[], unreachable_from: number[] }} [witness]
+ * @property {Witness} [witness]
+ */
+/**
+ * @typedef {object} Witness
+ * @property {string | null} url
+ * @property {boolean} engaged
+ * @property {boolean} stale
+ * @property {number[]} replicas
+ * @property {number[]} unreachable_from
  */
 /**
  * @typedef {object} Alarm

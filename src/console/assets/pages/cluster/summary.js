@@ -14,6 +14,7 @@ import { highest, latest, READS, total, WRITES } from "./series.js";
 /** @param {Cluster} cluster */
 function witnessNote({ witness }) {
   if (!witness) return "";
+  if (witness.stale) return "; witness unknown";
   return `; witness ${witness.engaged ? "engaged" : witness.unreachable_from.length ? "unreachable" : "on standby"}`;
 }
 

@@ -124,13 +124,16 @@ function witnessBox({ witness, members }) {
   const names = (ids) => list(members.filter(({ id }) => ids.includes(id)).map(({ name }) => name));
   const isUnreachable = witness.unreachable_from.length > 0;
   const standby = isUnreachable ? badge("Unreachable", "warn") : badge("On standby", "ok");
+  const known = witness.engaged ? badge("Engaged", "warn") : standby;
   return h(
     "div.zone.witness",
-    h("div.zone-name", h("h3", "Witness"), witness.engaged ? badge("Engaged", "warn") : standby),
+    h("div.zone-name", h("h3", "Witness"), witness.stale ? badge("Unknown", "bad") : known),
     h(
       "ul.small",
       witness.url && h("li", h("span.truncate", { title: witness.url }, witness.url)),
-      witness.engaged && h("li", `Votes only for ${names(witness.replicas)}`),
+      witness.stale
+        ? h("li", "The other site may have acknowledged writes alone")
+        : witness.engaged && h("li", `Votes only for ${names(witness.replicas)}`),
       isUnreachable && h("li.text-warn", `Unreachable from ${names(witness.unreachable_from)}`),
     ),
   );

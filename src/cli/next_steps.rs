@@ -54,6 +54,8 @@ pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String])
         url => format!(" --endpoint {}", quoted(url)),
     };
     let key = if encryption::keyring_of(data_dir).is_some() { ", and the same --encryption-key-from" } else { "" };
+    // A snapshot file does not say which member it came from.
+    let others: Vec<&str> = others.iter().filter(|other| *other != name).map(String::as_str).collect();
     let others = if others.is_empty() { "each other node".to_owned() } else { others.join(", ") };
     let mut lines = vec![
         format!(

@@ -232,8 +232,7 @@ fn fields(survivor: &Survivor) -> Vec<Field> {
             ("lost_end_offset", json!(lost.map(|end| end.offset))),
         ]);
     }
-    let others: Vec<Value> =
-        survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).map(member_json).collect();
+    let others: Vec<Value> = survivor.cut_off().map(member_json).collect();
     fields.push(("cut_off", Value::Array(others)));
     fields
 }
@@ -320,14 +319,13 @@ fn consequences(survivor: &Survivor) -> String {
         ),
         (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
     });
-    let witness = survivor.cut_off().find_map(|(_, member, _)| WitnessLocation::from_member(member));
-    lines.extend(witness.map(|WitnessLocation { url, folder, .. }| {
+    lines.extend(survivor.witness().map(|WitnessLocation { url, folder, .. }| {
         format!(
             "Witness: the other site can serve as a second cluster. Make sure that its members are stopped, not paused or \
              cut off. Then delete {url}/{folder}, so that they can't be elected. The new cluster has no witness."
         )
     }));
-    let others = survivor.cut_off().filter(|(_, member, _)| !member.is_witness()).count();
+    let others = survivor.cut_off().count();
     if others > 0 {
         lines.push(format!("Cut off: {others} members. The new cluster rejects their data."));
     }

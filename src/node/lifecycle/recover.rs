@@ -14,7 +14,7 @@ use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Swap};
 use crate::node::verify;
-use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey};
+use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey, WitnessLocation};
 use crate::state::Level;
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
 
@@ -221,14 +221,19 @@ impl Survivor {
     /// The old members that are not part of the new cluster.
     pub fn cut_off(&self) -> impl Iterator<Item = &(NodeId, Member, bool)> {
         let me = self.identity.as_ref().map(|identity| identity.id);
-        self.survey.members.iter().filter(move |(id, ..)| Some(*id) != me)
+        self.survey.members.iter().filter(move |(id, member, _)| Some(*id) != me && !member.is_witness())
+    }
+
+    /// The witness of the old cluster.
+    pub(crate) fn witness(&self) -> Option<WitnessLocation> {
+        self.survey.members.iter().find_map(|(_, member, _)| WitnessLocation::from_member(member))
     }
 
     /// Whether the survivor is a quorum by itself: it is the only voter, and its log is intact.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let votes = self.member().is_some_and(|(.., voter)| *voter);
-        votes && self.survey.lost_end.is_none() && !self.cut_off().any(|(.., voter)| *voter)
+        votes && self.survey.lost_end.is_none() && !self.cut_off().any(|(.., voter)| *voter) && self.witness().is_none()
     }
 
     /// Checks the preconditions of a recovery, without changing anything.

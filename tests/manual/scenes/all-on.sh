@@ -238,9 +238,16 @@ eventually quorate member add --witness "$SITE/witness"
 systemctl kill quorate
 at 1
 eventually says witness_engaged alarms
-check engaged 1
+STEPS+=(engaged)
+eventually answers '20[01]' "$BILLING" PUT '/v1/kv/app/steps/engaged?durability=offsite' telltale-engaged
+check_permissions
+check_leases
+eventually quorate put orders/engaged paid
+(at 11 && eventually quorate put shop/engaged engaged)
+check_syncs engaged 1
 at 2
 systemctl start quorate
+ready
 eventually says 'on standby' quorate member list
 
 # Switchover, while the source has a lock and a key with a TTL.

@@ -10,7 +10,7 @@ site() {
 }
 redundant() { eventually says 'on standby; east or west can fail' quorate member list; }
 reads_locally() {
-    says "^$2\$" quorate get "$1" && says '^quorate_raft_local_reads_total [1-9]' curl -fsS "$QUORATE_ENDPOINT/metrics"
+    says "^$2\$" quorate get "$1" && curl -fsS "$QUORATE_ENDPOINT/metrics" | grep '^quorate_raft_local_reads_total [1-9]'
 }
 
 for n in 2 1; do site $n --initial-cluster n1=n1.example:7481,n2=n2.example:7481; done
@@ -29,7 +29,7 @@ says 'stored only on n2' quorate member list
 systemctl kill quorate
 
 for n in 2 1; do on $n && rm -r /var/lib/quorate; done
-quorate restore --from blue.snapshot --data-dir /var/lib/quorate --name n1 --peer-addr n1.example:7481 --yes
+says 'Join n2 with' quorate restore --from blue.snapshot --data-dir /var/lib/quorate --name n1 --peer-addr n1.example:7481 --yes
 site 1
 ready
 lacks witness quorate member list

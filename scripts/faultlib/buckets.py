@@ -33,8 +33,8 @@ def start_stub(bench: Bench, *flags: str) -> int:
 
 def start_seaweedfs(bench: Bench) -> int:
     """Returns the S3 port."""
-    if not (weed := shutil.which("weed")):
-        raise Skip("needs weed on PATH (conda-forge's seaweedfs)")
+    if not (weed := shutil.which("weed")) or not shutil.which("curl"):
+        raise Skip("needs curl, and weed on PATH (conda-forge's seaweedfs)")
     processes = bench.stack.enter_context(Processes(bench.folder / "store"))
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
@@ -45,6 +45,11 @@ def start_seaweedfs(bench: Bench) -> int:
     processes.wait_ready(f"http://{LOOPBACK}:{ports['s3.port']}/healthz", lambda _: True, START_SECONDS_MAX)
     shell = [weed, "shell", f"-master={LOOPBACK}:{ports['master.port']}.{ports['master.port.grpc']}"]
     subprocess.run(shell, input=f"s3.bucket.create -name {BUCKET}\n", text=True, check=True, timeout=START_SECONDS_MAX, capture_output=True)
+    # On a new server, one of the first writes waits about 20 s for more volumes.
+    put = ["curl", "-fsS", "--noproxy", "*", "-X", "PUT", "-d", "first", "-H", "If-None-Match: *", "-H", "Content-Type: text/plain"]
+    put += ["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
+    put += ["-u", "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**CREDENTIALS)]
+    subprocess.run([*put, f"http://{LOOPBACK}:{ports['s3.port']}/{BUCKET}/first-[1-20]"], check=True, timeout=START_SECONDS_MAX)
     return ports["s3.port"]
 
 

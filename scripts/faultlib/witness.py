@@ -166,10 +166,12 @@ def replace_site(sites: Sites, of_leader: bool) -> None:
     lab.kill(*lost)
     key = sites.require_failover(left)
     for name in lost:
-        old, new = lab.nodes.pop(name), sites.spares.pop(0)
+        old, new = lab.nodes[name], sites.spares.pop(0)
         sites.spares.append(old)
         lab.nodes[new.name], new.flags = new, old.flags
         group.join(new.name, replaces=name)
+        del lab.nodes[name]
+        lab.first = lab.names()
         sites.require_serving(left, f"{name} is replaced", lambda: set(group.members()) == set(lab.nodes))
     group.settled(lab.names())
     sites.wait_redundant()

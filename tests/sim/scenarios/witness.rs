@@ -134,6 +134,27 @@ fn two_sites_without_a_leader_agree_through_a_slow_store() {
     assert_eq!((serving(&measures, ARMED + 100..end).len(), measures.elections_in(ARMED..end)), (1, 1));
 }
 
+/// The first run finds the election. In the second, the winner loses the store for a moment before it can engage it.
+#[test]
+fn the_other_site_leaves_a_new_leader_time_to_engage_the_witness() {
+    let end = ARMED + 9_000;
+    let mut faults = vec![cut(ARMED, end), (ARMED, Fault::Kill { place: 0, back_after: 10 })];
+    let idle = |faults| measure(&Plan { clients_from: end - 300, ..plan(2, end, faults) });
+    let (at, place) = *idle(faults.clone()).elections.iter().find(|(at, _)| *at > ARMED).unwrap();
+    faults.push((at + 1, Fault::StoreCut { place, steps: 2_000 }));
+    let measures = idle(faults);
+    assert_eq!((serving(&measures, at..end), measures.elections_in(ARMED..end)), (vec![place], 1));
+}
+
+#[test]
+fn an_idle_engaged_site_resumes_after_a_cut_between_its_members() {
+    let end = ENGAGED + 3_500;
+    let mut faults = site_loss(ARMED, 1, 4, end);
+    faults.extend([0, 2].map(|place| (ENGAGED, Fault::StoreCut { place, steps: end })));
+    faults.push((ENGAGED + 500, Fault::Partition { side: vec![2], steps: 1_500 }));
+    assert_eq!(serving(&measure(&Plan { clients_from: end - 300, ..plan(4, end, faults) }), ENGAGED..end), [0]);
+}
+
 #[test]
 fn a_deleted_series_gives_no_site_a_vote() {
     let end = ENGAGED + FAILOVER;

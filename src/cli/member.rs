@@ -213,7 +213,9 @@ impl MemberAdd {
         }
         let overview = client.cluster_overview().await?.value;
         // An interrupted replacement leaves no witness, and must be repeatable.
-        if let Some(old) = self.replaces.filter(|old| overview.witness.is_some() || old != "witness") {
+        if let Some(old) =
+            self.replaces.filter(|old| overview.witness.is_some() || (old != "witness" && old.parse::<u64>().is_err()))
+        {
             let refusal =
                 || Failure::refused(format!("{old} is not the witness; a witness can replace only 'witness'"));
             witness.replaces = Some(find_witness(&overview, &old).ok_or_else(refusal)?.get());

@@ -233,6 +233,7 @@ fn fields(survivor: &Survivor) -> Vec<Field> {
         ]);
     }
     let others: Vec<Value> = survivor.cut_off().map(member_json).collect();
+    fields.extend(survivor.witness().map(|at| ("witness", json!(format!("{}/{}", at.url, at.folder)))));
     fields.push(("cut_off", Value::Array(others)));
     fields
 }
@@ -319,7 +320,7 @@ fn consequences(survivor: &Survivor) -> String {
         ),
         (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
     });
-    lines.extend(survivor.witness().map(|WitnessLocation { url, folder, .. }| {
+    lines.extend(survivor.witness().filter(|_| survivor.cut_off().next().is_some()).map(|WitnessLocation { url, folder, .. }| {
         format!(
             "Witness: the other site can serve as a second cluster. Make sure that its members are stopped, not paused or \
              cut off. Then delete {url}/{folder}, so that they can't be elected. The new cluster has no witness."

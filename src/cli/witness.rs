@@ -11,7 +11,9 @@ pub(super) fn describe(ClusterOverview { cluster, zones, witness }: &ClusterOver
     };
     let names = |ids: &[u64]| ids.iter().map(name).collect::<Vec<_>>().join(", ");
     let mut facts = vec![match witness.engaged {
-        _ if witness.stale => "unknown, so the other site may have acknowledged writes alone".to_owned(),
+        true if witness.stale => format!("unknown, last seen engaged for {}", names(&witness.replicas)),
+        false if witness.stale && cluster.members.len() == 1 => "unknown".to_owned(),
+        false if witness.stale => "unknown, so the other site may have acknowledged writes alone".to_owned(),
         true => format!("engaged, so writes may be stored only on {}", names(&witness.replicas)),
         false => "on standby".to_owned(),
     }];

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ const OBJECT_BYTES_MAX: usize = 16 * 1024;
 
 /// The most blocking calls at a time for one URL. A call to a hanging mount keeps its thread after its timeout.
 const BLOCKING_CALLS_MAX: usize = 8;
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) struct StoreOpener {
     parser: DeclarationParser,
@@ -42,7 +44,8 @@ async fn blocking<T: Send + 'static>(
     permits: &Arc<Semaphore>,
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    let permit = Arc::clone(permits).acquire_owned().await;
+    let permit = tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(permits).acquire_owned()).await;
+    let permit = permit.map_err(|_| "earlier calls to the store still hang; if it is repaired, restart this member")?;
     let call = host::blocking(move || {
         let _permit = permit;
         work()

@@ -184,8 +184,12 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
             view.votes(),
             if missing.is_empty() { "the witness" } else { &missing }
         ),
-        action: "start the missing members, or repair the network to them; run 'quorate recover' only if a majority \
-         of the disks is permanently lost. To save this node's data, stop it and copy its data directory",
+        action: if missing.is_empty() {
+            "repair the witness's store; if it is permanently lost, run 'quorate recover'"
+        } else {
+            "start the missing members, or repair the network to them; run 'quorate recover' only if a majority of the \
+             disks is permanently lost. To save this node's data, stop it and copy its data directory"
+        },
     }
 }
 

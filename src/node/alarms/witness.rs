@@ -67,7 +67,7 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
             if members.keys().all(|id| report.replicas.contains(id)) {
                 "add members in the other site, or run 'quorate member remove witness'"
             } else if report.error.is_some() {
-                "repair or replace the witness, and bring back any member that is down; redundancy needs both"
+                "bring back any member that is down, and repair or replace the witness; redundancy needs both"
             } else {
                 "start the other members, repair the link to them, or replace them; redundancy then returns by itself"
             },

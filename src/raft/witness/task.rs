@@ -74,7 +74,7 @@ async fn lead(node: &Failover, witness: NodeId, series: &Series) {
         (vote.committed && vote.leader_id.node_id == node.peers.me && leadership.leader() == Leader::Me).then_some(vote)
     };
     let work = |vote| async move {
-        WitnessLeader { node, witness, series, vote, decision: <_>::default(), responses: <_>::default() }.run().await
+        WitnessLeader { node, witness, series, vote, decision: <_>::default(), responses: <_>::default() }.run().await;
     };
     restart_on_change(leadership, own_vote, work).await;
 }

@@ -168,6 +168,7 @@ if [[ -n ${QUORATE_OLD_PROGRAM:-} ]]; then
     check level-8 1 2 3
 fi
 says 'format level 8;' quorate level show
+says 'level 10' exits_with 1 quorate member add --witness "$SITE/bucket"
 for n in 11 1; do at $n && eventually quorate level raise; done
 check upgraded 1 2 3
 

@@ -1,12 +1,16 @@
-# shellcheck shell=bash
-# topology.md: two sites with a witness and local reads, through a failover and a restore.
+# shellcheck shell=bash disable=SC2034 # blocks and stage.sh use them
+# topology.md: two sites with TLS, a witness and local reads, through a failover and a restore.
 
 mkdir -p bucket/first bucket/second
 ZONES=('' east west)
+SCHEME=https QUORATE_CACERT=$SITE/tls/ca.crt CURL_CA_BUNDLE=$SITE/tls/ca.crt
+quorate tls init --node n1=n1.example --node n2=n2.example
 
+at() { on "$1" && QUORATE_ENDPOINT=https://$HOST:7480; }
 site() {
-    on "$1"
-    service --name "$NAME" --data-dir /var/lib/quorate --zone "${ZONES[$1]}" --read-leases --local-reads "${@:2}"
+    at "$1"
+    service --name "$NAME" --data-dir /var/lib/quorate --zone "${ZONES[$1]}" --read-leases --local-reads \
+        --tls-cert "$SITE/tls/$NAME.crt" --tls-key "$SITE/tls/$NAME.key" --tls-ca "$SITE/tls/ca.crt" "${@:2}"
 }
 redundant() { eventually says 'on standby; east or west can fail' quorate member list; }
 reads_locally() {
@@ -23,7 +27,7 @@ quorate snapshot save blue.snapshot
 
 # The record now names a later term, and a replica that the restored cluster does not start with.
 systemctl kill quorate
-on 2
+at 2
 eventually quorate put colour red
 says 'stored only on n2' quorate member list
 systemctl kill quorate
@@ -40,9 +44,9 @@ redundant
 eventually quorate leader transfer n1
 eventually reads_locally colour blue
 systemctl kill quorate
-on 1
+at 1
 eventually quorate put colour green
-on 2
+at 2
 systemctl start quorate
 redundant
 says '^green$' quorate get colour

@@ -131,9 +131,8 @@ function witnessBox({ witness, members }) {
     h(
       "ul.small",
       witness.url && h("li", h("span.truncate", { title: witness.url }, witness.url)),
-      witness.stale
-        ? h("li", "The other site may have acknowledged writes alone")
-        : witness.engaged && h("li", `Votes only for ${names(witness.replicas)}`),
+      witness.stale && !witness.engaged && h("li", "Another site may have acknowledged writes alone"),
+      witness.engaged && h("li", `${witness.stale ? "Last seen engaged" : "Votes only"} for ${names(witness.replicas)}`),
       isUnreachable && h("li.text-warn", `Unreachable from ${names(witness.unreachable_from)}`),
     ),
   );

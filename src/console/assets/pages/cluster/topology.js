@@ -132,7 +132,8 @@ function witnessBox({ witness, members }) {
       "ul.small",
       witness.url && h("li", h("span.truncate", { title: witness.url }, witness.url)),
       witness.stale && !witness.engaged && h("li", "Another site may have acknowledged writes alone"),
-      witness.engaged && h("li", `${witness.stale ? "Last seen engaged" : "Votes only"} for ${names(witness.replicas)}`),
+      witness.engaged &&
+        h("li", `${witness.stale ? "Last seen engaged" : "Votes only"} for ${names(witness.replicas)}`),
       isUnreachable && h("li.text-warn", `Unreachable from ${names(witness.unreachable_from)}`),
     ),
   );

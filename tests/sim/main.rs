@@ -48,8 +48,9 @@ use world::{Failure, Options, Planted, Report, run};
 const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
 
-/// The default seeds of a short test run: one for each layout, and one for each format level with users.
-const SHORT_RUN_SEEDS: [u64; 8] = [0, 1, 2, 4, 5, 6, 10, 14];
+/// The default seeds of a short test run: one for each layout and for each format level with users, and one with
+/// local reads at every member.
+const SHORT_RUN_SEEDS: [u64; 9] = [0, 1, 2, 4, 5, 6, 10, 12, 14];
 
 /// The options that `scripts/sim` passes.
 struct RunOptions {

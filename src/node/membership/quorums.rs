@@ -15,7 +15,7 @@ pub struct Quorums {
     pub needed: u64,
     /// How many of them are reachable now.
     pub reachable: u64,
-    /// By data centre, in the order of their names; an empty name stands for members without one.
+    /// One entry per zone, by name. Members without a zone are listed under an empty name.
     pub zones: Vec<ZoneQuorum>,
 }
 

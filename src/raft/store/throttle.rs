@@ -23,15 +23,12 @@ const USUAL_PAUSE_MAX: Duration = Duration::from_millis(60);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 const NEARLY_FULL_DIVISOR: usize = 8;
 
-/// The pause for each byte, for each percent by which garbage collection lags. Each [`GARBAGE_STEP_PERCENT`] of
-/// lag adds as much again, so that a slow collector is matched before the files have grown much. At 100 %, that admits
-/// 2 MB a second, unless [`USUAL_PAUSE_MAX`] cuts the pause short.
+/// The pause for each byte, for each percent by which garbage collection lags. At 100 %, that admits 10 MB a second.
 const GARBAGE_PAUSE: Duration = Duration::from_nanos(1);
-const GARBAGE_STEP_PERCENT: u32 = 25;
 
 /// The pause for each record, for each percent by which compaction exceeds its allowed lag, up to [`EXCESS_LAG_MAX`].
 const LAG_PAUSE: Duration = Duration::from_nanos(200);
-const EXCESS_LAG_MAX: u32 = 10_000;
+const EXCESS_LAG_MAX: u32 = 1_000;
 
 /// Shorter pauses are added up, because the timer can't measure them.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -68,8 +65,7 @@ fn pause(before: WriteBacklog, after: WriteBacklog, took: Duration) -> Duration 
     let records = u32::try_from(after.records.saturating_sub(before.records)).unwrap_or(u32::MAX);
     let bytes = u32::try_from(after.bytes.saturating_sub(before.bytes)).unwrap_or(u32::MAX);
     let for_buffer = HORIZON.mul_f64((ramp * share).min(1.0)).saturating_sub(took);
-    let garbage_lag = after.garbage_lag_percent.min(EXCESS_LAG_MAX);
-    let for_garbage = GARBAGE_PAUSE * (garbage_lag + garbage_lag.pow(2) / GARBAGE_STEP_PERCENT) * bytes;
+    let for_garbage = GARBAGE_PAUSE * after.garbage_lag_percent.min(EXCESS_LAG_MAX) * bytes;
     let for_lag = (LAG_PAUSE * excess_lag(after) * records).max(for_garbage).saturating_sub(took);
     let buffer_max = if free < after.bytes_max / NEARLY_FULL_DIVISOR { PAUSE_MAX } else { USUAL_PAUSE_MAX };
     for_buffer.min(buffer_max).max(for_lag.min(USUAL_PAUSE_MAX))
@@ -78,7 +74,7 @@ fn pause(before: WriteBacklog, after: WriteBacklog, took: Duration) -> Duration 
 /// The pause between two parts of bulk work, such as the revocation of a large lease.
 pub(crate) fn bulk_pause(backlog: WriteBacklog) -> Duration {
     let percent = (backlog.bytes.saturating_mul(100) / backlog.bytes_max.max(1)).min(100);
-    let steps = percent.saturating_sub(BULK_PERCENT) as u32 + (excess_lag(backlog) / 10).min(100);
+    let steps = percent.saturating_sub(BULK_PERCENT) as u32 + excess_lag(backlog) / 10;
     BULK_PAUSE_MIN + BULK_PAUSE_STEP * steps
 }
 
@@ -148,7 +144,7 @@ mod tests {
         let after = |compaction_lag_percent| WriteBacklog { records: 100, compaction_lag_percent, ..filled(MIB) };
         assert_eq!(
             [100, 200, 300, u32::MAX].map(|lag| pause(filled(0), after(lag), Duration::from_millis(1)).as_millis()),
-            [0, 1, 3, 60]
+            [0, 1, 3, 19]
         );
     }
 
@@ -156,7 +152,7 @@ mod tests {
     fn writes_slow_down_by_their_size_while_garbage_collection_lags() {
         let after = |garbage_lag_percent| WriteBacklog { garbage_lag_percent, ..filled(100_000) };
         let pauses = [0, 10, 100, u32::MAX].map(|lag| pause(filled(0), after(lag), Duration::ZERO).as_millis());
-        assert_eq!((pauses, is_high(after(1))), ([0, 1, 50, 60], true));
+        assert_eq!((pauses, is_high(after(1))), ([0, 1, 10, 60], true));
     }
 
     #[test]

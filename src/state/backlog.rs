@@ -14,7 +14,7 @@ pub(crate) struct WriteBacklog {
     pub(crate) records: usize,
     /// See [`Checkpointer::compaction_lag_percent`].
     pub(crate) compaction_lag_percent: u32,
-    /// Above zero while value files grow although they hold too much garbage.
+    /// Above zero while value files grow although they hold too much garbage or compacted history.
     pub(crate) garbage_lag_percent: u32,
 }
 

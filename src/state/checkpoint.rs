@@ -182,7 +182,9 @@ impl Checkpointer {
             let usage = self.store.compaction.lock().files.with(&added)?;
             let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, usage.rows())?;
             bytes = written + internal_bytes + marker;
+            let replaced_bytes = replaced_bytes(&frozen[0].layer, added.added());
             self.store.compaction.lock().files.note(usage);
+            self.store.compaction.lock().note_replaced(replaced_bytes);
             self.store.flush()?;
             *durable = Arc::clone(applied);
             self.store.checkpointed.store(Arc::clone(applied));
@@ -197,6 +199,14 @@ impl Checkpointer {
         self.store.wake();
         Ok(CheckpointReport { records, bytes, applied: Arc::clone(applied) })
     }
+}
+
+/// Estimates how many bytes in value files a layer makes obsolete, up to the `added_bytes` of its own values.
+fn replaced_bytes(layer: &Layer, added_bytes: u64) -> u64 {
+    let Some(average) = added_bytes.checked_div(layer.long_values().len() as u64) else { return 0 };
+    let versions = layer.iter().flat_map(|(_, versions)| versions.as_slice());
+    let replacing = versions.filter(|version| !matches!(version.change, Change::Put { version: 1, .. }));
+    added_bytes.min(replacing.count() as u64 * average)
 }
 
 /// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to

@@ -22,12 +22,12 @@
 mod hold;
 mod progress;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
-pub(super) use self::hold::CompactionHold;
+pub(super) use self::hold::{CompactionHold, UnreadRecords};
 pub(super) use self::progress::CompactionState;
 use self::progress::RemovalProgress;
 use super::checkpoint::Checkpointer;
@@ -197,13 +197,13 @@ impl Checkpointer {
         };
         let engine = &*self.store.spaces()[space].engine;
         // The batch is built without the `compaction` lock, because this reads many rows and the writer needs the lock.
-        let (batch, report) = (Batch::new(), CompactionReport::default());
-        let (pages, files) = (Vec::new(), UsageDeltas::default());
+        let (batch, report, removed, files) = Default::default();
         let kept = (space == 0 && self.store.published.load().level >= Level::CHECKED_APPLY).then_some(to);
-        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files, kept, records_max };
+        let mut step =
+            CompactionStep { engine, progress, batch, report, records: 0, removed, files, kept, records_max };
         let removes_kept_deletes = step.kept_deletes().is_some();
         step.advance(to)?;
-        let CompactionStep { progress, mut batch, report, records, pages, files, .. } = step;
+        let CompactionStep { progress, mut batch, report, records, removed, files, .. } = step;
         let usage = self.store.compaction.lock().files.with(&files)?;
         batch.extend(usage.rows());
         batch.push(progress.row());
@@ -216,6 +216,9 @@ impl Checkpointer {
         if removes_kept_deletes && compaction.oldest_held_revision(space) == progress.removed.next.revision {
             return Ok(Some(Default::default()));
         }
+        if space == 0 {
+            compaction.scrubs.iter().filter_map(Weak::upgrade).for_each(|unread| unread.lock().note_removed(&removed));
+        }
         compaction.removals[space].removing = Some(progress.removed);
         let committed = MutexGuard::unlocked(&mut compaction, || engine.commit(batch));
         compaction.removals[space].removing = None;
@@ -223,10 +226,9 @@ impl Checkpointer {
         committed?;
         compaction.removals[space].progress = progress;
         compaction.files.note(usage);
-        // The backlog is zero once everything is removed, however much was written meanwhile.
-        compaction.backlog = if compaction.is_behind() { compaction.backlog.saturating_sub(records) } else { 0 };
+        compaction.note_step(records, files.freed());
         compaction.plan_flushes(report);
-        compaction.unflushed.extend(pages);
+        compaction.unflushed.extend(removed.iter().map(|(revision, _)| revision.get() / PAGE_REVISIONS));
         compaction.unflushed_bytes += report.bytes;
         if compaction.unflushed.len() >= FLUSH_PAGES || compaction.unflushed_bytes >= FLUSH_BYTES {
             compaction.unflushed.clear();
@@ -239,7 +241,8 @@ impl Checkpointer {
 
     /// Whether value files hold so much garbage that compaction must not pause.
     pub(crate) fn has_urgent_garbage(&self) -> bool {
-        self.store.compaction.lock().files.is_collection_urgent()
+        let files = &self.store.compaction.lock().files;
+        files.is_collection_urgent() || files.is_compaction_urgent()
     }
 
     /// Flushes, and plans more flushes while they free much space.
@@ -267,8 +270,8 @@ struct CompactionStep<'a> {
     /// The number of records examined.
     records: usize,
     records_max: usize,
-    /// The pages that held the removed versions.
-    pages: Vec<u64>,
+    /// The revision and hash of each removed version.
+    removed: Vec<(Revision, u128)>,
     /// The bytes that the removals free in value files.
     files: UsageDeltas,
     /// The revision whose deletes are kept for watches.
@@ -298,7 +301,7 @@ impl CompactionStep<'_> {
                 let hash = history::record(self.engine, key, record_id)?.hash();
                 self.progress.removed.hash = self.progress.removed.hash.wrapping_add(hash);
                 self.batch.extend([row, StorageKey::Latest { key }.encode().into()].map(Write::Delete));
-                self.pages.push(record_id.revision.get() / PAGE_REVISIONS);
+                self.removed.push((record_id.revision, hash));
                 self.report.versions += 1;
                 self.report.bytes += key.len();
             }
@@ -342,19 +345,19 @@ impl CompactionStep<'_> {
         let is_delete = decode_meta(record_id, body)?.1.is_none();
         let is_kept = self.kept == Some(record_id.revision);
         let final_delete = (is_delete && !is_kept && self.is_newest(key, record_id)?).then_some(record_id);
-        let (mut rows, mut external, mut hash, mut bytes) = (Vec::new(), Vec::new(), 0_u128, 0);
+        let (mut rows, mut external, mut removed, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         let mut freed = None;
         for obsolete in links.previous.into_iter().chain(final_delete) {
             rows.push(StorageKey::Record(obsolete).encode());
             let body = if obsolete == record_id { body } else { &history::body(self.engine, key, obsolete)? };
             match history::version_to_remove(self.engine, key, obsolete, body)? {
-                VersionToRemove::FileRef(FileRef { location, hash: record_hash }) => {
-                    hash = hash.wrapping_add(record_hash);
+                VersionToRemove::FileRef(FileRef { location, hash }) => {
+                    removed.push((obsolete.revision, hash));
                     bytes += key.len() + location.len as usize;
                     freed = Some(location);
                 }
                 VersionToRemove::Record(record) => {
-                    hash = hash.wrapping_add(record.hash());
+                    removed.push((obsolete.revision, record.hash()));
                     bytes += record.payload_len();
                     let parts = (0..).zip(parts(key, &record.change));
                     external.extend(parts.map(|(part, _)| StorageKey::Part { record_id: obsolete, part }.encode()));
@@ -362,8 +365,7 @@ impl CompactionStep<'_> {
             }
         }
         let versions = rows.len();
-        let pages =
-            links.previous.into_iter().chain(final_delete).map(|obsolete| obsolete.revision.get() / PAGE_REVISIONS);
+        let hash = removed.iter().fold(0_u128, |sum, (_, hash)| sum.wrapping_add(*hash));
         if final_delete.is_some() {
             rows.push(StorageKey::Latest { key }.encode());
         }
@@ -381,7 +383,7 @@ impl CompactionStep<'_> {
         self.records += 1;
         self.progress.removed.next = record_id.next();
         self.progress.removed.hash = self.progress.removed.hash.wrapping_add(hash);
-        self.pages.extend(pages);
+        self.removed.extend(removed);
         freed.iter().for_each(|location| self.files.free(location));
         self.report.versions += versions;
         self.report.bytes += bytes;

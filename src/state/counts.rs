@@ -8,12 +8,14 @@
 //! Both are caches in memory, so no result depends on them, and `apply` never reads them. Locking is in `space`.
 
 mod read;
+mod total;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 
+pub(super) use self::total::KeyTotal;
 use super::interval::Interval;
 use super::record::Change;
 use crate::types::Revision;

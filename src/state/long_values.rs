@@ -57,6 +57,10 @@ const CHEAP_GARBAGE_PERCENT: u64 = 700;
 const OVERRUN_DIVISOR: u64 = 16;
 const OVERRUN_BYTES_MIN: u64 = if cfg!(test) { 1024 * 1024 } else { 96 * 1024 * 1024 };
 
+/// The compaction debt may reach the garbage budget divided by this, and at least the minimum. The rest counts as overrun.
+const DEBT_DIVISOR: u64 = 8;
+const DEBT_BYTES_MIN: u64 = if cfg!(test) { 1024 * 1024 } else { 256 * 1024 * 1024 };
+
 /// The usage of one value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileUsage {
@@ -113,6 +117,10 @@ impl UsageDeltas {
         self.0.len()
     }
 
+    pub(super) fn freed(&self) -> u64 {
+        self.0.values().map(|change| change.freed).sum()
+    }
+
     /// The bytes that are added.
     pub(super) fn added(&self) -> u64 {
         self.0.values().map(|change| change.added).sum()
@@ -143,6 +151,9 @@ pub(super) struct FileTable {
     budget_percent: Option<u64>,
     /// How much the files have grown while they exceeded that budget. Deletes add garbage but no overrun.
     overrun_bytes: u64,
+    /// The bytes of values that were replaced since compaction last had no work, less those that it has freed. It also
+    /// grows while a snapshot holds compaction back.
+    pub(super) compaction_debt: u64,
 }
 
 impl FileTable {
@@ -191,9 +202,17 @@ impl FileTable {
 
     /// By how many percent the files have outgrown their allowed overrun. Above zero, writes should slow down.
     pub(super) fn garbage_lag_percent(&self) -> u32 {
-        let Some(percent) = self.budget_percent.filter(|_| self.overrun_bytes > OVERRUN_BYTES_MIN) else { return 0 };
-        let allowed = OVERRUN_BYTES_MIN.max(self.live_bytes() * percent / 100 / OVERRUN_DIVISOR);
-        u32::try_from(self.overrun_bytes.saturating_sub(allowed) * 100 / allowed).unwrap_or(u32::MAX)
+        let may_lag = self.overrun_bytes > OVERRUN_BYTES_MIN || self.compaction_debt > DEBT_BYTES_MIN;
+        let Some(percent) = self.budget_percent.filter(|_| may_lag) else { return 0 };
+        let budget = self.live_bytes() * percent / 100;
+        let excess_debt = self.compaction_debt.saturating_sub(DEBT_BYTES_MIN.max(budget / DEBT_DIVISOR));
+        let allowed = OVERRUN_BYTES_MIN.max(budget / OVERRUN_DIVISOR);
+        u32::try_from((self.overrun_bytes + excess_debt).saturating_sub(allowed) * 100 / allowed).unwrap_or(u32::MAX)
+    }
+
+    /// Whether compaction must not pause, because its debt could soon slow writes down.
+    pub(super) fn is_compaction_urgent(&self) -> bool {
+        self.compaction_debt > DEBT_BYTES_MIN / 2
     }
 
     /// The bytes of all values that a record refers to.

@@ -343,6 +343,7 @@ impl StateMachine {
     /// Pins the state of [`Self::applied`]. It does not change with later writes and checkpoints.
     #[must_use]
     pub fn pin(&self) -> PinnedState {
-        PinnedState::new(Arc::clone(&self.store), || self.applied.clone())
+        let keys = self.store.users.layers().total.clone();
+        PinnedState::new(Arc::clone(&self.store), keys, || self.applied.clone())
     }
 }

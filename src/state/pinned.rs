@@ -4,10 +4,11 @@
 //! size. A copy that is read only once does not delay the compaction of records that it has already read.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use super::checkpoint::Checkpointer;
 use super::compaction::CompactionHold;
+use super::counts::KeyTotal;
 use super::record::VersionedRecord;
 use super::rows::ShallowRecord;
 use super::scan::ChangeScan;
@@ -24,7 +25,7 @@ const PROGRESS_STEP: usize = if cfg!(test) { 1 } else { 4_096 };
 pub struct PinnedState {
     pub(super) store: Arc<Store>,
     applied: Applied,
-    keys: OnceLock<u64>,
+    keys: KeyTotal,
     hold: CompactionHold,
 }
 
@@ -36,11 +37,11 @@ impl fmt::Debug for PinnedState {
 
 impl PinnedState {
     /// `applied` is called after compaction has been held back.
-    pub(super) fn new(store: Arc<Store>, applied: impl FnOnce() -> Applied) -> Self {
+    pub(super) fn new(store: Arc<Store>, keys: KeyTotal, applied: impl FnOnce() -> Applied) -> Self {
         let (hold, [users, internal]) = CompactionHold::begin_without_waiting(&store);
         let mut applied = applied();
         (applied.removed, applied.internal.removed) = (users, internal);
-        Self { store, applied, keys: OnceLock::new(), hold }
+        Self { store, applied, keys, hold }
     }
 
     /// The pinned state's marker, including the records that compaction removed. The hash covers both those and
@@ -64,20 +65,18 @@ impl PinnedState {
         Some(self.store.overlay_bytes() as u64)
     }
 
-    /// The number of live keys. The first call reads every pointer, and blocks on the disk for about one second per
-    /// million keys.
+    /// The number of live keys. The first call may read every pointer, and then blocks on the disk for about one
+    /// second per million keys.
     ///
     /// # Errors
     /// The local disk failed.
     pub fn keys(&self) -> Result<u64, Error> {
-        if let Some(keys) = self.keys.get() {
-            return Ok(*keys);
-        }
         self.hold.wait_for_removal();
-        let (revision, internal_revision) = (self.applied.revision, self.applied.internal.turn);
-        let view = StateView::new(Arc::clone(&self.store), self.store.read_epoch(), revision, internal_revision);
-        let keys = view.count_by_reading(&KeyRange::all())?;
-        Ok(*self.keys.get_or_init(|| keys))
+        self.keys.get_or_count(|| {
+            let (revision, internal_revision) = (self.applied.revision, self.applied.internal.turn);
+            let view = StateView::new(Arc::clone(&self.store), self.store.read_epoch(), revision, internal_revision);
+            view.count_by_reading(&KeyRange::all())
+        })
     }
 
     /// Every retained version up to the pinned revision in `(revision, sub)` order, followed by the internal records in

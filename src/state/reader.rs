@@ -61,7 +61,7 @@ impl StateReader {
     /// Pins the published state. It does not change with later writes and checkpoints.
     #[must_use]
     pub fn pin(&self) -> PinnedState {
-        PinnedState::new(Arc::clone(&self.store), || Applied::clone(&self.store.published.load()))
+        PinnedState::new(Arc::clone(&self.store), Default::default(), || Applied::clone(&self.store.published.load()))
     }
 
     /// The marker of the published state.

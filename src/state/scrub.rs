@@ -5,16 +5,17 @@
 //! checked here too. The index of user keys is compared between replicas (`slice`), which reads the disk sequentially.
 //! A replica without others looks up each record instead.
 //!
-//! A scrub runs in bounded steps, and bypasses the cache of newest values. Like a snapshot, it delays the compaction
-//! of the records that it has not reached.
+//! A scrub runs in bounded steps, and bypasses the cache of newest values. It can take hours, so compaction may remove
+//! user records between its steps, and reports the hashes of the unread ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::compaction::CompactionHold;
+use super::compaction::{CompactionHold, UnreadRecords};
 use super::history;
 use super::interval::Interval;
 use super::reader::StateReader;
@@ -66,7 +67,9 @@ enum Cursor {
 pub(crate) struct RecordScrub {
     store: Arc<Store>,
     applied: Arc<Applied>,
+    /// Keeps the internal records until they are checked.
     hold: CompactionHold,
+    unread: Arc<Mutex<UnreadRecords>>,
     cursor: Cursor,
     checks_index: bool,
     /// The sum of the hashes of the removed records, and of those read so far.
@@ -82,8 +85,12 @@ impl StateReader {
         let store = Arc::clone(&self.store);
         // The hold starts before the marker is read, so that compaction can't remove records of that state.
         let (hold, [users, internal]) = CompactionHold::begin(&store);
+        let applied = self.applied();
+        let unread = hold.track_unread(applied.revision);
+        hold.release_before(USERS, Revision::new(u64::MAX));
         RecordScrub {
-            applied: self.applied(),
+            applied,
+            unread,
             store,
             hold,
             checks_index,
@@ -114,6 +121,11 @@ impl RecordScrub {
         (reached.saturating_sub(oldest).min(total), total)
     }
 
+    /// Whether internal records can't be compacted before further steps.
+    pub(crate) fn delays_compaction(&self) -> bool {
+        !matches!(self.cursor, Cursor::UserRecords(_))
+    }
+
     /// Checks the next records, and adds their values in files to `verified`. Blocks on the disk. Do not call it after
     /// the last step, or after an error.
     ///
@@ -133,14 +145,20 @@ impl RecordScrub {
                     self.cursor = Cursor::UserRecords(Revision::ZERO);
                 }
             },
-            Cursor::UserRecords(from) => match self.read_records(USERS, *from, &mut step, verified)? {
-                Some(next) => {
-                    self.hold.release_before(USERS, next);
-                    self.cursor = Cursor::UserRecords(next);
+            Cursor::UserRecords(from) => {
+                let _hold = CompactionHold::begin(&self.store);
+                let next = self.read_records(USERS, *from, &mut step, verified)?;
+                // Unlocked before the hold ends, which takes the lock of compaction.
+                let mut unread = self.unread.lock();
+                match next {
+                    Some(next) => {
+                        unread.revisions = next..=self.applied.revision;
+                        self.cursor = Cursor::UserRecords(next);
+                    }
+                    None if self.hash.wrapping_add(unread.removed_hash) == self.applied.hash => step.is_last = true,
+                    None => return Err(Error::Damaged("the stored records do not add up to the state hash".into())),
                 }
-                None if self.hash == self.applied.hash => step.is_last = true,
-                None => return Err(Error::Damaged("the stored records do not add up to the state hash".into())),
-            },
+            }
         }
         Ok(step)
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::cache::{CachedRecord, LatestCache};
-use super::counts::{CountIndex, PagedCounts};
+use super::counts::{CountIndex, KeyTotal, PagedCounts};
 use super::gaps::{Gap, Gaps};
 use super::history;
 use super::interval::Interval;
@@ -59,6 +59,7 @@ pub(super) struct Overlay {
     pub(super) gaps: Gaps,
     /// The count index. It shares the layers' lock, so that it always agrees with them.
     pub(super) counts: CountIndex,
+    pub(super) total: KeyTotal,
 }
 
 impl Overlay {
@@ -283,6 +284,7 @@ impl RecordSpace {
             layers.gaps.note(key, record.revision, &record.change);
             let existed = replaced.map(|replaced| replaced.binary_search(key).is_ok());
             layers.counts.note(key, record.revision, &record.change, existed);
+            layers.total.note(&record.change, existed);
             layers.active.insert(record, *hash);
             if count.is_multiple_of(INSERT_STEP) {
                 RwLockWriteGuard::bump(&mut layers);

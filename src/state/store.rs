@@ -11,6 +11,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::compaction::CompactionState;
 use super::config::StateConfig;
+use super::counts::KeyTotal;
 use super::overlay::Layer;
 use super::schema::Applied;
 use super::space::{FrozenLayer, RecordSpace};
@@ -84,6 +85,9 @@ impl Store {
     ) -> Self {
         let shared = Arc::new(applied.clone());
         users.open_at(applied.revision);
+        if applied.revision == Revision::ZERO {
+            users.layers_mut().total = KeyTotal::zero();
+        }
         internal.open_at(applied.internal.revision());
         Self {
             engine: Arc::clone(&users.engine),

@@ -31,15 +31,9 @@ const REST_FACTOR: u32 = 49;
 /// The longest pause of a throttled scrub. On an overloaded machine, a step's duration is mostly waiting, not work.
 const REST_MAX: Duration = Duration::from_secs(10);
 
-/// Once compaction has waited this long for a scrub, the records are read at full speed.
-const HOLD_THROTTLED_MAX: Duration = Duration::from_secs(300);
-
-/// The records are also read at full speed once the compaction backlog reaches this percentage of the size at which
+/// Internal records are read at full speed once the compaction backlog reaches this percentage of the size at which
 /// writes wait.
 const BACKLOG_PERCENT_MAX: usize = 25;
-
-/// Once a scrub has delayed compaction for this long, it stops checking the records.
-const HOLD_MAX: Duration = Duration::from_secs(1_800);
 
 /// The timeout for the snapshot that replaces a corrupt file.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -267,9 +261,7 @@ impl Scrub<'_> {
         // Reopening the engine mostly waits for the disk, so it does not count as work for the throttle.
         self.worked = Duration::ZERO;
         self.verified.lock().enter_store(&verifier.raft.integrity().state_dir());
-        let mut held = Duration::ZERO;
         loop {
-            let started = clock::now();
             let verified = Arc::clone(&self.verified);
             let step;
             (step, scrub) = self.work(move || scrub.step(&mut verified.lock()).map(|step| (step, scrub))).await?;
@@ -281,14 +273,12 @@ impl Scrub<'_> {
             }
             let (done, total) = scrub.progress();
             verifier.set_progress(VerifyPhase::Records, done, total);
-            let can_wait = held < HOLD_THROTTLED_MAX && reader.compaction_backlog_percent() < BACKLOG_PERCENT_MAX;
+            let can_wait = !scrub.delays_compaction() || reader.compaction_backlog_percent() < BACKLOG_PERCENT_MAX;
+            if can_wait && !self.is_throttled && !self.worked.is_zero() && reader.is_compacting() {
+                // Compaction runs only between steps.
+                tokio::time::sleep(self.worked.min(REST_MAX)).await;
+            }
             self.rest(step.bytes, self.is_throttled && can_wait).await;
-            if reader.is_compacting() {
-                held += started.elapsed();
-            }
-            if held > HOLD_MAX {
-                return Err(Fault::Incomplete("compaction had waited too long for the scrub of the records".into()));
-            }
             if verifier.raft.integrity().status().replacements != self.replacements {
                 return Err(Fault::Incomplete("the state was replaced by a snapshot during the scrub".into()));
             }
@@ -389,7 +379,10 @@ impl Scrub<'_> {
         }
         let (mut done, total) = (0, files.iter().map(SnapshotHandle::data_bytes).sum());
         let mut result = Ok(());
-        for file in files {
+        // A handle keeps its snapshot on disk, so only one is held at a time.
+        let paths: Vec<_> = files.into_iter().map(|file| file.path().to_owned()).collect();
+        for path in paths {
+            let Some(file) = raft.snapshot_files().into_iter().find(|file| file.path() == path) else { continue };
             match self.check_snapshot(&file, (done, total)).await {
                 Err(Fault::Corrupt(what)) => {
                     let outcome = match raft.replace_snapshot(&file, &what, clock::now() + SNAPSHOT_TIMEOUT).await {
@@ -406,6 +399,9 @@ impl Scrub<'_> {
     }
 
     async fn check_snapshot(&mut self, file: &SnapshotHandle, (done, total): (u64, u64)) -> Result<(), Fault> {
+        let raft = &self.verifier.raft;
+        let newest = || raft.snapshot_files().first().map(|newest| newest.meta().position);
+        let (newest_at_start, is_shared) = (newest(), file.is_shared());
         let (file, verified) = (file.clone(), Arc::clone(&self.verified));
         let open = move || {
             page_cache::evict(file.path());
@@ -418,7 +414,9 @@ impl Scrub<'_> {
             let bytes;
             (bytes, scrub) =
                 self.work(move || scrub.step::<Fault>(&mut verified.lock()).map(|bytes| (bytes, scrub))).await?;
-            self.rest(bytes, self.is_throttled).await;
+            // An outdated shared snapshot keeps more and more value files that nothing else needs.
+            let can_wait = !is_shared || newest() == newest_at_start;
+            self.rest(bytes, self.is_throttled && can_wait).await;
         }
         Ok(())
     }

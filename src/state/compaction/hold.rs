@@ -1,7 +1,10 @@
 //! Holds compaction back for a snapshot, a scrub or a watch that still has to read old records.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
 
 use super::progress::{CopyProgress, SpaceCompaction};
 use crate::state::record::RemovedRecords;
@@ -12,6 +15,22 @@ use crate::types::Revision;
 pub(in crate::state) struct CompactionHold {
     store: Arc<Store>,
     copied: Arc<CopyProgress>,
+}
+
+/// The user records that a scrub has yet to read. Compaction may remove them between the scrub's holds.
+pub(in crate::state) struct UnreadRecords {
+    /// May change only during a hold.
+    pub(in crate::state) revisions: RangeInclusive<Revision>,
+    /// The sum of the hashes of the records that were removed before they were read.
+    pub(in crate::state) removed_hash: u128,
+}
+
+impl UnreadRecords {
+    /// `removed` has the revision and hash of each record.
+    pub(super) fn note_removed(&mut self, removed: &[(Revision, u128)]) {
+        let unread = removed.iter().filter(|(revision, _)| self.revisions.contains(revision));
+        self.removed_hash = unread.fold(self.removed_hash, |sum, (_, hash)| sum.wrapping_add(*hash));
+    }
 }
 
 impl CompactionHold {
@@ -31,6 +50,15 @@ impl CompactionHold {
         let removed = compaction.removals.each_ref().map(SpaceCompaction::removed);
         drop(compaction);
         (Self { store, copied }, removed)
+    }
+
+    /// Tracks the removal of user records up to `revision`, also after this hold has ended.
+    pub(in crate::state) fn track_unread(&self, revision: Revision) -> Arc<Mutex<UnreadRecords>> {
+        let unread = Arc::new(Mutex::new(UnreadRecords { revisions: Revision::ZERO..=revision, removed_hash: 0 }));
+        let scrubs = &mut self.store.compaction.lock().scrubs;
+        scrubs.retain(|scrub| scrub.strong_count() > 0);
+        scrubs.push(Arc::downgrade(&unread));
+        unread
     }
 
     /// Blocks while the engine commits a batch of removals.

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::RECORD_BYTES_MAX;
+use super::{RECORD_BYTES_MAX, UnreadRecords};
 use crate::state::long_values::FileTable;
 use crate::state::record::RemovedRecords;
 use crate::state::schema::{Applied, StorageKey};
@@ -122,6 +123,7 @@ pub(in crate::state) struct CompactionState {
     pub(super) removals: [SpaceCompaction; 2],
     /// The progress of each snapshot, scrub or watch that holds compaction back.
     pub(super) copies: Vec<Arc<CopyProgress>>,
+    pub(super) scrubs: Vec<Weak<Mutex<UnreadRecords>>>,
     /// Read epochs that a compaction has ended, but that readers may still hold.
     pub(super) ended: Vec<Weak<ReadEpoch>>,
     /// The pages on which something was removed since the last flush.
@@ -146,6 +148,7 @@ impl CompactionState {
                 SpaceCompaction::open(internal, applied.internal.revision())?,
             ],
             copies: Vec::new(),
+            scrubs: Vec::new(),
             ended: Vec::new(),
             unflushed: BTreeSet::new(),
             unflushed_bytes: 0,
@@ -173,6 +176,21 @@ impl CompactionState {
         let users = if self.has_user_versions_to_remove() { users.saturating_mul(BACKLOG_PER_RECORD) } else { 0 };
         let backlog = self.backlog.saturating_add(users).saturating_add(internal);
         self.backlog = if self.is_behind() { backlog } else { 0 };
+    }
+
+    /// Counts the bytes of long values that a checkpoint has replaced, if compaction has unfinished work.
+    pub(in crate::state) fn note_replaced(&mut self, bytes: u64) {
+        if self.has_user_versions_to_remove() {
+            self.files.compaction_debt += bytes;
+        }
+    }
+
+    /// Takes a committed step of compaction off the backlog and the debt. Both are zero once everything is removed,
+    /// however much was written meanwhile.
+    pub(super) fn note_step(&mut self, records: usize, freed_bytes: u64) {
+        self.backlog = if self.is_behind() { self.backlog.saturating_sub(records) } else { 0 };
+        let debt = self.files.compaction_debt.saturating_sub(freed_bytes);
+        self.files.compaction_debt = if self.has_user_versions_to_remove() { debt } else { 0 };
     }
 
     /// The backlog in percent of its limit. From 100 on, compaction must not wait.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::super::*;
-use super::harness::{Harness, command, declare, hash_of, key, operation, put, records};
+use super::harness::{Harness, command, declare, delete, hash_of, key, operation, put, records};
 use crate::state::command::Operation;
 use crate::storage::{self, Engine, Error, MemoryEngine, Scan};
 use crate::types::{LeaseId, Revision};
@@ -114,4 +114,45 @@ fn user_records_add_no_lag_while_only_internal_records_are_compacted() {
     (0..10).for_each(|_| harness.done(put("a", "1")));
     harness.checkpoint().unwrap();
     assert!((1..100).contains(&harness.machine.checkpointer().compaction_lag_percent()));
+}
+
+#[test]
+fn overwrites_but_not_new_keys_slow_down_while_a_snapshot_holds_compaction_back() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::NEWEST)));
+    let reader = harness.machine.reader();
+    reader.set_garbage_budget(Some(20));
+    let lag_after_puts = |harness: &mut Harness, prefix: &str| {
+        (0..6).for_each(|number| harness.done(put(format!("{prefix}{number}"), vec![0; 512 * 1024])));
+        harness.checkpoint().unwrap();
+        reader.write_backlog().garbage_lag_percent
+    };
+    assert_eq!(["a", "a"].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 0], "this history is retained");
+    let snapshot = harness.machine.pin();
+    harness.done(operation(Operation::Compact(Revision::new(7))));
+    harness.checkpoint().unwrap();
+    assert_eq!(["b", "b", "b"].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 100, 400]);
+    assert!(harness.machine.checkpointer().has_urgent_garbage());
+    drop(snapshot);
+    harness.compact().unwrap();
+    assert_eq!(reader.write_backlog().garbage_lag_percent, 0);
+}
+
+#[test]
+fn only_the_first_snapshot_after_a_restart_reads_the_index_to_count_the_keys() {
+    let mut harness = Harness::new();
+    let count = |harness: &Harness, pinned: PinnedState| {
+        let view = harness.machine.reader().view();
+        let before = view.rows_read();
+        (pinned.keys().unwrap(), view.rows_read() > before)
+    };
+    ["a", "b", "a"].into_iter().for_each(|key| harness.done(put(key, "1")));
+    assert_eq!(count(&harness, harness.machine.pin()), (2, false));
+    harness.checkpoint().unwrap();
+    harness.crash_and_replay(0);
+    harness.done(put("c", "1"));
+    let first = harness.machine.pin();
+    ["a", "b", "missing"].into_iter().for_each(|key| harness.done(delete(key)));
+    assert_eq!(count(&harness, first), (3, true));
+    assert_eq!(count(&harness, harness.machine.pin()), (1, false));
 }

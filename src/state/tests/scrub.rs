@@ -78,6 +78,7 @@ fn a_scrub_passes_while_writes_checkpoints_and_compaction_go_on() {
     let mut harness = replica();
     scrub(&mut harness, |_| ()).unwrap();
     compact(&mut harness, 10);
+    (0..9).for_each(|key| harness.done(put(format!("live/{key}"), "never compacted")));
     let mut steps = 0;
     let busy = |harness: &mut Harness| {
         steps += 1;
@@ -155,5 +156,31 @@ fn comparing_two_replicas_identifies_the_key_of_a_corrupt_record() {
         let differing: Vec<_> =
             entries(&changed, slice).into_iter().filter(|entry| !expected.contains(entry)).collect();
         assert_eq!(differing.iter().map(|entry| &entry.key[..]).collect::<Vec<_>>(), [b"key/2"]);
+    }
+}
+
+#[test]
+fn compaction_finishes_between_any_two_steps_of_a_scrub_without_changing_its_result() {
+    for is_corrupt in [false, true] {
+        for compacts_after in 1.. {
+            let (mut harness, mut steps) = (replica(), 0);
+            // Revision 6 is a delete, which stays until the next compaction.
+            compact(&mut harness, 6);
+            if is_corrupt {
+                change_row(&harness, "value-2-1");
+            }
+            let result = scrub(&mut harness, |harness| {
+                steps += 1;
+                if steps == compacts_after {
+                    ["later", "latest"].into_iter().for_each(|value| harness.done(put("key/1", value)));
+                    [30, 32].into_iter().for_each(|revision| compact(harness, revision));
+                    assert!(!harness.machine.reader().is_compacting());
+                }
+            });
+            assert_eq!(result.is_err(), is_corrupt, "{result:?} with a compaction after step {compacts_after}");
+            if steps < compacts_after {
+                break;
+            }
+        }
     }
 }

@@ -233,6 +233,7 @@ endpoints! {
     User "/v1/auth/users/{name}" {
         GET | HEAD => users::get_user(api, call).await,
         PUT => users::put_user(api, call, body).await,
+        PATCH => users::patch_user(api, call, body).await,
         DELETE => users::delete_user(api, call).await,
     }
     Roles "/v1/auth/roles" {
@@ -241,6 +242,7 @@ endpoints! {
     Role "/v1/auth/roles/{name}" {
         GET | HEAD => users::get_role(api, call).await,
         PUT => users::put_role(api, call, body).await,
+        PATCH => users::patch_role(api, call, body).await,
         DELETE => users::delete_role(api, call).await,
     }
     Tokens "/v1/auth/tokens" {

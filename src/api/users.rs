@@ -13,12 +13,12 @@ use super::context::Api;
 use super::counted::counted_json;
 use super::path;
 use super::problem::{BodyErrorResponses, Failure};
-use crate::service::{CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
+use crate::service::{AccessPatch, CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
 use crate::state::{Token, User};
 use crate::wire::{
     AuthReply, EnableAuthRequest, Invalid, MirroredPrefix, NewTokenReply, NewTokenRequest, PermissionsReply, Problem,
-    RoleDetails, RoleDetailsReply, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo,
-    UsersReply,
+    RoleDetails, RoleDetailsReply, RolePatch, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply,
+    UserInfo, UserPatch, UsersReply,
 };
 
 const USERS: &str = "/v1/auth/users/";
@@ -199,6 +199,32 @@ pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Respo
     json(StatusCode::OK, &user_info(name, &user))
 }
 
+/// Grant and revoke roles of a user
+///
+/// The change is atomic, and keeps the roles that it does not name. Concurrent changes therefore never overwrite
+/// each other. Requires format level 10.
+#[utoipa::path(patch, path = "/v1/auth/users/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the user name, percent-encoded"),
+), request_body(content = UserPatch), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the state after the change", body = UserInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the user lacks one of the roles to revoke, the user to create exists, \
+        no administrator would be left, or the format level is too low",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn patch_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    let UserPatch { grant, revoke, password, create } =
+        body::read_json(api, call, body, r#"{"grant": ["reader"]}"#).await?;
+    let name = user_name(call)?;
+    let patch = AccessPatch { name: &name, create, grant, revoke };
+    let user = api.service().users.patch_user(call.request(api, (patch, password))?).await?;
+    json(StatusCode::OK, &user_info(&name, &user))
+}
+
 /// Delete a user and its tokens
 #[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "the user name, percent-encoded"),
@@ -273,6 +299,34 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
         StatusCode::OK,
         &RoleDetails::new(name, &api.service().users.set_role(call.request(api, (name, grants))?).await?),
     )
+}
+
+/// Grant and revoke permissions of a role
+///
+/// The change is atomic, and keeps the permissions that it does not name. Concurrent changes therefore never overwrite
+/// each other. Requires format level 10.
+#[utoipa::path(patch, path = "/v1/auth/roles/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the role name"),
+), request_body(content = RolePatch), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the state after the change", body = RoleDetails),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the role lacks one of the permissions to revoke, the role to create exists, \
+        or the format level is too low",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn patch_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    let buffered = body::read_audited(api, call, body, 2 * ROLE_BYTES_MAX).await?;
+    let RolePatch { grant, revoke, create } =
+        body::object(&buffered.bytes, r#"{"grant": {"rights": [{"right": "read", "prefix": "config/"}]}}"#)?;
+    let name = name(call, ROLES);
+    let patch = AccessPatch { name, create, grant: grant.into_grants(), revoke: revoke.into_grants() };
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.patch_role(call.request(api, patch)?).await?))
 }
 
 /// Delete a role and remove it from its users

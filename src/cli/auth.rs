@@ -18,8 +18,8 @@ use crate::service::NewToken;
 use crate::state::Grant;
 use crate::types::{UserName, WallTime};
 use crate::wire::{
-    NewTokenReply, NewTokenRequest, RangeRight, RightInfo, RoleDetails, RoleRights, Selector, SetUserRequest,
-    SignInRequest,
+    NewTokenReply, NewTokenRequest, RangeRight, RightInfo, RoleDetails, RolePatch, RoleRights, Selector,
+    SetUserRequest, SignInRequest, UserPatch,
 };
 
 /// Manage authentication and RBAC: users, roles and tokens
@@ -90,6 +90,12 @@ pub(super) struct SignIn {
 #[command(after_help = "Example:\n  quorate auth user set ada --role admin --password")]
 pub(super) enum UserCommand {
     Set(SetUser),
+    /// Add roles to a user, and keep the user's other roles
+    #[command(after_help = "Example:\n  quorate auth user grant billing reader")]
+    Grant(UserRoles),
+    /// Remove roles from a user, and keep the user's other roles
+    #[command(after_help = "Example:\n  quorate auth user revoke billing reader")]
+    Revoke(UserRoles),
     Remove(RemoveUser),
     List(ListUsers),
 }
@@ -115,6 +121,15 @@ pub(super) struct SetUser {
     password: bool,
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct UserRoles {
+    /// User name, or claim:CLAIM=VALUE
+    name: UserName,
+    /// Role names
+    #[arg(value_name = "ROLE", required = true)]
+    roles: Vec<String>,
+}
+
 /// Remove a user and revoke the user's tokens
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate auth user remove ada")]
@@ -133,6 +148,12 @@ pub(super) struct ListUsers {}
 #[command(after_help = "Example:\n  quorate auth role set app read:config/ write:app/")]
 pub(super) enum RoleCommand {
     Set(SetRole),
+    /// Add permissions to a role, and keep its other permissions
+    #[command(after_help = "Example:\n  quorate auth role grant app read:shared/")]
+    Grant(RolePermissions),
+    /// Remove permissions from a role, and keep its other permissions
+    #[command(after_help = "Example:\n  quorate auth role revoke app read:shared/")]
+    Revoke(RolePermissions),
     Remove(RemoveRole),
     List(ListRoles),
 }
@@ -141,15 +162,23 @@ pub(super) enum RoleCommand {
 ///
 /// read includes watch, and write includes lock. admin includes all of them. admin on all keys ('admin:') also allows
 /// cluster administration.
+///
+/// This replaces all permissions of the role. 'grant' and 'revoke' change some, and keep concurrent changes.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate auth role set app read:config/ write:app/\n  quorate auth role set reader read:\n  \
                   quorate auth role set shard --key write:shards/leader --range read:users/a users/n"
 )]
 pub(super) struct SetRole {
+    #[command(flatten)]
+    role: RolePermissions,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct RolePermissions {
     /// Role name
     name: Name,
-    /// All permissions of the role: read, write, watch, lock or admin, each with a key prefix
+    /// Permissions: read, write, watch, lock or admin, each with a key prefix
     #[arg(value_name = "RIGHT:PREFIX", required_unless_present_any = ["keys", "ranges"])]
     rights: Vec<PermissionArg>,
     /// A permission on exactly one key; can be repeated
@@ -277,7 +306,7 @@ fn rights(role: &RoleDetails) -> String {
     if all.is_empty() { "-".to_owned() } else { all.join(" ") }
 }
 
-impl SetRole {
+impl RolePermissions {
     fn into_request(self) -> Result<RoleRights, Failure> {
         let on_key = |PermissionArg(info)| RangeRight { right: info.right, keys: Selector::Key(info.prefix) };
         let mut ranges: Vec<_> = self.keys.into_iter().map(on_key).collect();
@@ -379,6 +408,14 @@ impl UserCommand {
                 let reply = client.put_user(&name, &SetUserRequest { roles, password }).await?.value;
                 print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
             }
+            Self::Grant(UserRoles { name, roles }) => {
+                let reply = client.patch_user(&name, &UserPatch { grant: roles, ..UserPatch::default() }).await?.value;
+                print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
+            }
+            Self::Revoke(UserRoles { name, roles }) => {
+                let reply = client.patch_user(&name, &UserPatch { revoke: roles, ..UserPatch::default() }).await?.value;
+                print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
+            }
             Self::Remove(RemoveUser { name }) => {
                 print_result(global, &client.delete_user(&name).await?.value, &format!("removed the user {name}"))
             }
@@ -397,9 +434,21 @@ impl RoleCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
         match self {
-            Self::Set(command) => {
+            Self::Set(SetRole { role: command }) => {
                 let name = command.name.clone();
                 let reply = client.put_role(&name, &command.into_request()?).await?.value;
+                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
+            }
+            Self::Grant(command) => {
+                let name = command.name.clone();
+                let patch = RolePatch { grant: command.into_request()?, ..RolePatch::default() };
+                let reply = client.patch_role(&name, &patch).await?.value;
+                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
+            }
+            Self::Revoke(command) => {
+                let name = command.name.clone();
+                let patch = RolePatch { revoke: command.into_request()?, ..RolePatch::default() };
+                let reply = client.patch_role(&name, &patch).await?.value;
                 print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
             }
             Self::Remove(RemoveRole { name }) => {

@@ -10,8 +10,9 @@ use super::{Client, Error, Response};
 use crate::clock;
 use crate::types::{Name, UserName};
 use crate::wire::{
-    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleDetails, RoleDetailsReply, RoleInfo, RoleRights,
-    RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
+    AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleDetails, RoleDetailsReply, RoleInfo, RolePatch,
+    RoleRights, RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UserPatch,
+    UsersReply,
 };
 
 const AUTH: &str = "/v1/auth";
@@ -118,6 +119,14 @@ impl Client {
         self.call(json_write(Method::PUT, user_path(name), request)?).await?.json()
     }
 
+    /// Grants and revokes roles of a user atomically, and keeps the others. Requires format level 10.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn patch_user(&self, name: &UserName, patch: &UserPatch) -> Result<Response<UserInfo>, Error> {
+        self.call(json_write(Method::PATCH, user_path(name), patch)?).await?.json()
+    }
+
     /// Deletes a user and its tokens, and returns its last state.
     ///
     /// # Errors
@@ -164,6 +173,14 @@ impl Client {
     /// [`Error`].
     pub async fn set_role(&self, name: &Name, request: &SetRoleRequest) -> Result<Response<RoleInfo>, Error> {
         self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
+    }
+
+    /// Grants and revokes permissions of a role atomically, and keeps the others. Requires format level 10.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn patch_role(&self, name: &Name, patch: &RolePatch) -> Result<Response<RoleDetails>, Error> {
+        self.call(json_write(Method::PATCH, format!("{AUTH}/roles/{name}"), patch)?).await?.json()
     }
 
     /// Deletes a role, removes it from its users, and returns its last state.

@@ -74,7 +74,7 @@ pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest,
 pub(crate) use response_memory::{ResponseBudget, is_counted};
 pub use setup::SetupSecret;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
-pub(crate) use users::{CreateToken, EnableAuth, NewPassword, Permissions, SetUser, SignIn};
+pub(crate) use users::{AccessPatch, CreateToken, EnableAuth, NewPassword, Permissions, SetUser, SignIn};
 pub(crate) use watch::stream::{CreateError, EndReason, NewWatch, StreamUpdate, WatchStream};
 pub(crate) use watch::{Watch, WatchStatus, WatchUpdate, Watcher};
 

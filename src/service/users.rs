@@ -70,6 +70,15 @@ pub(crate) struct SetUser<'a> {
     pub(crate) password: Option<String>,
 }
 
+/// Grants and revokes some permissions of a role, or some roles of a user.
+pub(crate) struct AccessPatch<'a, T> {
+    pub(crate) name: &'a str,
+    /// Whether the role or user is created, and so must not exist.
+    pub(crate) create: bool,
+    pub(crate) grant: Vec<T>,
+    pub(crate) revoke: Vec<T>,
+}
+
 /// A password to set.
 pub(crate) enum NewPassword {
     Plain(String),
@@ -243,6 +252,22 @@ impl UserService {
         Ok(user_in(&self.context.node.users(), name).unwrap_or(requested))
     }
 
+    /// Changes some roles of a user, and the password if one is given. Returns the result.
+    pub(crate) async fn patch_user(
+        &self,
+        request: Request<(AccessPatch<'_, String>, Option<String>)>,
+    ) -> Result<User, ServiceError> {
+        let Request { caller, deadline, operation: (AccessPatch { name, create, grant, revoke }, password) } = request;
+        let password = match password {
+            Some(text) => Some(self.stored_password(NewPassword::Plain(text)).await?),
+            None => None,
+        };
+        let requested = User { roles: grant.clone(), password: password.clone() };
+        let edit = UserEdit::PatchUser { name: name.to_owned(), create, grant, revoke, password };
+        self.change_users(&caller, UserChange::Edit(edit), deadline).await?;
+        Ok(user_in(&self.context.node.users(), name).unwrap_or(requested))
+    }
+
     /// Checks a new password, and returns the hash to store.
     pub(crate) async fn stored_password(&self, password: NewPassword) -> Result<String, ServiceError> {
         match password {
@@ -339,6 +364,17 @@ impl UserService {
         };
         self.change_users(&caller, change, deadline).await?;
         Ok(role_in(&self.context.node.users(), name).unwrap_or(grants))
+    }
+
+    /// Changes some permissions of a role, and returns all of them.
+    pub(crate) async fn patch_role(
+        &self,
+        request: Request<AccessPatch<'_, ScopedGrant>>,
+    ) -> Result<Vec<ScopedGrant>, ServiceError> {
+        let Request { caller, deadline, operation: AccessPatch { name, create, grant, revoke } } = request;
+        let edit = UserEdit::PatchRole { name: name.to_owned(), create, grant: grant.clone(), revoke };
+        self.change_users(&caller, UserChange::Edit(edit), deadline).await?;
+        Ok(role_in(&self.context.node.users(), name).unwrap_or(grant))
     }
 
     /// Removes a role, also from its users, and returns its permissions.

@@ -68,6 +68,8 @@ impl Level {
     /// The first level with extended session tokens, shared leases, etcd's names for users and roles, and
     /// administrators who have only a certificate.
     pub(crate) const ETCD_AUTH: Self = Self(10);
+    /// The first level at which one command grants and revokes several permissions or roles.
+    pub(crate) const USER_PATCHES: Self = Self(10);
     /// The first level at which a lease with too many keys for one revision is revoked in small parts.
     pub(crate) const SMALL_REVOCATIONS: Self = Self(10);
     /// The first level whose local snapshots may refer to value files.

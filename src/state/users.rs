@@ -137,6 +137,7 @@ impl UserChange {
                 Level::CHECKED_APPLY
             }
             Self::Edit(UserEdit::ExtendSessions { .. }) => Level::ETCD_AUTH,
+            Self::Edit(UserEdit::PatchRole { .. } | UserEdit::PatchUser { .. }) => Level::USER_PATCHES,
             Self::Edit(_) => Level::CHECKED_APPLY,
             _ => Level::USERS,
         }

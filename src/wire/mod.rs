@@ -74,7 +74,7 @@ pub use overview::{
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
 pub(crate) use problem::{ProblemBody, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
-pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RoleRights};
+pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RolePatch, RoleRights, UserPatch};
 pub use selector::Selector;
 pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 pub use settings::SettingsReply;

@@ -99,3 +99,38 @@ pub struct RoleRights {
     #[schema(value_type = Vec<RangeRightFields>)]
     pub ranges: Vec<RangeRight>,
 }
+
+/// A request to change some permissions of a role.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RolePatch {
+    /// The permissions to add.
+    #[serde(default)]
+    pub grant: RoleRights,
+    /// The permissions to remove first. The role must have each of them.
+    #[serde(default)]
+    pub revoke: RoleRights,
+    /// Create the role, which must not exist. By default it must exist.
+    #[serde(default)]
+    pub create: bool,
+}
+
+/// A request to change some roles of a user.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct UserPatch {
+    /// The roles to add.
+    #[serde(default)]
+    pub grant: Vec<String>,
+    /// The roles to remove first. The user must have each of them.
+    #[serde(default)]
+    pub revoke: Vec<String>,
+    /// The new password, of at least 8 characters; unchanged if omitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// Create the user, which must not exist. By default it must exist.
+    #[serde(default)]
+    pub create: bool,
+}

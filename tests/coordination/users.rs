@@ -3,6 +3,7 @@
 mod callers;
 mod disclosure;
 mod identity;
+mod patches;
 
 use std::time::Duration;
 

@@ -2,15 +2,18 @@
 //!
 //! Each is decided when it is applied, so concurrent edits of one user or role never overwrite each other.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{ADMIN_ROLE, Token, User, UserTables, Users, unknown, valid_user_name};
 use crate::state::internal_keys::{InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
-use crate::state::permissions::{Permission, ScopedGrant};
+use crate::state::permissions::{KeySpan, Permission, ScopedGrant};
 use crate::state::rejection::Denial;
 use crate::state::scopes::KeyScope;
+use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{UserName, WallTime};
 
 /// The ids of session tokens begin with this. All sign-ins of one user through etcd's API share a session token.
@@ -118,6 +121,30 @@ pub enum UserEdit {
         /// The id of each token, with its new expiry.
         expiries: Vec<(String, WallTime)>,
     },
+    /// Revokes and then grants permissions of a role, and keeps its others. From format level 10 on.
+    PatchRole {
+        /// Its name.
+        name: String,
+        /// Whether the role is created. It must not exist then, and must exist otherwise.
+        create: bool,
+        /// The permissions to add.
+        grant: Vec<ScopedGrant>,
+        /// The permissions to remove. The role must have each of them.
+        revoke: Vec<ScopedGrant>,
+    },
+    /// Revokes and then grants roles of a user, and keeps the others. From format level 10 on.
+    PatchUser {
+        /// Its name.
+        name: String,
+        /// Whether the user is created. It must not exist then, and must exist otherwise.
+        create: bool,
+        /// The roles to add.
+        grant: Vec<String>,
+        /// The roles to remove. The user must have each of them.
+        revoke: Vec<String>,
+        /// The hash of the new password; `None` keeps the current one.
+        password: Option<String>,
+    },
 }
 
 impl UserEdit {
@@ -139,6 +166,12 @@ impl UserEdit {
                 id.len() + token.user.len() + token.note.len() + token.digest.len() + optional(after)
             }
             Self::ExtendSessions { expiries } => expiries.iter().map(|(id, _)| id.len() + EXPIRY_BYTES).sum(),
+            Self::PatchRole { name, grant, revoke, .. } => {
+                name.len() + grant.iter().chain(revoke).map(|grant| grant.scope.payload_len()).sum::<usize>()
+            }
+            Self::PatchUser { name, grant, revoke, password, .. } => {
+                name.len() + grant.iter().chain(revoke).map(String::len).sum::<usize>() + optional(password)
+            }
         }
     }
 }
@@ -229,15 +262,14 @@ impl UserTables {
                 grants.extend(granted.map(|right| ScopedGrant { right, scope: scope.clone() }));
                 self.set_role(role, &grants, changes)
             }
-            UserEdit::Revoke { role, scope } => {
-                let mut grants = self.existing_grants(role)?;
-                let before = grants.len();
-                grants.retain(|grant| grant.scope != *scope);
-                if grants.len() == before {
-                    Err(Denial::lacks_grant(role))
-                } else {
-                    self.set_role(role, &grants, changes)
-                }
+            UserEdit::Revoke { role, scope } => self.set_role(role, &self.grants_without(role, scope)?, changes),
+            UserEdit::PatchRole { name, create, grant, revoke } => {
+                self.set_role(name, &self.patched_grants(name, *create, grant, revoke)?, changes)
+            }
+            UserEdit::PatchUser { name, create, grant, revoke, password } => {
+                let roles = self.patched_roles(name, *create, grant, revoke)?;
+                let name = if *create { valid_user_name(name, level)? } else { name.clone() };
+                self.set_user(name, Some(&roles), password.as_ref(), level, changes)
             }
             UserEdit::AddSession { id, token, after } => {
                 self.add_session(id, token, after.as_deref(), level, at, changes)
@@ -247,6 +279,56 @@ impl UserTables {
                 Ok(())
             }
         }
+    }
+
+    fn grants_without(&self, role: &str, scope: &KeyScope) -> Result<Vec<ScopedGrant>, Denial> {
+        let mut grants = self.existing_grants(role)?;
+        let before = grants.len();
+        grants.retain(|grant| grant.scope != *scope);
+        if grants.len() == before { Err(Denial::lacks_grant(role)) } else { Ok(grants) }
+    }
+
+    fn patched_grants(
+        &self,
+        role: &str,
+        create: bool,
+        grant: &[ScopedGrant],
+        revoke: &[ScopedGrant],
+    ) -> Result<Vec<ScopedGrant>, Denial> {
+        if role == ADMIN_ROLE {
+            // `set_role` rejects every change of this role.
+            return Ok(Vec::new());
+        }
+        if create && self.roles.contains_key(role) {
+            return Err(Denial::exists("role", role));
+        }
+        let current = if create { Vec::new() } else { self.existing_grants(role)? };
+        patched(current, normalized_grants(grant)?, normalized_grants(revoke)?).map_err(
+            |ScopedGrant { right, scope }| {
+                let keys = match &scope {
+                    KeyScope::Prefix(prefix) => format!("the prefix '{}'", prefix.escape_ascii()),
+                    KeyScope::Key(key) => KeySpan::one(key).describe(),
+                    KeyScope::Range { start, end } => KeySpan::between(start, end.as_deref()).describe(),
+                };
+                Denial::Conflict(format!(
+                    "the role {role} has no {right} permission on exactly {keys}; see 'quorate auth role list'"
+                ))
+            },
+        )
+    }
+
+    fn patched_roles(
+        &self,
+        user: &str,
+        create: bool,
+        grant: &[String],
+        revoke: &[String],
+    ) -> Result<Vec<String>, Denial> {
+        if create && self.users.contains_key(user) {
+            return Err(Denial::exists("user", user));
+        }
+        let current = if create { Vec::new() } else { self.existing_user(user)?.roles.clone() };
+        patched(current, grant.to_vec(), revoke.to_vec()).map_err(|role| Denial::lacks_role(user, &role))
     }
 
     fn extend_sessions(&mut self, expiries: &[(String, WallTime)], changes: &mut InternalChanges) {
@@ -292,6 +374,30 @@ impl UserTables {
         self.drop_tokens(changes, |id, _| oldest.iter().any(|old| old == id));
         self.add_token(id, token, at, level, changes)
     }
+}
+
+/// `current` without `revoke` and with `grant`. Fails with an element of `revoke` that is not in `current`, so that a
+/// mistyped revocation is not reported as done.
+fn patched<T: Ord>(current: Vec<T>, grant: Vec<T>, revoke: Vec<T>) -> Result<Vec<T>, T> {
+    let mut result = BTreeSet::from_iter(current);
+    for revoked in BTreeSet::from_iter(revoke) {
+        if !result.remove(&revoked) {
+            return Err(revoked);
+        }
+    }
+    result.extend(grant);
+    Ok(result.into_iter().collect())
+}
+
+/// The permissions in the form in which they are stored.
+pub(super) fn normalized_grants(grants: &[ScopedGrant]) -> Result<Vec<ScopedGrant>, Denial> {
+    let normalized =
+        |grant: &ScopedGrant| Some(ScopedGrant { right: grant.right, scope: grant.scope.clone().normalized()? });
+    grants.iter().map(normalized).collect::<Option<_>>().ok_or_else(|| {
+        Denial::Invalid(format!(
+            "the key of a permission must have 1 to {KEY_BYTES_MAX} bytes, and a range must end after its start"
+        ))
+    })
 }
 
 fn valid_etcd_name(kind: &str, name: &str) -> Result<String, Denial> {

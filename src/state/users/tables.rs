@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::edits::{RoleRangesKey, SESSION_PREFIX};
+use super::edits::{RoleRangesKey, SESSION_PREFIX, normalized_grants};
 use super::{ADMIN_ROLE, Role, Token, UserTables, unknown, valid_name};
 use crate::state::internal_keys::{InternalChanges, InternalKey};
 use crate::state::level::Level;
@@ -85,13 +85,7 @@ impl UserTables {
         if !self.roles.contains_key(&name) {
             check_limit("roles", self.roles.len(), ROLES_MAX)?;
         }
-        let normalized =
-            |grant: &ScopedGrant| Some(ScopedGrant { right: grant.right, scope: grant.scope.clone().normalized()? });
-        let mut grants: Vec<_> = grants.iter().map(normalized).collect::<Option<_>>().ok_or_else(|| {
-            Denial::Invalid(format!(
-                "the key of a permission must have 1 to {KEY_BYTES_MAX} bytes, and a range must end after its start"
-            ))
-        })?;
+        let mut grants = normalized_grants(grants)?;
         grants.sort_unstable();
         grants.dedup();
         let on_prefixes: Vec<_> = grants.iter().filter_map(ScopedGrant::on_prefix).collect();

@@ -268,7 +268,7 @@ impl Generator {
 
     fn user_edit(&mut self, name: String) -> UserEdit {
         let right = self.pick(&Permission::ALL);
-        match self.below(11) {
+        match self.below(13) {
             0 => UserEdit::Enable { user: name },
             1 => UserEdit::AddUser { name, password: self.maybe(Self::name) },
             2 => UserEdit::SetPassword { user: name, password: self.name() },
@@ -280,6 +280,19 @@ impl Generator {
             8 => UserEdit::Revoke { role: name, scope: self.scope() },
             9 => UserEdit::ExtendSessions {
                 expiries: vec![(format!("{SESSION_PREFIX}{name}"), WallTime::new(self.number()))],
+            },
+            10 => UserEdit::PatchRole {
+                name,
+                create: self.below(2) == 0,
+                grant: self.several(3, |this| ScopedGrant { right, scope: this.scope() }),
+                revoke: self.several(2, |this| ScopedGrant { right, scope: this.scope() }),
+            },
+            11 => UserEdit::PatchUser {
+                name,
+                create: self.below(2) == 0,
+                grant: self.several(3, Self::name),
+                revoke: self.several(2, Self::name),
+                password: self.maybe(Self::name),
             },
             _ => {
                 let after = self.maybe(|this| format!("{SESSION_PREFIX}{}", this.name()));

@@ -22,6 +22,7 @@ mod date;
 mod digest;
 mod dispatch;
 mod etag;
+mod events;
 mod freshness;
 mod guard;
 mod history;

@@ -59,6 +59,7 @@ use crate::wire;
         super::settings::get_settings,
         cluster::get_cluster,
         series::get_series,
+        super::events::list_events,
         cluster::post_leader,
         cluster::post_level,
         members::post_member,

@@ -154,6 +154,9 @@ endpoints! {
     Series "/v1/cluster/series" {
         GET | HEAD => series::get_series(api, call).await,
     }
+    Events "/v1/cluster/events" {
+        GET | HEAD => super::events::list_events(api, call).await,
+    }
     Leader "/v1/cluster/leader" {
         POST => cluster::post_leader(api, call, body).await,
     }
@@ -274,7 +277,9 @@ impl Route {
         match self {
             Self::Healthz | Self::Readyz | Self::OpenApi => RequestKind::Probe,
             Self::SignIn => RequestKind::SignIn,
-            Self::Status | Self::Cluster | Self::Series | Self::Alarms | Self::Metrics => RequestKind::Monitoring,
+            Self::Status | Self::Cluster | Self::Series | Self::Events | Self::Alarms | Self::Metrics => {
+                RequestKind::Monitoring
+            }
             Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
             Self::Auth | Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key

@@ -23,6 +23,7 @@ mod encryption_key;
 mod environment;
 mod etcd;
 mod etcd_data;
+mod events;
 mod export;
 mod failure;
 mod fields;
@@ -140,6 +141,7 @@ enum Command {
     #[command(subcommand)]
     Audit(audit::AuditCommand),
     Alarms(alarms::Alarms),
+    Events(events::Events),
     Verify(verify::Verify),
     Recover(recover::Recover),
     #[command(subcommand)]
@@ -225,6 +227,7 @@ fn dispatch(
         Command::Sync(command) => client_command(async { command.run(global).await }),
         Command::Restore(restore) => client_command(async { restore.run(global).await }),
         Command::Alarms(alarms) => client_command(async { alarms.run(global).await }),
+        Command::Events(events) => client_command(async { events.run(global).await }),
         Command::Verify(verify) => client_command(async { verify.run(global).await }),
         Command::Recover(recover) => client_command(async { recover.run(global).await }),
         Command::Bench(command) => command.run(global),

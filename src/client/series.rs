@@ -1,4 +1,4 @@
-//! The client call for the members' metric time series of the last hour, and the round-trip times between members.
+//! The client calls for the cluster's recent past: its events, and the members' metric time series of the last hour.
 
 use std::time::Duration;
 
@@ -6,9 +6,17 @@ use http::Method;
 
 use super::call::Call;
 use super::{Client, Error, Response};
-use crate::wire::SeriesReply;
+use crate::wire::{ClusterEventsReply, SeriesReply};
 
 impl Client {
+    /// The recent elections, membership changes and alarms, newest first. It needs no leader.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn cluster_events(&self) -> Result<Response<ClusterEventsReply>, Error> {
+        self.call(Call::read(Method::GET, "/v1/cluster/events".to_owned())).await?.json()
+    }
+
     /// The throughput, latency and disk usage of all members within `window`, which is at most an hour. `None` means an
     /// hour. It needs no leader.
     ///

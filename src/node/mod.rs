@@ -13,6 +13,7 @@ mod changes;
 mod cluster;
 mod context;
 mod datadir;
+mod events;
 mod facade;
 mod kv;
 mod lifecycle;
@@ -60,6 +61,7 @@ pub use datadir::open_files::OpenFiles;
 pub(crate) use datadir::preflight::{check_directory, is_directory_in_use};
 pub use datadir::unlocking::unlock;
 pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
+pub(crate) use events::log::ClusterEvent;
 pub use kv::compaction::{History, MirrorRetention};
 pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
@@ -97,6 +99,8 @@ use self::cluster::probes::Prober;
 use self::cluster::view::ClusterView;
 use self::context::Context;
 use self::datadir::DataDir;
+use self::events::exchange::EventExchange;
+use self::events::log::EventLog;
 use self::kv::compaction::{Compactor, ManualCompaction};
 use self::kv::leases::LeaseManager;
 use self::kv::quotas::QuotaManager;
@@ -146,6 +150,7 @@ struct Inner {
     mirrors: Arc<mirrors::MirrorManager>,
     sync_checker: OnceLock<SyncChecker>,
     alarms: alarms::Board,
+    events: Arc<EventExchange>,
     audit: OnceLock<AuditLog>,
     verify_config: OnceLock<VerifyConfig>,
     // These need Raft, so `start` creates them.
@@ -174,6 +179,7 @@ impl Node {
         let submitter = Submitter::new(context.clone(), SpaceCheck::new(prober.clone()));
         let trends = Arc::new(Trends::default());
         let series = Arc::new(SeriesExchange::new(context.clone(), prober.clone(), trends.clone()));
+        let events = Arc::new(EventLog::new(config.member.name.clone()));
         let parts = Inner {
             peer_router: Arc::new(PeerRouter::new(
                 local,
@@ -188,7 +194,8 @@ impl Node {
             auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed)),
             mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),
             sync_checker: OnceLock::new(),
-            alarms: alarms::Board::default(),
+            alarms: alarms::Board::new(events.clone()),
+            events: Arc::new(EventExchange::new(events)),
             audit: OnceLock::new(),
             verify_config: OnceLock::new(),
             membership: OnceLock::new(),

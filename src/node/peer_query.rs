@@ -1,5 +1,5 @@
-//! Queries for data that only another member has: lease timers, the lag of syncs, archives, audit logs, and writes
-//! that it refused for space. None changes stored data.
+//! Queries for data that only another member has: lease timers, the lag of syncs, archives, audit logs, events, and
+//! writes that it refused for space. None changes stored data.
 //!
 //! ```text
 //! 0xFB | version (1) | postcard of Recipient and QueryRequest, or of Response
@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::archiving::{ArchiveWindows, Archiving, BackupError, BackupTargetStatus};
 use super::context::Context;
+use super::events::log::{EventLog, EventOffer};
 use super::kv::leases::LeaseManager;
 use super::mirrors::{MirrorManager, SourceStatus};
 use super::peer_call::{MessageType, PeerRequest, Peers, Recipient};
@@ -61,6 +62,7 @@ enum PeerQuery {
     ArchiveWindows(String),
     AuditSearch { filter: AuditFilter, from: Option<SearchPosition>, limit: usize },
     SpaceRefusal { disarms: bool },
+    Events(EventOffer),
 }
 
 /// `None` means that the member is not the leader, or has no readable audit log.
@@ -71,6 +73,7 @@ enum Response {
     ArchiveWindows(Result<ArchiveWindows, String>),
     AuditSearch(Option<AuditMatches>),
     SpaceRefusal(bool),
+    Events(EventOffer),
 }
 
 /// The leader's status of one sync.
@@ -122,6 +125,7 @@ pub(crate) struct PeerQueries {
     pub(super) mirrors: Arc<MirrorManager>,
     pub(super) archiving: Archiving,
     pub(super) audit: Option<AuditLog>,
+    pub(super) events: Arc<EventLog>,
     pub(super) in_flight: QueryLimiter,
 }
 
@@ -164,6 +168,7 @@ impl PeerQueries {
     async fn answer(&self, query: PeerQuery, deadline: Instant) -> Option<Response> {
         Some(match query {
             PeerQuery::LeaseTimes(leases) => Response::LeaseTimes(self.leases.remaining_times(&leases).await),
+            PeerQuery::Events(offer) => Response::Events(self.events.merge(offer)),
             PeerQuery::Syncs => Response::Syncs(self.peers.raft.leads().then(|| self.sync_reports())),
             PeerQuery::ArchiveWindows(name) => Response::ArchiveWindows(self.archiving.windows(&name, deadline).await),
             PeerQuery::SpaceRefusal { disarms } => {
@@ -220,6 +225,14 @@ impl PeerQueries {
             }
         }
         BTreeMap::new()
+    }
+
+    /// Sends events to a member, and returns its own; `None` if it does not respond.
+    pub(super) async fn offer_events(&self, to: NodeId, offer: EventOffer, deadline: Instant) -> Option<EventOffer> {
+        match self.ask(to, PeerQuery::Events(offer), deadline).await? {
+            Response::Events(reply) => Some(reply),
+            _ => None,
+        }
     }
 
     /// The leader's status of each sync, by name; `None` if no leader responds.
@@ -303,7 +316,8 @@ mod tests {
     #[test]
     fn the_bytes_of_format_one_stay_readable() {
         let search = PeerQuery::AuditSearch { filter: AuditFilter::default(), from: None, limit: 9 };
-        let queries: [(_, &[u8]); 5] = [
+        let queries: [(_, &[u8]); 6] = [
+            (PeerQuery::Events(EventOffer::default()), b"\xFB\x01\x07\x02\x64\x05\x00\x00"),
             (PeerQuery::SpaceRefusal { disarms: true }, b"\xFB\x01\x07\x02\x64\x04\x01"),
             (PeerQuery::LeaseTimes(vec![LeaseId::new(9)]), b"\xFB\x01\x07\x02\x64\x00\x01\x09"),
             (PeerQuery::Syncs, b"\xFB\x01\x07\x02\x64\x01"),

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use super::{Caller, ServiceError};
 use crate::clock::Instant;
-use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role, WitnessStatus};
+use crate::node::{Alarm, ClusterEvent, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role, WitnessStatus};
 use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId};
 
@@ -75,17 +75,21 @@ impl Visibility {
     }
 
     fn redact_alarm(&self, alarm: &mut Alarm) {
-        let is_visible = if alarm.name.starts_with("quota_") {
-            let is_visible = self.shows_quota(&alarm.subject);
+        self.redact_alarm_text(&alarm.name, &mut alarm.subject, &mut alarm.detail);
+    }
+
+    fn redact_alarm_text(&self, name: &str, subject: &mut String, detail: &mut String) {
+        let is_visible = if name.starts_with("quota_") {
+            let is_visible = self.shows_quota(subject);
             if !is_visible {
-                alarm.subject = HIDDEN_SUBJECT.to_owned();
+                *subject = HIDDEN_SUBJECT.to_owned();
             }
             is_visible
         } else {
-            matches!(self, Self::All) || PUBLIC_ALARMS.iter().any(|start| alarm.name.starts_with(start))
+            matches!(self, Self::All) || PUBLIC_ALARMS.iter().any(|start| name.starts_with(start))
         };
         if !is_visible {
-            alarm.detail = HIDDEN_DETAIL.to_owned();
+            *detail = HIDDEN_DETAIL.to_owned();
         }
     }
 
@@ -235,6 +239,18 @@ impl MonitoringService {
         let series = self.context.node.cluster_series().await.map_err(ReadError::NotReady)?;
         self.context.check_known(caller)?;
         Ok(series)
+    }
+
+    /// The recent events, newest first, and the names of the members that did not respond.
+    pub(crate) async fn events(&self, caller: &Caller) -> Result<(Vec<ClusterEvent>, Vec<String>), ServiceError> {
+        let (mut events, silent) = self.context.node.cluster_events().await.map_err(ReadError::NotReady)?;
+        let visibility = self.visibility(caller)?;
+        for event in &mut events {
+            if let Some(name) = &event.alarm {
+                visibility.redact_alarm_text(name, &mut event.subject, &mut event.detail);
+            }
+        }
+        Ok((events, silent))
     }
 
     /// The alarms of all members, and the names of the members that did not answer.

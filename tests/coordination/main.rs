@@ -8,6 +8,7 @@ mod browse;
 mod command;
 mod console;
 mod etcd;
+mod events;
 #[path = "../clients/fake.rs"]
 #[allow(dead_code, reason = "each test file uses its part")]
 mod fake;

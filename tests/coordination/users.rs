@@ -68,6 +68,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
         "/v1/status",
         "/v1/cluster",
         "/v1/cluster/series",
+        "/v1/cluster/events",
         "/v1/alarms",
         "/metrics",
         "/v1/auth",

@@ -36,6 +36,7 @@ use self::witness::WitnessAlarms;
 use super::auth::AuthState;
 use super::cluster::probes::Prober;
 use super::context::Context;
+use super::events::log::EventLog;
 use super::kv::quotas::QuotaAlarms;
 use super::mirrors::MirrorManager;
 use crate::audit::AuditLog;
@@ -85,12 +86,19 @@ type ActiveAlarms = BTreeMap<(&'static str, String), Alarm>;
 
 /// The active alarms of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Board(Arc<Mutex<BTreeMap<AlarmSource, ActiveAlarms>>>);
+pub(super) struct Board {
+    active: Arc<Mutex<BTreeMap<AlarmSource, ActiveAlarms>>>,
+    events: Arc<EventLog>,
+}
 
 impl Board {
+    pub(super) fn new(events: Arc<EventLog>) -> Self {
+        Self { active: Arc::default(), events }
+    }
+
     /// Replaces the alarms of one source with the causes that it reports now.
     pub(super) fn update(&self, source: AlarmSource, found: Causes) {
-        let mut board = self.0.lock();
+        let mut board = self.active.lock();
         let before = board.entry(source).or_default();
         let mut now = ActiveAlarms::new();
         for (subject, cause) in found {
@@ -101,15 +109,19 @@ impl Board {
         }
         for ((name, subject), alarm) in now.iter().filter(|(key, _)| !before.contains_key(*key)) {
             tracing::warn!(alarm = name, subject, detail = alarm.detail, action = alarm.action, "alarm");
+            self.events.record("alarm_raised", Some(name), subject, &alarm.detail);
         }
-        for (name, subject) in before.keys().filter(|key| !now.contains_key(*key)) {
+        for ((name, subject), alarm) in before.iter().filter(|(key, _)| !now.contains_key(*key)) {
             tracing::info!(alarm = name, subject, "alarm cleared");
+            let lasted = Duration::from_secs(clock::wall().get().saturating_sub(alarm.since.get()) / 1_000);
+            let detail = format!("cleared after {}", humantime::format_duration(lasted));
+            self.events.record("alarm_cleared", Some(name), subject, &detail);
         }
         *before = now;
     }
 
     pub(super) fn all(&self) -> Vec<Alarm> {
-        self.0.lock().values().flat_map(BTreeMap::values).cloned().collect()
+        self.active.lock().values().flat_map(BTreeMap::values).cloned().collect()
     }
 }
 

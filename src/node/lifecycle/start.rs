@@ -26,6 +26,7 @@ use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine, swap};
+use crate::node::events::observer;
 use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::Membership;
@@ -136,6 +137,7 @@ impl Node {
             );
         }
         self.spawn_tasks(config, &identity, raft, &running, metrics);
+        self.spawn_event_tasks(raft);
         tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
         Ok(())
     }
@@ -178,6 +180,7 @@ impl Node {
             mirrors: parts.mirrors.clone(),
             archiving: archiving.clone(),
             audit: parts.audit.get().cloned(),
+            events: parts.events.log.clone(),
             in_flight: QueryLimiter::default(),
         });
         parts.peer_router.open(RunningHandlers {
@@ -190,6 +193,18 @@ impl Node {
             leases: leases.clone(),
         });
         RunningParts { membership, archiving, leases }
+    }
+
+    fn spawn_event_tasks(&self, raft: &RaftNode) {
+        let (context, events, router) = (&self.0.context, self.0.events.clone(), self.0.peer_router.clone());
+        context.tasks.spawn_until_stopped(observer::observe(
+            events.log.clone(),
+            raft.clone(),
+            context.member.name.clone(),
+        ));
+        context.tasks.spawn_until_stopped(async move {
+            events.run(router.queries.get().expect("the parts are opened first")).await;
+        });
     }
 
     /// Spawns the background tasks of all parts, and registers their metrics.

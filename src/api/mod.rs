@@ -49,6 +49,7 @@ mod series;
 mod settings;
 mod syncs;
 mod txn;
+mod usage;
 mod users;
 mod verify;
 mod watch;

@@ -34,6 +34,7 @@ use crate::wire;
         history::get_history,
         history::get_history_by_query,
         txn::run_txn,
+        super::usage::get_usage,
         watch::watch,
         leases::get_outcome,
         leases::list_leases,

@@ -96,6 +96,9 @@ endpoints! {
     Digest "/v1/digest" {
         GET => digest::get_digest(api, call).await,
     }
+    Usage "/v1/usage" {
+        GET => super::usage::get_usage(api, call).await,
+    }
     Txn "/v1/txn" {
         POST => txn::run_txn(api, call, body).await,
     }
@@ -287,6 +290,7 @@ impl Route {
             | Self::History
             | Self::HistoryByQuery
             | Self::Digest
+            | Self::Usage
             | Self::Txn
             | Self::Watch
             | Self::Outcome

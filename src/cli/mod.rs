@@ -57,6 +57,7 @@ mod sync;
 mod systemd;
 mod tls;
 mod txn;
+mod usage;
 mod verify;
 mod version;
 mod warnings;
@@ -124,6 +125,7 @@ enum Command {
     Compact(level::Compact),
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
+    Usage(usage::Usage),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     #[command(subcommand)]
@@ -209,6 +211,7 @@ fn dispatch(
         Command::List(list) => client_command(async { list.run(global).await }),
         Command::History(history) => client_command(async { history.run(global).await }),
         Command::Locks(locks) => client_command(async { locks.run(global).await }),
+        Command::Usage(usage) => client_command(async { usage.run(global).await }),
         Command::Txn(txn) => client_command(async { txn.run(global).await }),
         Command::Doctor(doctor) => client_command(async { doctor.run(global).await }),
         Command::Export(export) => client_command(async { export.run(global).await }),

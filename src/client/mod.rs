@@ -23,6 +23,7 @@ mod snapshot;
 mod syncs;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod users;
 mod verify;
 mod watch;
@@ -40,6 +41,7 @@ pub use leases::Expiry;
 pub use options::{Consistency, ListOptions, Precondition, ReadOptions, WriteOptions};
 pub use snapshot::{SavedSnapshot, SnapshotDownload};
 pub use syncs::SyncAction;
+pub use usage::UsageQuery;
 pub use watch::WatchOptions;
 
 #[doc(inline)]

@@ -106,6 +106,21 @@ impl Timeline {
         TimeBounds { earliest: if is_exact { latest } else { self.samples[..next].last().map(|one| one.at) }, latest }
     }
 
+    /// The first revision of a window that begins at about `time`, and the time at which it really begins. `None` if no
+    /// sample is that old. `newest` is the current revision.
+    pub(super) fn window_start(&self, time: WallTime, newest: Revision) -> Option<(Revision, WallTime)> {
+        if self.latest != WallTime::ZERO && self.latest < time {
+            return Some((newest.next(), time));
+        }
+        let (older, newer) = self.samples.split_at(self.samples.partition_point(|sample| sample.at <= time));
+        let (first, before) = (older.first()?, older.last()?);
+        let span = self.latest.get().saturating_sub(first.at.get());
+        let interval = SAMPLE_INTERVAL_MIN_MS.max(span / SAMPLES_MAX as u64 * 2);
+        // A long gap between two samples is idle time. The writes before it are not recent.
+        let start = newer.first().filter(|_| time.get() - before.at.get() > interval).unwrap_or(before);
+        Some((start.revision, start.at))
+    }
+
     /// The oldest sampled revision after which at most `bytes` were written; `None` if the whole history fits.
     #[must_use]
     pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
@@ -173,6 +188,18 @@ mod tests {
             [earliest, latest].map(|at| at.map_or(0, |at| at.get() / 1_000))
         };
         assert_eq!([1, 2, 3, 4, 5, 6].map(seconds), [[0, 10], [0, 10], [10, 80], [80, 80], [80, 95], [95, 95]]);
+    }
+
+    #[test]
+    fn a_window_excludes_the_writes_before_an_idle_time() {
+        let mut timeline = written(10);
+        timeline.note(WallTime::new(10 * MINUTE + 1), Revision::new(11), 10);
+        timeline.note(WallTime::new(100 * MINUTE), Revision::new(12), 10);
+        let start = |minute: u64| {
+            let start = timeline.window_start(WallTime::new(minute * MINUTE + 5), Revision::new(12));
+            start.map(|(revision, at)| (revision.get(), at.get() / MINUTE))
+        };
+        assert_eq!([0, 5, 40, 200].map(start), [None, Some((5, 5)), Some((12, 100)), Some((13, 200))]);
     }
 
     #[test]

@@ -33,6 +33,7 @@ pub(crate) mod spelling;
 mod syncs;
 mod txn;
 mod txn_reply;
+mod usage;
 mod users;
 mod verify;
 mod watch;
@@ -86,6 +87,7 @@ pub use txn_reply::{
     DeletedReply, DeletedWithPrevReply, GetReply, GrantedReply, NestedTxnReply, QueryReply, TxnOpReply, TxnReply,
     UpdatedReply,
 };
+pub use usage::{UsageGroup, UsagePage, UsageTotal};
 pub use users::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RightFields, RightInfo, RightName, RoleInfo,
     RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,

@@ -29,6 +29,7 @@ mod support;
 mod switchover;
 mod sync_alarms;
 mod syncs;
+mod usage;
 mod users;
 mod watches;
 

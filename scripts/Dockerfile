@@ -23,6 +23,7 @@ FROM rust:1-slim-bookworm AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
 COPY src src
+COPY docs/runbooks.md docs/
 # For `quorate --version`.
 ARG QUORATE_COMMIT
 RUN cargo build --profile dist --locked --bin quorate

@@ -8,7 +8,7 @@ import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster import Failure
+from cluster import ROOT, Failure
 
 # The gate checks types also where Playwright is not installed, so only this file imports it.
 from playwright.sync_api import (  # type: ignore[import-not-found]
@@ -75,7 +75,9 @@ class Chromium:
         assert self.assets
         name = urllib.parse.urlsplit(route.request.url).path.removeprefix("/console/") or "index.html"
         file = (self.assets / name).resolve()
-        if file.is_relative_to(self.assets) and file.is_file() and file.suffix in TYPES:
+        if name == "runbooks.md":
+            route.fulfill(body=(ROOT / "docs" / name).read_bytes(), content_type="text/plain; charset=utf-8")
+        elif file.is_relative_to(self.assets) and file.is_file() and file.suffix in TYPES:
             headers = {"Content-Type": f"{TYPES[file.suffix]}; charset=utf-8", "Content-Security-Policy": policy}
             route.fulfill(body=file.read_bytes(), headers=headers)
         else:

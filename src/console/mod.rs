@@ -15,6 +15,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode};
+use sha2::{Digest as _, Sha256};
 
 /// The path of the console.
 const PATH: &str = "/console";
@@ -38,9 +39,15 @@ const HEADERS: [(&str, &str); 7] = [
 #[folder = "src/console/assets"]
 struct Embedded;
 
+/// The manual's own page, so that an alarm can show its runbook without the network.
+const RUNBOOKS: &[u8] = include_bytes!("../../docs/runbooks.md");
+
 /// The files by their paths below the console's.
-static ASSETS: LazyLock<BTreeMap<String, Asset>> =
-    LazyLock::new(|| Embedded::iter().filter_map(|path| Some((path.to_string(), Asset::load(&path)?))).collect());
+static ASSETS: LazyLock<BTreeMap<String, Asset>> = LazyLock::new(|| {
+    let files = Embedded::iter().filter_map(|path| Some((path.to_string(), Embedded::get(&path)?.data.into_owned())));
+    let files = files.chain([("runbooks.md".to_owned(), RUNBOOKS.to_vec())]);
+    files.filter_map(|(path, data)| Asset::new(&path, data).map(|asset| (path, asset))).collect()
+});
 
 struct Asset {
     content_type: &'static str,
@@ -51,18 +58,18 @@ struct Asset {
 }
 
 impl Asset {
-    fn load(path: &str) -> Option<Self> {
+    fn new(path: &str, data: Vec<u8>) -> Option<Self> {
         let content_type = match path.rsplit_once('.')?.1 {
             "html" => "text/html; charset=utf-8",
             "js" => "text/javascript; charset=utf-8",
             "css" => "text/css; charset=utf-8",
+            "md" => "text/plain; charset=utf-8",
             "svg" => "image/svg+xml",
             _ => return None,
         };
-        let file = Embedded::get(path)?;
         // Weak, because both encodings share it.
-        let etag = format!("W/\"{}\"", hex::encode(&file.metadata.sha256_hash()[..12])).try_into().ok()?;
-        Some(Self { content_type, etag, plain: file.data.into_owned().into(), gzip: OnceLock::new() })
+        let etag = format!("W/\"{}\"", hex::encode(&Sha256::digest(&data)[..12])).try_into().ok()?;
+        Some(Self { content_type, etag, plain: data.into(), gzip: OnceLock::new() })
     }
 
     fn gzip(&self) -> Option<Bytes> {

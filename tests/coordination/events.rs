@@ -23,7 +23,7 @@ async fn await_event(http: &Http, kind: &str, subject: &str) -> Value {
 #[tokio::test]
 async fn an_election_is_still_listed_after_its_leader_has_stopped_and_without_a_quorum() {
     let mut cluster = support::cluster(3).await;
-    let names: Vec<_> = cluster.nodes.iter().map(|node| node.node.status().name).collect();
+    let names: Vec<_> = cluster.nodes.iter().map(|node| node.node.status().member.name).collect();
     let https: Vec<_> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();
     let first = cluster.leader().await;
     let http = &https[(first + 1) % 3];
@@ -31,8 +31,7 @@ async fn an_election_is_still_listed_after_its_leader_has_stopped_and_without_a_
     cluster.stop(first).await;
     let after = format!(", after {}", names[first]);
     until("the failover is listed", async || get(http, EVENTS).await.to_string().contains(&after).then_some(())).await;
-    let third = cluster.nodes.iter().position(|node| node.url == https[(first + 2) % 3].url).unwrap();
-    cluster.stop(third).await;
+    cluster.stop((first + 2) % 3).await;
     let is_alone = |reply: &Value| reply["silent"].as_array().unwrap().len() == 2;
     let reply = until("two members are silent", async || Some(get(http, EVENTS).await).filter(is_alone)).await;
     assert!(matching(&reply, "leader_elected", &names[first]).contains(&election), "{reply}");
@@ -44,7 +43,7 @@ async fn a_new_member_lists_earlier_events_and_each_membership_change_once() {
     let first = support::single_node().await;
     let second = support::joining_node("late", &first, support::bind()).await;
     let (http, late) = (Http::new(&first.url), Http::new(&second.url));
-    await_event(&late, "leader_elected", &first.node.status().name).await;
+    await_event(&late, "leader_elected", &first.node.status().member.name).await;
     await_event(&late, "member_added", "late").await;
     let member = format!("/v1/cluster/members/{}?force=true", second.node.status().id);
     for (method, body) in [("PATCH", r#"{"zone":"oslo"}"#), ("DELETE", "")] {

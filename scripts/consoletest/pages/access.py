@@ -128,6 +128,48 @@ def editing_a_role_keeps_every_kind_of_permission(console: Console) -> None:
     assert not permissions_of(lab, "mixed")
 
 
+@scenario(short=True)
+def concurrent_edits_of_a_role_are_all_kept(console: Console) -> None:
+    lab, path = console.lab, "/v1/auth/roles/shared"
+
+    def reading(*prefixes: str) -> dict[str, object]:
+        return {"rights": [{"right": "read", "prefix": prefix} for prefix in prefixes]}
+
+    def overtake(route: Route) -> None:
+        if route.request.method != "GET":
+            lab.call("PATCH", path, {"grant": reading("late/")})
+        route.continue_()
+
+    lab.call("PUT", path, reading("old/", "revoked/"))
+    page = console.open("#/access/roles")
+    page.route(f"**{path}", overtake)
+    dialog = dialog_of(page, "Edit role shared")
+    dialog.get_by_label("Prefix", exact=True).first.fill("mine/")
+    lab.call("PUT", path, reading("early/", "old/"))
+    button(dialog, "Save").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("that change and yours")
+    submit(dialog, "Save")
+    assert lab.call("GET", path) == {"name": "shared"} | reading("early/", "late/", "mine/")
+
+
+@scenario()
+def a_role_is_saved_below_format_level_ten(console: Console) -> None:
+    def refuse_patch(route: Route) -> None:
+        problem = {"code": "conflict", "detail": "", "outcome": "not_applied", "reason": "format_level_too_low"}
+        if route.request.method == "PATCH":
+            route.fulfill(status=409, content_type="application/problem+json", json=problem)
+        else:
+            route.continue_()
+
+    page = console.open("#/access/roles")
+    page.route("**/v1/auth/roles/older", refuse_patch)
+    dialog = dialog_of(page, "New role")
+    dialog.get_by_label("Name").fill("older")
+    dialog.get_by_label("Prefix", exact=True).fill("a/")
+    submit(dialog, "Create role")
+    assert permissions_of(console.lab, "older") == {(("prefix", "a/"), ("right", "read"))}
+
+
 @scenario()
 def a_role_and_a_user_are_created_changed_and_deleted(console: Console) -> None:
     lab = console.lab

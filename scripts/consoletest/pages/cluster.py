@@ -257,9 +257,71 @@ def every_documented_alarm_has_a_headline_and_a_runbook(console: Console) -> Non
     assert not unknown, f"docs/runbooks.md has no headings {unknown}"
 
 
+@scenario(short=True)
+def an_alarm_shows_its_runbook_without_the_network(console: Console) -> None:
+    fake_a_difference(console.page)
+    with console.page.expect_response("**/runbooks.md") as loading:
+        page = console.open()
+    assert loading.value.body() == (ROOT / "docs/runbooks.md").read_bytes()
+    expect(page.locator(".alarm")).to_have_count(2)
+    console.context.set_offline(True)
+    page.locator(".alarm").get_by_role("button", name="Runbook").click()
+    dialog = page.get_by_role("dialog", name="Runbook: A replica is quarantined")
+    expect(dialog.get_by_role("listitem").filter(has_text="Check the machine's memory and disk")).to_be_visible()
+    page.evaluate("async () => (await import('./pages/cluster/runbook.js')).openRunbook('A node is down')")
+    page.get_by_role("button", name="replace it").last.click()
+    expect(page.get_by_role("dialog", name="Replacing the node").locator("pre")).to_contain_text("--replaces n3")
+
+
+@scenario(short=True)
+def every_runbook_renders_without_leftover_markdown(console: Console) -> None:
+    titles = re.findall(r"^##+ (.*)", (ROOT / "docs/runbooks.md").read_text(), re.MULTILINE)
+    render = """async (titles) => {
+        const { openRunbook } = await import("./pages/cluster/runbook.js");
+        const texts = [];
+        for (const title of titles) {
+            await openRunbook(title);
+            const dialog = document.querySelector("dialog");
+            dialog.querySelectorAll("code, details, .state").forEach((element) => element.remove());
+            texts.push(dialog.querySelector(".runbook").textContent);
+            dialog.remove();
+        }
+        return texts;
+    }"""
+    for title, text in zip(titles, console.open().evaluate(render, titles), strict=True):
+        assert text and not re.search(r"[`*|#]|\]\(| - |\(docs/\)", text), f"{title}: {text}"
+
+
+@scenario(short=True)
+def earlier_elections_are_listed_after_a_restart_of_their_leader(console: Console) -> None:
+    lab = console.lab
+    lab.lead("n1")
+    lab.lead("n2")
+    election = f"n2 became the leader in term {lab.call('GET', '/v1/status', node='n2')['term']}, after n1"
+    wait_until("n1 has the event", lambda: election in str(lab.call("GET", "/v1/cluster/events", node="n1")))
+    lab.lead("n1")
+    lab.stop("n2")
+    lab.heal()
+    page = console.open(node="n2")
+    events = page.get_by_role("list", name="Recent events")
+    expect(events).to_contain_text("n2 started")
+    page.get_by_role("button", name="Elections").click()
+    expect(events.get_by_text(election)).to_have_count(1)
+    expect(events).not_to_contain_text("started")
+
+
+@view(member_down=False)
+def runbook(console: Console) -> None:
+    fake_a_difference(console.page)
+    page = console.open()
+    page.locator(".alarm").get_by_role("button", name="Runbook").click()
+    expect(page.get_by_role("dialog")).to_contain_text("What the commands assume")
+
+
 @view()
 def overview(console: Console) -> None:
     page = console.open()
+    expect(page.get_by_role("list", name="Recent events")).to_be_visible()
     expect(row(page, "n1")).to_contain_text("free")
     expect(page.get_by_role("table", name="Replica verification")).to_be_visible()
 

@@ -77,16 +77,13 @@ export const RUNBOOKS = {
   "A node runs out of file descriptors": { open_files_low: "A node is running out of file descriptors" },
 };
 
-/**
- * @param {Alarm} alarm
- * @returns {AlarmGroup}
- */
-function describe(alarm) {
+/** @param {{ name: string, subject: string }} alarm */
+export function describe(alarm) {
   const [runbook, titles] = Object.entries(RUNBOOKS).find(([, titles]) => Object.hasOwn(titles, alarm.name)) ?? [];
   // A newer member may raise an alarm that this version does not know.
   const headline = titles?.[alarm.name] ?? sentence(alarm.name.replaceAll("_", " ")).slice(0, -1);
   const title = ["", "cluster", "witness"].includes(alarm.subject) ? headline : `${headline}: ${alarm.subject}`;
-  return { ...alarm, title, runbook: runbook ?? null, isCritical: CRITICAL.has(alarm.name), nodes: [alarm.node] };
+  return { title, runbook: runbook ?? null, isCritical: CRITICAL.has(alarm.name) };
 }
 
 /**
@@ -100,7 +97,7 @@ export function alarmsOf({ alarms, status }) {
     const key = JSON.stringify([alarm.name, alarm.subject, alarm.detail]);
     const group = groups.get(key);
     if (group) group.nodes.push(alarm.node);
-    else groups.set(key, describe(alarm));
+    else groups.set(key, { ...alarm, ...describe(alarm), nodes: [alarm.node] });
   }
   return [...groups.values()].sort((a, b) => Number(b.isCritical) - Number(a.isCritical));
 }

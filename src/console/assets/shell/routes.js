@@ -4,6 +4,7 @@
 export const ROUTES = [
   { name: "cluster", title: "Cluster", icon: "cluster", load: () => import("../pages/cluster/index.js") },
   { name: "keys", title: "Keys", icon: "key", load: () => import("../pages/keys/index.js") },
+  { name: "usage", title: "Usage", icon: "bars", load: () => import("../pages/usage/index.js") },
   { name: "leases", title: "Leases", icon: "clock", load: () => import("../pages/leases/index.js") },
   { name: "recovery", title: "Recovery", icon: "archive", load: () => import("../pages/recovery/index.js") },
   { name: "access", title: "Access", icon: "shield", load: () => import("../pages/access/index.js") },

@@ -12,6 +12,7 @@ const PATHS = {
   archive: "M3 5h18v4H3zM5 9v10h14V9M10 13h4",
   "arrow-right": "M5 12h14M13 6l6 6-6 6",
   "arrow-up": "M12 19V5M6 11l6-6 6 6",
+  bars: "M4 6h16M4 12h10M4 18h5",
   check: "m5 12.5 4.5 4.5L19 7.5",
   "chevron-down": "m6 9 6 6 6-6",
   "chevron-right": "m9 6 6 6-6 6",

@@ -51,6 +51,27 @@ function permissionsOf(rows) {
   return result;
 }
 
+/**
+ * The permissions of `all` that `others` does not have.
+ * @param {Permissions} all
+ * @param {Permissions} others
+ */
+export function without(all, others) {
+  const excluded = new Set(rowsOf(others).map((row) => JSON.stringify(row)));
+  return permissionsOf(rowsOf(all).filter((row) => !excluded.has(JSON.stringify(row))));
+}
+
+/**
+ * Applies the changes from `base` to `draft` to `current`.
+ * @param {Permissions} base
+ * @param {Permissions} draft
+ * @param {Permissions} current
+ */
+export function rebase(base, draft, current) {
+  const kept = without(current, without(base, draft));
+  return permissionsOf([...rowsOf(kept), ...rowsOf(without(without(draft, base), kept))]);
+}
+
 /** @param {Row} row */
 function scopeText({ scope, from, to }) {
   /** @type {(before: string, key: string) => import("../../lib/dom.js").Child} */

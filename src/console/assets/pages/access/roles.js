@@ -7,8 +7,8 @@ import { href } from "../../lib/router.js";
 import { badge } from "../../ui/controls.js";
 import { formDialog } from "../../ui/dialog.js";
 import { field, input } from "../../ui/forms.js";
-import { permissionList, permissionsEditor, rowsOf } from "./permissions.js";
-import { checkIsNew, listCard, pathOf, rowButton } from "./shared.js";
+import { permissionList, permissionsEditor, rebase, rowsOf, without } from "./permissions.js";
+import { checkIsNew, listCard, pathOf, rowButton, save } from "./shared.js";
 
 /** @typedef {import("./shared.js").Role} Role */
 /** @typedef {import("./shared.js").User} User */
@@ -31,7 +31,7 @@ function createRole() {
         throw new Error(`"${name.value}" is not a valid role name. Use up to 64 of a-z, A-Z, 0-9, ".", "-" and "_".`);
       }
       await checkIsNew("roles", name.value);
-      return await write("PUT", pathOf("roles", name.value), { json });
+      return await save(pathOf("roles", name.value), { create: true, grant: json }, json);
     },
   });
 }
@@ -40,8 +40,8 @@ function createRole() {
 async function editRole(name) {
   const path = pathOf("roles", name);
   /** @type {Role} */
-  const role = await get(path);
-  const editor = permissionsEditor(role);
+  let role = await get(path);
+  let editor = permissionsEditor(role);
   return formDialog({
     title: `Edit role ${name}`,
     wide: true,
@@ -49,11 +49,17 @@ async function editRole(name) {
     body: [h("p.muted", "A change applies at once to every user with this role, and to open watches."), editor.element],
     async onSubmit() {
       const json = editor.read();
-      // The API replaces all permissions and has no precondition, so this check only narrows the race.
-      if (JSON.stringify(await get(path)) !== JSON.stringify(role)) {
-        throw new Error("The role was changed after you opened it. Nothing was saved. Cancel, and edit it again.");
+      /** @type {Role} */
+      const current = await get(path);
+      if (JSON.stringify(current) !== JSON.stringify(role)) {
+        const merged = permissionsEditor(rebase(role, json, current));
+        editor.element.replaceWith(merged.element);
+        [role, editor] = [current, merged];
+        throw new Error(
+          "The role was changed after you opened it. Nothing was saved. The list now has that change and yours. Check it, and save again.",
+        );
       }
-      return await write("PUT", path, { json });
+      return await save(path, { grant: without(json, role), revoke: without(role, json) }, json);
     },
   });
 }

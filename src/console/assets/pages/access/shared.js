@@ -1,6 +1,6 @@
 // What the lists of users, roles and tokens have in common.
 
-import { ApiError, get } from "../../lib/api.js";
+import { ApiError, get, write } from "../../lib/api.js";
 import { percentEncode } from "../../lib/bytes.js";
 import { h, update } from "../../lib/dom.js";
 import { messageOf } from "../../lib/errors.js";
@@ -34,7 +34,7 @@ export function pathOf(collection, name) {
 }
 
 /**
- * Throws if the name is taken. The API's PUT would replace the existing user or role.
+ * Throws if the name is taken. Below format level 10, `save` would replace the existing user or role.
  * @param {"users" | "roles"} collection
  * @param {string} name
  */
@@ -46,6 +46,17 @@ export async function checkIsNew(collection, name) {
     throw error;
   }
   throw new Error(`The name "${name}" is taken. Choose another name, or edit the existing entry.`);
+}
+
+/**
+ * Sends a PATCH, which keeps concurrent changes. Below format level 10, the cluster can only replace the whole entry.
+ * @param {string} path
+ * @param {object} patch
+ * @param {object} whole
+ */
+export async function save(path, patch, whole) {
+  const result = await write("PATCH", path, { json: patch });
+  return result.error?.reason === "format_level_too_low" ? await write("PUT", path, { json: whole }) : result;
 }
 
 /**

@@ -9,7 +9,7 @@ import { badge } from "../../ui/controls.js";
 import { formDialog } from "../../ui/dialog.js";
 import { checkbox, field, input } from "../../ui/forms.js";
 import { empty, notice } from "../../ui/states.js";
-import { checkIsNew, listCard, pathOf, rowButton } from "./shared.js";
+import { checkIsNew, listCard, pathOf, rowButton, save } from "./shared.js";
 import { createToken } from "./tokens.js";
 
 /** @typedef {import("./shared.js").Role} Role */
@@ -48,7 +48,11 @@ async function createUser() {
     async onSubmit() {
       await checkIsNew("users", name.value);
       const json = { roles: roles.read(), password: password.value || undefined };
-      return await write("PUT", pathOf("users", name.value), { json });
+      return await save(
+        pathOf("users", name.value),
+        { create: true, grant: json.roles, password: json.password },
+        json,
+      );
     },
   });
 }
@@ -78,7 +82,8 @@ async function editUser(name) {
         roles: added.length || removed.length ? merged : undefined,
         password: password.value || undefined,
       };
-      return await write("PUT", path, { json });
+      const revoke = removed.filter((role) => current.roles.includes(role));
+      return await save(path, { grant: added, revoke, password: json.password }, json);
     },
   });
 }

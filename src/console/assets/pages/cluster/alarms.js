@@ -4,6 +4,7 @@ import { h } from "../../lib/dom.js";
 import { list, sentence } from "../../lib/format.js";
 import { badge, time } from "../../ui/controls.js";
 import { card } from "../../ui/layout.js";
+import { runbookButton } from "./runbook.js";
 
 const SHOWN_MAX = 50;
 
@@ -25,7 +26,7 @@ function alarmItem({ name, title, isCritical, detail, action, runbook, nodes, si
       "div",
       h("strong", "What to do"),
       h("p", sentence(action)),
-      runbook && h("p.muted.small", `Runbook: “${runbook}” in docs/runbooks.md`),
+      runbook && h("p.row.muted.small", runbookButton(runbook), runbook),
     ),
   );
 }

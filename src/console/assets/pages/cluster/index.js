@@ -1,4 +1,4 @@
-// The Cluster page: health summary, alarms, members, charts of the last hour, and replica verification.
+// The Cluster page: health summary, alarms, members, events, charts of the last hour, and replica verification.
 
 import { alarmsOf } from "../../lib/alarms.js";
 import { get } from "../../lib/api.js";
@@ -7,7 +7,9 @@ import { health } from "../../lib/health.js";
 import { poll } from "../../lib/poll.js";
 import { freshness, isStale, loading } from "../../ui/states.js";
 import { alarmsCard } from "./alarms.js";
+import { eventsCard } from "./events.js";
 import { membersCard } from "./members.js";
+import { loadRunbooks } from "./runbook.js";
 import { summary } from "./summary.js";
 import { topologyCard } from "./topology.js";
 import { trends } from "./trends.js";
@@ -35,6 +37,7 @@ export function render({ root, signal }) {
     "div.stack.cluster-details",
     h("div.cluster-overview", topology, charts.traffic),
     members,
+    eventsCard(signal),
     charts.storage,
     verificationCard(signal),
   );
@@ -52,6 +55,8 @@ export function render({ root, signal }) {
   }
 
   root.append(h("div.cluster-top", verdict, freshness(health, signal)), alarms, details);
+  // Now, because this node may be down when a runbook is needed. Opening one tries again, and reports the error.
+  loadRunbooks().catch(() => {});
   health.subscribe(draw, signal);
   series.subscribe(draw);
   draw();

@@ -169,6 +169,9 @@ def a_member_is_added_promoted_changed_and_removed(console: Console) -> None:
         assert roles(lab) == {"m1": "voter"}
         add.click()
         expect(row(page, "m2")).to_contain_text("Learner")
+        # The dry run refuses to promote a learner that is still starting.
+        lab.wait_ready("m2")
+        expect(page.get_by_role("list", name="Recent events")).to_contain_text("m2 was added as a learner")
 
         page.get_by_role("button", name="Promote m2").click()
         expect(effect(page, "Needed for a quorum")).to_have_text(["1", "2"])

@@ -96,6 +96,9 @@ endpoints! {
     Digest "/v1/digest" {
         GET => digest::get_digest(api, call).await,
     }
+    Usage "/v1/usage" {
+        GET => super::usage::get_usage(api, call).await,
+    }
     Txn "/v1/txn" {
         POST => txn::run_txn(api, call, body).await,
     }
@@ -153,6 +156,9 @@ endpoints! {
     }
     Series "/v1/cluster/series" {
         GET | HEAD => series::get_series(api, call).await,
+    }
+    Events "/v1/cluster/events" {
+        GET | HEAD => super::events::list_events(api, call).await,
     }
     Leader "/v1/cluster/leader" {
         POST => cluster::post_leader(api, call, body).await,
@@ -233,6 +239,7 @@ endpoints! {
     User "/v1/auth/users/{name}" {
         GET | HEAD => users::get_user(api, call).await,
         PUT => users::put_user(api, call, body).await,
+        PATCH => users::patch_user(api, call, body).await,
         DELETE => users::delete_user(api, call).await,
     }
     Roles "/v1/auth/roles" {
@@ -241,6 +248,7 @@ endpoints! {
     Role "/v1/auth/roles/{name}" {
         GET | HEAD => users::get_role(api, call).await,
         PUT => users::put_role(api, call, body).await,
+        PATCH => users::patch_role(api, call, body).await,
         DELETE => users::delete_role(api, call).await,
     }
     Tokens "/v1/auth/tokens" {
@@ -272,7 +280,9 @@ impl Route {
         match self {
             Self::Healthz | Self::Readyz | Self::OpenApi => RequestKind::Probe,
             Self::SignIn => RequestKind::SignIn,
-            Self::Status | Self::Cluster | Self::Series | Self::Alarms | Self::Metrics => RequestKind::Monitoring,
+            Self::Status | Self::Cluster | Self::Series | Self::Events | Self::Alarms | Self::Metrics => {
+                RequestKind::Monitoring
+            }
             Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
             Self::Auth | Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key
@@ -280,6 +290,7 @@ impl Route {
             | Self::History
             | Self::HistoryByQuery
             | Self::Digest
+            | Self::Usage
             | Self::Txn
             | Self::Watch
             | Self::Outcome

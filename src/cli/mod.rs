@@ -23,6 +23,7 @@ mod encryption_key;
 mod environment;
 mod etcd;
 mod etcd_data;
+mod events;
 mod export;
 mod failure;
 mod fields;
@@ -56,6 +57,7 @@ mod sync;
 mod systemd;
 mod tls;
 mod txn;
+mod usage;
 mod verify;
 mod version;
 mod warnings;
@@ -123,6 +125,7 @@ enum Command {
     Compact(level::Compact),
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
+    Usage(usage::Usage),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     #[command(subcommand)]
@@ -140,6 +143,7 @@ enum Command {
     #[command(subcommand)]
     Audit(audit::AuditCommand),
     Alarms(alarms::Alarms),
+    Events(events::Events),
     Verify(verify::Verify),
     Recover(recover::Recover),
     #[command(subcommand)]
@@ -207,6 +211,7 @@ fn dispatch(
         Command::List(list) => client_command(async { list.run(global).await }),
         Command::History(history) => client_command(async { history.run(global).await }),
         Command::Locks(locks) => client_command(async { locks.run(global).await }),
+        Command::Usage(usage) => client_command(async { usage.run(global).await }),
         Command::Txn(txn) => client_command(async { txn.run(global).await }),
         Command::Doctor(doctor) => client_command(async { doctor.run(global).await }),
         Command::Export(export) => client_command(async { export.run(global).await }),
@@ -225,6 +230,7 @@ fn dispatch(
         Command::Sync(command) => client_command(async { command.run(global).await }),
         Command::Restore(restore) => client_command(async { restore.run(global).await }),
         Command::Alarms(alarms) => client_command(async { alarms.run(global).await }),
+        Command::Events(events) => client_command(async { events.run(global).await }),
         Command::Verify(verify) => client_command(async { verify.run(global).await }),
         Command::Recover(recover) => client_command(async { recover.run(global).await }),
         Command::Bench(command) => command.run(global),

@@ -14,6 +14,7 @@ mod bytestring;
 mod cluster;
 mod compare;
 mod digest;
+mod events;
 mod kv;
 pub(crate) mod lease_id;
 mod leases;
@@ -32,6 +33,7 @@ pub(crate) mod spelling;
 mod syncs;
 mod txn;
 mod txn_reply;
+mod usage;
 mod users;
 mod verify;
 mod watch;
@@ -59,6 +61,7 @@ pub(crate) use compare::RANGE_IN_RANGE;
 pub use compare::{Compare, CompareOperator, CompareTarget};
 pub(crate) use digest::ConfirmedDigest;
 pub use digest::DigestReply;
+pub use events::{ClusterEventInfo, ClusterEventsReply};
 pub use kv::{DeleteReply, Listing, PutReply, RawBytes, Record};
 pub use leases::{GrantLeaseRequest, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply};
 pub use locks::{CampaignRequest, LockReply, LockRequest};
@@ -74,7 +77,7 @@ pub use overview::{
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
 pub(crate) use problem::{ProblemBody, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
-pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RoleRights};
+pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RolePatch, RoleRights, UserPatch};
 pub use selector::Selector;
 pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 pub use settings::SettingsReply;
@@ -84,6 +87,7 @@ pub use txn_reply::{
     DeletedReply, DeletedWithPrevReply, GetReply, GrantedReply, NestedTxnReply, QueryReply, TxnOpReply, TxnReply,
     UpdatedReply,
 };
+pub use usage::{UsageGroup, UsagePage, UsageTotal};
 pub use users::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RightFields, RightInfo, RightName, RoleInfo,
     RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,

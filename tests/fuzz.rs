@@ -146,6 +146,8 @@ const REQUESTS: [(&str, &str, &str); 17] = [
     ("GET /v1/kv/b?consistency=stale&min_revision=1", "Authorization: Basic YWRhOnBhc3N3b3Jk\r\n", ""),
     ("GET /v1/kv?start=a&end=k&limit=1&order=desc&keys_only=true&revision=2", "", ""),
     ("GET /v1/digest?prefix=a", "", ""),
+    ("GET /v1/changes?prefix=a&view=summary&since_unix_ms=1&to_revision=9", "", ""),
+    ("GET /v1/undo?prefix=a&to_revision=1&preview_revision=2&lease_ttl=5s", "", ""),
     ("GET /v1/watch?prefix=a&from_revision=1&prev=true", "Last-Event-ID: 2\r\n", ""),
     ("GET /v1/audit?after=1", "", ""),
     ("DELETE /v1/kv?prefix=a", "", ""),

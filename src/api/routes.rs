@@ -93,6 +93,13 @@ endpoints! {
     HistoryByQuery "/v1/history" {
         GET => history::get_history_by_query(api, call).await,
     }
+    Changes "/v1/changes" {
+        GET => super::changes::list_changes(api, call).await,
+    }
+    Undo "/v1/undo" {
+        GET => super::undo::preview_undo(api, call).await,
+        POST => super::undo::run_undo(api, call).await,
+    }
     Digest "/v1/digest" {
         GET => digest::get_digest(api, call).await,
     }
@@ -209,6 +216,9 @@ endpoints! {
     AuditSearch "/v1/audit/search" {
         GET => audit_search::search_audit(api, call).await,
     }
+    AuditWriters "/v1/audit/writers" {
+        GET => super::changes::find_writers(api, call).await,
+    }
     Alarms "/v1/alarms" {
         GET | HEAD => backups::list_alarms(api, call).await,
     }
@@ -279,6 +289,8 @@ impl Route {
             | Self::Keys
             | Self::History
             | Self::HistoryByQuery
+            | Self::Changes
+            | Self::Undo
             | Self::Digest
             | Self::Txn
             | Self::Watch
@@ -290,7 +302,7 @@ impl Route {
             | Self::Lock
             | Self::Election => RequestKind::Data,
             Self::Snapshot => RequestKind::Snapshot,
-            Self::Audit | Self::AuditSearch => RequestKind::AuditLog,
+            Self::Audit | Self::AuditSearch | Self::AuditWriters => RequestKind::AuditLog,
             Self::Compact
             | Self::Quotas
             | Self::Quota

@@ -39,7 +39,8 @@ pub struct Record {
     /// The value of `X-Request-Id`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// The body of an admin request that was not rejected, without secrets.
+    /// The body of an admin request that was not rejected, without secrets. For a write that created no revision or
+    /// several, `created_revisions`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<serde_json::Value>,
     /// The request's accesses to audited keys.

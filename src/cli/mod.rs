@@ -11,6 +11,7 @@ mod auth;
 mod backup;
 mod bench;
 mod browse;
+mod changes;
 mod check_history;
 mod completions;
 mod config;
@@ -56,6 +57,7 @@ mod sync;
 mod systemd;
 mod tls;
 mod txn;
+mod undo;
 mod verify;
 mod version;
 mod warnings;
@@ -103,6 +105,8 @@ enum Command {
     Del(kv::Del),
     List(kv::List),
     History(browse::History),
+    Changes(changes::Changes),
+    Undo(undo::Undo),
     Txn(txn::TxnFile),
     Watch(watch::Watch),
     #[command(subcommand)]
@@ -206,6 +210,8 @@ fn dispatch(
         Command::Del(del) => client_command(async { del.run(global).await }),
         Command::List(list) => client_command(async { list.run(global).await }),
         Command::History(history) => client_command(async { history.run(global).await }),
+        Command::Changes(changes) => client_command(async { changes.run(global).await }),
+        Command::Undo(undo) => client_command(async { undo.run(global).await }),
         Command::Locks(locks) => client_command(async { locks.run(global).await }),
         Command::Txn(txn) => client_command(async { txn.run(global).await }),
         Command::Doctor(doctor) => client_command(async { doctor.run(global).await }),

@@ -117,7 +117,7 @@ pub(super) struct PointArgs {
     to_index: Option<u64>,
 }
 
-fn parse_time(text: &str) -> Result<WallTime, String> {
+pub(super) fn parse_time(text: &str) -> Result<WallTime, String> {
     let parsed = humantime::parse_rfc3339_weak(text);
     let since = parsed.ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let millis = since.and_then(|since| u64::try_from(since.as_millis()).ok());

@@ -33,7 +33,7 @@ pub struct AuditSearch {
     pub page_records: Option<u32>,
 }
 
-fn parameter(name: &str, value: impl AsRef<[u8]>) -> String {
+pub(super) fn parameter(name: &str, value: impl AsRef<[u8]>) -> String {
     format!("{name}={}", percent_encode(value.as_ref(), SEGMENT))
 }
 
@@ -137,7 +137,7 @@ impl Client {
         self.get_page("/v1/audit/search", &query.into_iter().flatten().collect::<Vec<_>>(), None).await
     }
 
-    async fn get_page<T: DeserializeOwned>(
+    pub(super) async fn get_page<T: DeserializeOwned>(
         &self,
         path: &str,
         query: &[String],

@@ -8,6 +8,7 @@ mod audit;
 mod backups;
 mod browse;
 mod call;
+mod changes;
 mod cluster;
 mod credentials;
 mod document;
@@ -34,6 +35,7 @@ use std::time::Duration;
 
 pub use backups::BackupChangeOptions;
 pub use browse::AuditSearch;
+pub(crate) use changes::{ChangesQuery, UndoQuery};
 pub use cluster::MemberOptions;
 pub use error::Error;
 pub use leases::Expiry;

@@ -5,13 +5,14 @@
 
 mod reader;
 pub(super) mod search;
+pub(super) mod writers;
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::audit_trail::{AuditTrail, Identity};
+use super::audit_trail::{AuditTrail, Identity, record_created};
 use super::context::Context;
 use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind};
 use crate::audit::{AuditLog, Record};
@@ -169,6 +170,7 @@ impl AuditService {
             || (400..500).contains(&status)
                 && audit_event.as_ref().is_some_and(|audit_event| audit_event.is_admin_request);
         let admitted = if is_refused { auditor.refusals.admit() } else { Some(auditor.refusals.suppressed()) };
+        let created = audit_event.as_ref().map(|event| std::mem::take(&mut event.trail.seen.lock().created));
         let (is_admin_request, mut record) = match audit_event {
             Some(mut audit_event) => (audit_event.is_admin_request, audit_event.take(is_refused)?),
             None => {
@@ -186,7 +188,8 @@ impl AuditService {
             order = Some(serde_json::json!({ "jwt_rejected": check.name(), "detail": detail }));
             record.user = user;
         }
-        let record = Record { request, request_id, status, code, revision, order, left_out, ..record };
+        let mut record = Record { request, request_id, status, code, revision, order, left_out, ..record };
+        record_created(&mut record, &created.unwrap_or_default());
         Some(PendingAuditWrite { log: auditor.log.clone(), record, must_fsync: is_admin_request && !is_refused })
     }
 }

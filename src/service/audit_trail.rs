@@ -7,9 +7,31 @@ use parking_lot::Mutex;
 use super::Credentials;
 use crate::audit::{KeyAccess, Record};
 use crate::state::{Grant, KeySpan, Permission, Users};
+use crate::types::Revision;
 
 /// Accesses beyond this number are recorded as one access to all keys.
 const ACCESSES_MAX: usize = 64;
+
+/// The field of a record's `order` that lists the revisions that the request created, and its maximum length.
+const CREATED_REVISIONS: &str = "created_revisions";
+const CREATED_MAX: usize = 1_024;
+
+/// The revisions that the request of a record created.
+pub(super) fn created_by(record: &Record) -> Vec<u64> {
+    if let Some(listed) = record.order.as_ref().and_then(|order| order.get(CREATED_REVISIONS)?.as_array()) {
+        return listed.iter().filter_map(serde_json::Value::as_u64).collect();
+    }
+    let is_write = record.keys.iter().any(|access| access.right == Permission::Write.name());
+    record.revision.filter(|_| is_write && matches!(record.status, Some(200..300))).into_iter().collect()
+}
+
+/// Makes [`created_by`] return these revisions. A successful write that created one needs no list.
+pub(super) fn record_created(record: &mut Record, created: &[u64]) {
+    record.revision = created.last().copied().or(record.revision);
+    if record.order.is_none() && created_by(record) != created {
+        record.order = Some(serde_json::json!({ CREATED_REVISIONS: created }));
+    }
+}
 
 /// Collects the caller and the accessed keys while a request runs.
 #[derive(Debug)]
@@ -19,6 +41,19 @@ pub(crate) struct AuditTrail {
 }
 
 impl AuditTrail {
+    /// Ignores further accesses, because they are parts of a range that is noted already.
+    pub(super) fn close_keys(&self) {
+        self.seen.lock().has_all_keys = true;
+    }
+
+    /// Notes that the request created a revision, if it accessed audited keys.
+    pub(super) fn note_created(&self, revision: Revision) {
+        let mut seen = self.seen.lock();
+        if !seen.keys.is_empty() && seen.created.len() < CREATED_MAX {
+            seen.created.push(revision.get());
+        }
+    }
+
     /// Notes an access that needs one of these permissions, if a rule covers it.
     pub(super) fn note(&self, permissions: &[Permission], keys: KeySpan<'_>) {
         let is_recorded = |right: &&Permission| self.rules.iter().any(|rule| rule.meets(**right, keys));
@@ -27,7 +62,7 @@ impl AuditTrail {
             (Some(key), _) => KeyAccess::key(right.name(), key),
             (None, (start, end)) => KeyAccess::range(right.name(), start, end),
         };
-        let seen = &mut self.seen.lock().keys;
+        let ObservedRequest { keys: seen, has_all_keys: false, .. } = &mut *self.seen.lock() else { return };
         let access = access(if seen.len() < ACCESSES_MAX { keys } else { KeySpan::ALL });
         if !seen.contains(&access) {
             seen.push(access);
@@ -41,6 +76,8 @@ pub(super) struct ObservedRequest {
     pub(super) keys: Vec<KeyAccess>,
     /// How many of `keys` are in a record already. A stream is authorized again and again, but recorded once.
     pub(super) recorded: usize,
+    has_all_keys: bool,
+    pub(super) created: Vec<u64>,
 }
 
 impl ObservedRequest {

@@ -8,19 +8,32 @@ use super::context::Context;
 use super::stream_access::authorize;
 use super::{Caller, Request, ServiceError, Write};
 use crate::node::WriteError;
-use crate::state::{Level, Permission, RequestId, TxnReply};
+use crate::state::{Level, OpReply, Permission, RequestId, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 use crate::types::{KeyRange, Revision};
 
+mod changes;
 mod delete;
 pub(super) mod queries;
 mod read_only;
+pub(super) mod undo;
 
 /// The operations on keys. Leases and locks write through it too.
 pub(crate) struct KeyService {
     context: Arc<Context>,
     /// Limits the writes that read a range to estimate their response. They do not wait for the scans of readers.
     estimates: Arc<Semaphore>,
+}
+
+/// Whether the operation with this response put or deleted a key.
+fn changes_keys(response: &OpReply) -> bool {
+    match response {
+        OpReply::Put { .. } | OpReply::Updated { .. } => true,
+        OpReply::Delete { deleted } | OpReply::Revoked { deleted, .. } => *deleted > 0,
+        OpReply::Taken { records } => !records.is_empty(),
+        OpReply::Txn { responses, .. } => responses.iter().any(changes_keys),
+        OpReply::Get { .. } | OpReply::Found { .. } | OpReply::Granted { .. } => false,
+    }
 }
 
 impl KeyService {
@@ -74,6 +87,9 @@ impl KeyService {
             stages::enter(Stage::Respond);
         }
         let reply = read_only::with_past_reads(outcome, past_reads)?;
+        if let Some(trail) = caller.trail.as_ref().filter(|_| reply.responses.iter().any(changes_keys)) {
+            trail.note_created(reply.revision);
+        }
         if offsite {
             stages::enter(Stage::Offsite);
             Box::pin(self.context.node.await_offsite(&reply, deadline)).await?;

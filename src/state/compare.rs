@@ -5,18 +5,50 @@
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
+
 use super::command::{Compare, CompareOperator, CompareTarget};
 use super::record::RecordMeta;
 use super::rejection::{Rejection, TxnAbort};
 use super::scan::LiveScan;
 use super::txn::TxnContext;
 use crate::storage::Order;
-use crate::types::KeyRange;
+use crate::types::{Key, KeyRange, Revision};
+
+/// Marks a [`Compare::unchanged_since`].
+const UNCHANGED: Bytes = Bytes::from_static(b"unchanged");
+
+impl Compare {
+    /// Holds if the key was neither put nor deleted after a revision, and that revision is not compacted. Unlike other
+    /// comparisons, it notices that an absent key was created and deleted again.
+    ///
+    /// [`CompareTarget`] is released and can take no new variant. So this is a nested range comparison, which no client
+    /// can send and which is malformed below `Level::UNCHANGED_GUARDS`.
+    pub(super) fn unchanged_since(key: Key, revision: Revision) -> Self {
+        let every = |end, target| CompareTarget::Every { end, target: Box::new(target) };
+        let marked = every(Some(UNCHANGED), CompareTarget::ModRevision(revision));
+        let target = every(KeyRange::single(&key).end().cloned(), marked);
+        Self { key, target, operator: CompareOperator::LessOrEqual }
+    }
+
+    /// The revision of a [`Self::unchanged_since`].
+    pub(super) fn unchanged_revision(&self) -> Option<Revision> {
+        let CompareTarget::Every { target, .. } = &self.target else { return None };
+        let CompareTarget::Every { end: Some(mark), target } = &**target else { return None };
+        let CompareTarget::ModRevision(revision) = **target else { return None };
+        (*mark == UNCHANGED).then_some(revision)
+    }
+}
 
 impl TxnContext<'_> {
     pub(super) fn holds(&mut self, compare: &Compare) -> Result<bool, TxnAbort> {
         let Compare { key, target, operator } = compare;
         let key = key.as_bytes();
+        if let Some(since) = compare.unchanged_revision() {
+            // Replicas remove compacted deletes at different times, but all have the later ones.
+            let last = self.store.last_change(key, self.current)?;
+            return Ok(since >= self.compacted && last.is_none_or(|last| last.revision <= since));
+        }
         let CompareTarget::Every { end, target } = target else {
             let live = self.store.find(key, self.current)?;
             let meta = live.as_ref().map(|live| live.meta);

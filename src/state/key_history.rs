@@ -13,6 +13,7 @@ use super::rows::Pointer;
 use super::schema::StorageKey;
 use super::space::RecordSpace;
 use super::timeline::TimeBounds;
+use super::version_chain::RecordId;
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::{Key, Revision};
@@ -68,15 +69,14 @@ pub(crate) struct KeyHistory {
 }
 
 impl RecordSpace {
-    /// The revision of a key's last change at or below `at`. May be `None` if that change was compacted.
-    fn last_change(&self, key: &[u8], at: Revision) -> Result<Option<Revision>, Error> {
-        let in_overlay = self.layers().newest_first().find_map(|layer| Some(layer.find(key, at)?.revision));
+    /// A key's last change at or below `at`. May be `None` if that change was compacted.
+    pub(super) fn last_change(&self, key: &[u8], at: Revision) -> Result<Option<RecordId>, Error> {
+        let in_overlay = self.layers().newest_first().find_map(|layer| Some(layer.find(key, at)?.record_id()));
         if in_overlay.is_some() {
             return Ok(in_overlay);
         }
         let Some(pointer) = self.engine.get(&StorageKey::Latest { key }.encode())? else { return Ok(None) };
-        let found = history::search(&*self.engine, key, &Pointer::decode(&pointer)?.chain, at)?;
-        Ok(found.map(|record_id| record_id.revision))
+        history::search(&*self.engine, key, &Pointer::decode(&pointer)?.chain, at)
     }
 }
 
@@ -91,7 +91,7 @@ impl StateView {
             let live = space.find(key, at)?;
             let changed = match &live {
                 Some(live) => Some(live.meta.mod_revision),
-                None => space.last_change(key, at)?.filter(|deleted| *deleted > compacted),
+                None => space.last_change(key, at)?.map(|id| id.revision).filter(|deleted| *deleted > compacted),
             };
             let Some(revision) = changed else { break };
             if versions.len() >= read.limit {

@@ -11,7 +11,7 @@
 //! | 7 | feeds, which are mirrors without prefixes |
 //! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
-//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions; smaller parts of a large revocation |
+//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions; smaller parts of a large revocation; comparisons that see deletes |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -76,6 +76,8 @@ impl Level {
     pub(crate) const LOCAL_READS: Self = Self(10);
     /// The first level whose membership can have a witness.
     pub(crate) const WITNESS: Self = Self(10);
+    /// The first level that can compare the revision at which a key was deleted.
+    pub(crate) const UNCHANGED_GUARDS: Self = Self(10);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(10);
 

@@ -233,6 +233,12 @@ impl Coverage {
         }))
     }
 
+    /// Whether some part of a range is covered.
+    pub(super) fn overlaps(&self, right: Permission, range: &KeyRange) -> bool {
+        let next = self.0[right as usize].range(range.start().clone()..).next();
+        self.end(right, range.start()).is_some() || next.is_some_and(|(start, _)| range.contains(start))
+    }
+
     /// The end of the covered range that contains `start`. `None` if `start` is not covered, and `Some(None)` if the
     /// range has no end.
     fn end(&self, right: Permission, start: &[u8]) -> Option<Option<&[u8]>> {

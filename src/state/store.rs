@@ -12,6 +12,7 @@ use parking_lot::{Condvar, Mutex};
 use super::compaction::CompactionState;
 use super::config::StateConfig;
 use super::overlay::Layer;
+use super::recent_times::RecentTimes;
 use super::schema::Applied;
 use super::space::{FrozenLayer, RecordSpace};
 use crate::storage::Engine;
@@ -46,6 +47,8 @@ pub(super) struct Store {
     pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// The bytes that `apply` has copied, for the disk reserve; see `copies`.
     pub(super) copied_bytes: AtomicU64,
+    /// Never held together with another lock of a reader.
+    pub(super) recent_times: Mutex<RecentTimes>,
     /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,
 }
@@ -97,6 +100,7 @@ impl Store {
             signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
             removal: Mutex::new(()),
+            recent_times: Mutex::default(),
             copied_bytes: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),

@@ -101,6 +101,7 @@ pub(super) fn commit_effects(
     if applied.level >= Level::COMPACTION && !records.is_empty() {
         let bytes = records.iter().map(VersionedRecord::payload_len).sum();
         applied.timeline.note(at, reply.revision, bytes);
+        store.recent_times.lock().note(reply.revision, at);
     }
     if !records.is_empty() {
         applied.hash = applied.hash.wrapping_add(store.users.insert_replacing(records, Some(&replaced)));

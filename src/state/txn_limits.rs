@@ -134,7 +134,7 @@ impl Txn {
                 return Err(format!("{len} {what}; at most {max} are allowed"));
             }
         }
-        check_compares(self)
+        check_compares(self, level)
     }
 
     /// Whether the transaction is valid only with the number of operations that [`Level::LARGE_TXNS`] allows.
@@ -212,7 +212,7 @@ fn count_branch(branch: &[TxnOp], depth: usize, level: Level) -> Result<BranchCo
             | TxnOp::Revoke { .. }
             | TxnOp::PutFor { .. } => continue,
             TxnOp::Txn(txn) => {
-                check_compares(txn)?;
+                check_compares(txn, level)?;
                 all.compares += txn.compares.len();
                 for branch in [&txn.success, &txn.failure] {
                     let inner = count_branch(branch, depth + 1, level)?;
@@ -229,11 +229,12 @@ fn count_branch(branch: &[TxnOp], depth: usize, level: Level) -> Result<BranchCo
     Ok(all)
 }
 
-fn check_compares(txn: &Txn) -> Result<(), String> {
+fn check_compares(txn: &Txn, level: Level) -> Result<(), String> {
     for compare in &txn.compares {
         if let CompareTarget::Every { end, target } = &compare.target {
             KeyRange::new(compare.key.as_bytes().clone(), end.clone()).map_err(|error| error.to_string())?;
-            if let CompareTarget::Every { .. } = **target {
+            let is_guard = level >= Level::UNCHANGED_GUARDS && compare.unchanged_revision().is_some();
+            if matches!(**target, CompareTarget::Every { .. }) && !is_guard {
                 return Err("a range comparison cannot contain another range comparison".to_owned());
             }
         }

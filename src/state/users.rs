@@ -302,6 +302,12 @@ impl Users {
         self.restricted_user(principal)?.map_or(Ok(()), |_| self.check_roles(principal, permissions, keys))
     }
 
+    /// Whether one of the caller's roles allows reading some part of a range.
+    pub(crate) fn may_read_part_of(&self, principal: &Principal, range: &crate::types::KeyRange) -> bool {
+        let overlaps = |role: &Role| role.coverage.overlaps(Permission::Read, range);
+        self.roles_of(principal).any(|role| role == ADMIN_ROLE || self.0.roles.get(role).is_some_and(overlaps))
+    }
+
     /// Checks the permissions of a user's own roles, without claim mappings.
     pub(super) fn check_user(&self, name: &str, permissions: &[Permission], keys: KeySpan<'_>) -> Result<(), Denial> {
         self.check_roles(&Principal::User(name.to_owned()), permissions, keys)

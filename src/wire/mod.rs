@@ -11,6 +11,7 @@ mod backups;
 mod browse;
 mod byte_fields;
 mod bytestring;
+mod changes;
 mod cluster;
 mod compare;
 mod digest;
@@ -50,6 +51,7 @@ pub use browse::{
     SearchPage, TreePage, VersionKind,
 };
 pub(crate) use bytestring::Encoded;
+pub(crate) use changes::{ChangeEvent, ChangePeriod, ChangesPage, RevisionWriter, UndoItem, UndoReply, WritersPage};
 pub use cluster::{
     ClusterReply, CompactReply, CompactRequest, FormatInfo, LeaderInfo, LeaderReply, LeaderRequest, LevelReply,
     LevelRequest, MemberInfo, MemberRole, NodeRole, PeerInfo, PendingChange, QuorumInfo, SizesInfo, StatusReply,

@@ -28,6 +28,7 @@ mod support;
 mod switchover;
 mod sync_alarms;
 mod syncs;
+mod undo;
 mod users;
 mod watches;
 

@@ -86,6 +86,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
                 _ => Value::Null,
             };
             let target = if method == "DELETE" && path == "/v1/kv" { format!("{target}?prefix=") } else { target };
+            let target = target.replace("/v1/undo", "/v1/undo?key=k&to_revision=0&preview_revision=0");
             let target = if path == "/v1/history" { format!("{target}?key=k") } else { target };
             let target =
                 if method == "DELETE" && path.contains("{name}") && !path.contains("auth") && !path.contains("backups")

@@ -6,17 +6,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::state::{RangeRead, Record, StateView};
+use crate::state::{BatchSize, LeaseRule, RangeRead, Record, StateView};
 use crate::storage::{self, Order};
-use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
+use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT};
 use crate::types::{KeyRange, LeaseId};
-
-/// The most keys in one transaction. One operation is reserved for the range delete of `--replace`.
-const KEYS_MAX: usize = TXN_OPERATIONS_MAX - 1;
-
-/// The size of a batch if several are needed. Small batches delay other writes less, and stay within the request size
-/// limit even if JSON has to escape every byte.
-const BATCH_BYTES: usize = 2 * 1024 * 1024;
 
 /// The archived keys of one range.
 #[derive(Default)]
@@ -25,7 +18,7 @@ pub(super) struct Batch {
     pub(super) records: Vec<Record>,
     /// The TTLs of their leases, in seconds.
     pub(super) ttls: BTreeMap<LeaseId, u64>,
-    /// Lock and election claims, which are left out: their holders are gone, and their fencing tokens are outdated.
+    /// Lock and election claims, which are left out.
     skipped_claims: u64,
 }
 
@@ -40,14 +33,14 @@ impl Batch {
     fn extend(&mut self, view: &StateView, records: Vec<Record>) -> Result<(), storage::Error> {
         for record in records {
             let id = record.meta.lease;
-            if id != LeaseId::ZERO
-                && let Some(lease) = view.lease(id)?
-            {
-                if id.is_claim(record.key.as_bytes()) {
+            match LeaseRule::of(view, record.key.as_bytes(), id)? {
+                LeaseRule::Claim => {
                     self.skipped_claims += 1;
                     continue;
                 }
-                self.ttls.insert(id, lease.ttl_ms.div_ceil(1_000));
+                LeaseRule::Expires(lease) => drop(self.ttls.insert(id, lease.ttl_ms.div_ceil(1_000))),
+                // An archive lacks a key's lease only if the key is from a format level without leases.
+                LeaseRule::Permanent | LeaseRule::Ended => {}
             }
             self.records.push(record);
         }
@@ -87,8 +80,7 @@ pub(super) struct Survey {
     key_bytes: u64,
     /// The first key of every batch but the first.
     boundaries: Vec<Bytes>,
-    /// The keys and bytes in the last batch.
-    last_batch: (usize, usize),
+    last_batch: BatchSize,
 }
 
 impl Survey {
@@ -109,15 +101,11 @@ impl Survey {
 
     /// Adds the next key in order.
     fn add(&mut self, key: &[u8], value_bytes: usize) {
-        // A transaction may name a key twice: in a comparison and in a put.
-        let size = 2 * key.len() + value_bytes;
-        let (keys, bytes) = self.last_batch;
-        self.last_batch = if keys > 0 && (keys == KEYS_MAX || bytes + size > BATCH_BYTES) {
+        if self.keys > 0 && !self.last_batch.with(key, value_bytes).fits_part() {
             self.boundaries.push(Bytes::copy_from_slice(key));
-            (1, size)
-        } else {
-            (keys + 1, bytes + size)
-        };
+            self.last_batch = BatchSize::default();
+        }
+        self.last_batch = self.last_batch.with(key, value_bytes);
         self.keys += 1;
         self.key_bytes += key.len() as u64;
         self.bytes += (key.len() + value_bytes) as u64;
@@ -127,7 +115,8 @@ impl Survey {
     pub(super) fn ranges(&self, prefix: &KeyRange, replace: bool) -> Vec<KeyRange> {
         let delete_bytes = prefix.start().len() + prefix.end().map_or(0, Bytes::len);
         let overhead = if replace { delete_bytes as u64 } else { self.key_bytes };
-        if self.keys <= KEYS_MAX as u64 && self.bytes + overhead <= TXN_BYTES_MAX as u64 {
+        let whole = BatchSize { operations: self.keys as usize, bytes: (self.bytes + overhead) as usize };
+        if whole.fits_transaction() {
             return vec![prefix.clone()];
         }
         let starts = std::iter::once(prefix.start()).chain(&self.boundaries);
@@ -142,6 +131,10 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::limits::TXN_BYTES_MAX;
+
+    const KEYS_MAX: usize = BatchSize::OPERATIONS_MAX;
+    const BATCH_BYTES: usize = BatchSize::PART_BYTES;
 
     /// The bounds of the ranges for the keys `p/0000`, `p/0001`, ... with values of these sizes.
     fn bounds(value_sizes: &[usize]) -> Vec<String> {

@@ -10,7 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::batches::{Batch, successor};
 use crate::cli::Failure;
 use crate::client::{self, Client, ListOptions, WriteOptions};
-use crate::state::Record;
+use crate::state::{Record, is_restored};
 use crate::types::limits::{PAGE_RECORDS_MAX, TXN_KEYS_MAX};
 use crate::types::{KeyRange, LeaseId};
 use crate::wire::{Code, Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
@@ -53,7 +53,8 @@ impl Writer {
                 let found = batch.records.binary_search_by(|record| record.key.as_bytes().cmp(&live.key));
                 let Some(archived) = found.ok().map(|at| &batch.records[at]) else { return Ok(false) };
                 let is_leased = batch.ttls.contains_key(&archived.meta.lease);
-                if live.value.as_ref() != Some(&archived.value) || is_leased != (live.lease != 0) {
+                if !live.value.is_some_and(|value| is_restored((&archived.value, is_leased), (&value, live.lease != 0)))
+                {
                     return Ok(false);
                 }
                 if is_leased {

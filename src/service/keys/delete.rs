@@ -53,14 +53,13 @@ impl KeyService {
         request: Request<KeyRange>,
         has_client_deadline: bool,
     ) -> Result<Deletion, ServiceError> {
-        let Request { mut caller, deadline, operation: range } = request;
+        let Request { caller, deadline, operation: range } = request;
         match self.delete_at_once(&caller, range.clone(), deadline).await {
             // `apply` has authorized the whole range before it counted the keys.
             Err(ServiceError::Write(WriteError::Rejected(Rejection::TooManyKeys { .. })))
                 if !self.overlaps_mirror(&range) =>
             {
-                // The audit trail has the whole range already.
-                caller.trail = None;
+                caller.trail.iter().for_each(|trail| trail.close_keys());
                 Box::pin(self.delete_in_parts(&caller, range, has_client_deadline.then_some(deadline))).await
             }
             outcome => outcome,

@@ -1,5 +1,5 @@
-//! Listings by delimiter, filtered listings and key histories: random histories against a list of changes, and their
-//! cost in rows.
+//! Listings by delimiter, filtered listings, key histories, past changes and undo plans: random histories against a
+//! list of changes, and their cost in rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::super::*;
 use super::harness::{Entry, Harness, command, delete, key, operation, put};
-use crate::state::command::{Command, Operation};
+use crate::state::command::{Command, Operation, Reply};
 use crate::storage::Order;
 use crate::types::{KeyRange, Revision, Selector, WallTime};
 
@@ -198,6 +198,74 @@ fn check_history(replicas: &[Harness; 2], model: &Model, name: &[u8], at: u64, l
     }
 }
 
+fn check_past_changes(view: &StateView, model: &Model, prefix: &[u8], limit: usize) {
+    let (range, after) = (KeyRange::prefix(prefix.to_vec()).unwrap(), Revision::new(model.compacted));
+    let (mut next, mut found) = (Some(ChangePosition::after(view.revision())), Vec::new());
+    while let Some(from) = next {
+        let full = found.len() + limit;
+        let accept = |change: &PastChange| {
+            let fits = found.len() < full;
+            found.extend(fits.then(|| (change.revision().get(), change.key.clone(), change.is_delete)));
+            fits
+        };
+        next = view.past_changes(&range, after, from, accept).unwrap();
+    }
+    let kept = model.changes.iter().rev().filter(|(at, key, _)| *at > model.compacted && key.starts_with(prefix));
+    assert_eq!(found, kept.map(|(at, key, value)| (*at, key.clone(), value.is_none())).collect::<Vec<_>>());
+}
+
+fn undo_to(target: u64, view: &StateView, range: KeyRange) -> Undo {
+    let (target, preview) = (Revision::new(target), view.revision());
+    Undo { range, is_first_page: true, target, preview, lease_ttl_ms: None, principal: Principal::Anonymous }
+}
+
+fn check_undo(view: &StateView, model: &Model, prefix: &[u8], target: u64, limit: usize) {
+    let (mut rest, mut planned) = (KeyRange::prefix(prefix.to_vec()).ok(), Vec::new());
+    while let Some(range) = rest {
+        let page = view.plan_undo(&undo_to(target, view, range.clone()), UndoPageKind::Preview(limit)).unwrap();
+        planned.extend(page.keys);
+        rest = page.next.map(|next| KeyRange::new(next, range.end().cloned()).unwrap());
+    }
+    let (old, new) = (model.at(target), model.at(model.revision));
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| key.starts_with(prefix)).cloned().collect();
+    let action = |key: Bytes| match (old.get(&key), new.get(&key)) {
+        (None, _) => Some((key, UndoAction::Delete)),
+        (_, None) => Some((key, UndoAction::Create)),
+        (old, new) => (old != new).then_some((key, UndoAction::Change)),
+    };
+    assert_eq!(planned, keys.into_iter().filter_map(action).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_planned_undo_fails_if_one_of_its_keys_changes_before_it_is_applied() {
+    let compact = |revision| operation(Operation::Compact(Revision::new(revision)));
+    for (meanwhile, succeeds) in [
+        (vec![put("other", ""), compact(4)], true),
+        (vec![put("changed", "")], false),
+        (vec![delete("changed")], false),
+        (vec![put("deleted", "")], false),
+        (vec![put("deleted", ""), delete("deleted")], false),
+        (vec![put("deleted", ""), delete("deleted"), put("other", ""), compact(7)], false),
+    ] {
+        for is_stored in [false, true] {
+            let mut harness = at_level(Level::NEWEST);
+            for command in [put("changed", "1"), put("deleted", "1"), put("changed", "2"), delete("deleted")] {
+                harness.done(command);
+            }
+            let view = harness.machine.reader().view();
+            let txn = view.plan_undo(&undo_to(2, &view, KeyRange::all()), UndoPageKind::Batch).unwrap().txn;
+            drop(view);
+            assert!(txn.check_at(Level::CHECKED_APPLY).is_err());
+            meanwhile.iter().for_each(|command| harness.done(command.clone()));
+            if is_stored {
+                harness.checkpoint().and_then(|_| harness.compact()).unwrap();
+            }
+            let Ok(Reply::Txn(reply)) = harness.run(command(txn)) else { panic!("rejected after {meanwhile:?}") };
+            assert_eq!(reply.succeeded, succeeds, "{meanwhile:?}");
+        }
+    }
+}
+
 fn at_level(level: Level) -> Harness {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(level)));
@@ -228,6 +296,8 @@ proptest! {
                 Step::Read(back, prefix, limit) => {
                     let at = model.revision.saturating_sub(*back).max(model.compacted);
                     check_listings(&active.machine.reader().view_at(Revision::new(at)).unwrap(), &model, prefix, *limit);
+                    check_past_changes(&active.machine.reader().view(), &model, prefix, *limit);
+                    check_undo(&active.machine.reader().view(), &model, prefix, at, *limit);
                     for name in b"a/0\xFF".chunks(1) {
                         check_history(&replicas, &model, name, at, *limit);
                     }

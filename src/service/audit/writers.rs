@@ -1,0 +1,67 @@
+//! Finds the audit records of the requests that created given revisions.
+
+use serde::{Deserialize, Serialize};
+
+use super::AuditService;
+use super::search::{AuditCursor, AuditSearch};
+use crate::audit::{AuditFilter, Record};
+use crate::clock;
+use crate::service::audit_trail::created_by;
+use crate::service::{Freshness, Request, ServiceError};
+use crate::types::Revision;
+
+/// How far the time of a record may be from that of its revision, in milliseconds: latency and clock skew.
+const SLACK_MS: u64 = 15_000;
+
+/// One request makes at most this many search steps, of this many records each.
+const STEPS_MAX: usize = 16;
+const STEP_RECORDS: usize = 1_000;
+
+/// The state of a search.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WriterSearch {
+    /// The revisions whose records may still be found. Empty once the search is complete.
+    pub(crate) revisions: Vec<Revision>,
+    pub(crate) from: Option<AuditCursor>,
+}
+
+fn unix_ms(record: &Record) -> Option<u64> {
+    let time = humantime::parse_rfc3339(&record.time).ok()?;
+    Some(time.duration_since(std::time::UNIX_EPOCH).ok()?.as_millis() as u64)
+}
+
+impl AuditService {
+    /// Continues a search. Returns the records that it found, and its new state.
+    pub(crate) async fn writers(
+        &self,
+        request: Request<WriterSearch>,
+    ) -> Result<(Vec<(Revision, Record)>, WriterSearch), ServiceError> {
+        let Request { caller, deadline, operation: WriterSearch { mut revisions, mut from } } = request;
+        self.context.authorize_export(&caller, deadline).await?;
+        let view = self.context.node.read(Freshness::default().options(deadline)).await?.view;
+        let since = |revision: &Revision| view.time_of(*revision).earliest.map(|at| at.get().saturating_sub(SLACK_MS));
+        let until = |revision: &Revision| view.time_of(*revision).latest.map(|at| at.get().saturating_add(SLACK_MS));
+        let (mut found, halfway) = (Vec::new(), deadline - deadline.saturating_duration_since(clock::now()) / 2);
+        for _ in 0..STEPS_MAX {
+            // The window shrinks with each step, so members do not send the records between two distant revisions.
+            let (since_ms, until_ms) = (revisions.iter().min().and_then(since), revisions.iter().max().and_then(until));
+            let filter = AuditFilter { since_ms, until_ms, ..AuditFilter::default() };
+            let operation = AuditSearch { filter, limit: STEP_RECORDS, from: from.take() };
+            let page = self.search(Request { caller: caller.clone(), deadline, operation }).await?;
+            let mut reached = None;
+            for record in page.lines.iter().filter_map(|line| serde_json::from_str::<Record>(line).ok()) {
+                let created = created_by(&record);
+                let matched = revisions.extract_if(.., |revision| created.contains(&revision.get()));
+                found.extend(matched.map(|revision| (revision, record.clone())));
+                reached = unix_ms(&record);
+            }
+            let has_more = !page.rest.positions.is_empty();
+            revisions.retain(|revision| has_more && (reached.is_none() || since(revision) <= reached));
+            from = Some(page.rest);
+            if revisions.is_empty() || clock::now() >= halfway {
+                break;
+            }
+        }
+        Ok((found, WriterSearch { revisions, from }))
+    }
+}

@@ -1,0 +1,111 @@
+//! Previews an undo, and writes it in batches. The node keeps nothing between two requests.
+
+use bytes::Bytes;
+
+use super::KeyService;
+use super::queries::read_error;
+use crate::clock;
+use crate::node::{ReadError, WriteError};
+use crate::service::{Freshness, Request, ServiceError, Write};
+use crate::state::{Denial, Permission, Rejection, StateView, Undo, UndoPage, UndoPageKind};
+use crate::types::{KeyRange, Revision, WallTime};
+
+/// How often a batch is planned. Each further attempt leaves out the keys that other clients have changed meanwhile.
+const ATTEMPTS_MAX: usize = 16;
+
+/// The moment to go back to.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum UndoTarget {
+    Revision(Revision),
+    Time(WallTime),
+}
+
+/// A request for one page of an undo.
+#[derive(Debug, Clone)]
+pub(crate) struct UndoRequest {
+    pub(crate) range: KeyRange,
+    /// The first key of the page, within `range`; `None` for the first page.
+    pub(crate) from: Option<Bytes>,
+    pub(crate) target: UndoTarget,
+    /// `None` for the newest revision.
+    pub(crate) preview: Option<Revision>,
+    pub(crate) lease_ttl_ms: Option<u64>,
+    pub(crate) kind: UndoPageKind,
+}
+
+/// A page that was previewed or written.
+pub(crate) struct UndoResult {
+    pub(crate) page: UndoPage,
+    pub(crate) target: Revision,
+    /// Whether later revisions than `target` may also precede the requested time.
+    pub(crate) is_approximate: bool,
+    pub(crate) preview: Revision,
+    /// The revision of the store afterwards.
+    pub(crate) revision: Revision,
+}
+
+fn malformed(message: String) -> ServiceError {
+    WriteError::Rejected(Rejection::Malformed(message)).into()
+}
+
+/// The revision of a target, and whether it is approximate.
+fn resolve(view: &StateView, target: UndoTarget) -> Result<(Revision, bool), ServiceError> {
+    let time = match target {
+        UndoTarget::Revision(revision) => return Ok((revision, false)),
+        UndoTarget::Time(time) => time,
+    };
+    let (requested, oldest) = (view.revision_surely_at(time), view.oldest_revision());
+    // A mistyped year must not select the empty store.
+    if requested == Revision::ZERO {
+        return Err(ReadError::Compacted { requested, oldest: oldest.max(requested.next()) }.into());
+    }
+    Ok((requested, view.revision_possibly_at(time) > requested))
+}
+
+impl KeyService {
+    /// Previews a page, or writes a batch in one transaction.
+    pub(crate) async fn undo(&self, request: Request<UndoRequest>) -> Result<UndoResult, ServiceError> {
+        let (caller, deadline) = (&request.caller, request.deadline);
+        if request.operation.kind == UndoPageKind::Batch && request.operation.from.is_some() {
+            tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let mut result = self.plan_undo(&request).await?;
+            let txn = std::mem::take(&mut result.page.txn);
+            if txn.success.is_empty() {
+                return Ok(result);
+            }
+            let bytes = txn.size().bytes;
+            let operation = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
+            match self.write(Request { caller: caller.clone(), deadline, operation }).await {
+                Ok(reply) if reply.succeeded => return Ok(UndoResult { revision: reply.revision, ..result }),
+                Ok(_)
+                | Err(ServiceError::Write(WriteError::Rejected(
+                    Rejection::NoSuchLease { .. } | Rejection::LeaseExists { .. },
+                ))) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let advice = "other clients keep changing the keys of this batch; stop them, or try again";
+        Err(Denial::Conflict(advice.to_owned()).into())
+    }
+
+    async fn plan_undo(&self, request: &Request<UndoRequest>) -> Result<UndoResult, ServiceError> {
+        let (caller, deadline) = (&request.caller, request.deadline);
+        let UndoRequest { range, from, target, preview, lease_ttl_ms, kind } = request.operation.clone();
+        let read = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
+        let view = self.context.read(read, Some((&[Permission::Read][..], (&range).into()))).await?.view;
+        if kind == UndoPageKind::Batch {
+            // Check the whole range, so that a missing permission does not stop the undo halfway.
+            self.context.check(caller, &[Permission::Write], (&range).into())?;
+            caller.trail.iter().for_each(|trail| trail.close_keys());
+        }
+        let ((target, is_approximate), revision) = (resolve(&view, target)?, view.revision());
+        let (preview, is_first_page) = (preview.unwrap_or(revision), from.is_none());
+        let start = from.unwrap_or_default().max(range.start().clone());
+        let range = KeyRange::new(start, range.end().cloned()).map_err(|error| malformed(error.to_string()))?;
+        let undo = Undo { range, is_first_page, target, preview, lease_ttl_ms, principal: caller.principal.clone() };
+        let page = self.context.scan(Some(deadline), move || view.plan_undo(&undo, kind).map_err(read_error)).await?;
+        Ok(UndoResult { page, target, is_approximate, preview, revision })
+    }
+}

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# import.md, feeds.md and migrate.md.
+# import.md, undo.md, feeds.md and migrate.md.
 # etcd.db is a snapshot of etcd 3.4.23 with one key.
 
 alone 1
@@ -10,6 +10,9 @@ gzip -dc "$REPOSITORY/tests/manual/etcd.db.gz" >etcd.db
 printed import 'quorate import'
 for row in replaced,2 saved,3 followed,4; do says "$row" cat app.csv; done
 lacks TRIED cat app.csv
+
+printed undo 'quorate changes'
+says old quorate get app/replaced
 
 mkdir -p /var/lib/quorate/sync-files
 echo "whsec_$(head -c 32 /dev/urandom | base64)" >/var/lib/quorate/sync-files/hook.secret

@@ -8,6 +8,7 @@ import { canReadPrefix } from "../../lib/session.js";
 import { badge, button } from "../../ui/controls.js";
 import { card } from "../../ui/layout.js";
 import { empty } from "../../ui/states.js";
+import { folderHistory } from "../recovery/change-list.js";
 import { keyLink, showKey, unpack } from "./bytestring.js";
 import { throttled } from "./changes.js";
 import { confirmDeletePrefix } from "./deletion.js";
@@ -49,7 +50,7 @@ function feed(prefix, changes, signal) {
   let unlisted = changes.recent.filter(belongs).slice(-LISTED_MAX);
   let [total, isPaused] = [unlisted.length, false];
   const list = h("ol.feed", { "aria-label": "Changes" });
-  const waiting = empty("No changes yet", "Changes appear here as they are committed.", { icon: "history" });
+  const waiting = empty("Watching for new changes", "Changes appear here as they are committed.", { icon: "history" });
   const summary = h("span");
   const scope = changes.scope && changes.scope.start.length > prefix.length && `Only ${scopeLabel(changes.scope)}. `;
   const draw = throttled(
@@ -129,6 +130,7 @@ export function folderView(prefix, changes, signal) {
   return h(
     "div.stack",
     h("section.card.detail.stack-s", header, keyCount(prefix, changes, signal)),
+    folderHistory(prefix, changes, signal),
     feed(prefix, changes, signal),
   );
 }

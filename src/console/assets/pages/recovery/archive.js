@@ -100,8 +100,9 @@ function figures({ rpo_ms, archived_revision, full, full_under_way, objects, byt
 /**
  * @param {string} name
  * @param {() => unknown} refresh
+ * @param {import("./restore.js").Context} context
  */
-export function archiveCard(name, refresh) {
+export function archiveCard(name, refresh, context) {
   const [states, url, status, holder] = [h("span.row"), h("code.wrap"), h("div.stack"), h("div.stack")];
   /** @type {ReturnType<typeof restorePanel> | null} */
   let panel = null;
@@ -129,7 +130,7 @@ export function archiveCard(name, refresh) {
       } else if (archive instanceof ApiError) {
         const title = panel ? "The window below may be out of date" : "The restorable window is not known";
         note = notice("warn", title, sentence(archive.message));
-      } else if (archive.windows.length) (panel ??= restorePanel(archive)).show(archive);
+      } else if (archive.windows.length) (panel ??= restorePanel(archive, context)).show(archive);
       else {
         panel = null;
         note = notice("info", "Nothing can be restored yet", "The window begins with the first full snapshot.");

@@ -1,18 +1,22 @@
-// The Recovery page: archives with their restorable windows, and mirrors and feeds with their lag.
+// The Recovery page: archives with their restorable windows, past changes, and mirrors and feeds with their lag.
 
 import { ApiError, get } from "../../lib/api.js";
 import { h } from "../../lib/dom.js";
 import { isAdmin } from "../../lib/session.js";
-import { codeBlock } from "../../ui/controls.js";
+import { codeBlock, tabs } from "../../ui/controls.js";
 import { card, pageHeader } from "../../ui/layout.js";
 import { empty, freshness, live } from "../../ui/states.js";
 import { archiveCard } from "./archive.js";
+import { changesLink, eventList } from "./change-list.js";
+import { ChangeSearch } from "./change-search.js";
 import { syncsView } from "./syncs.js";
+import { whatChanged } from "./what-changed.js";
 
 /** @typedef {import("./archive.js").Backup} Backup */
 /** @typedef {import("./points.js").Archive} Archive */
 
 const WINDOWS_WAIT_MS = 1000;
+const MASS_DELETES_SHOWN = 3;
 
 function noArchive() {
   const text = "If all disks are lost, so is the data. A backup target copies every write off-site within about a " +
@@ -23,7 +27,24 @@ function noArchive() {
 }
 
 /** @param {AbortSignal} signal */
-function archivesView(signal) {
+function massDeletesView(signal) {
+  /** @type {(summary: ChangeSearch) => import("../../lib/dom.js").Child} */
+  const view = ({ events, isComplete }) => [
+    events.length > 0 && eventList("Mass deletes", events.slice(0, MASS_DELETES_SHOWN), () => list.refresh()),
+    isComplete
+      ? !events.length && h("p.past-footer.muted", "The history has none.")
+      : h("p.past-footer.muted", "This list and the timeline cover only the newest part of the history."),
+  ];
+  const load = () => new ChangeSearch({ view: "summary" }, signal).read(Infinity, { pages: 15 });
+  const list = live(load, view, { signal, intervalMs: 30_000 });
+  return list;
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {import("./restore.js").Context} context
+ */
+function archivesView(signal, context) {
   /** @type {Map<string, ReturnType<typeof archiveCard>>} Cards outlive polls, because they hold the user's input. */
   let cards = new Map();
 
@@ -64,7 +85,7 @@ function archivesView(signal) {
   /** @param {Awaited<ReturnType<typeof load>>} targets */
   function view(targets) {
     cards = new Map(targets.map(({ backup, archive }) => {
-      const card = cards.get(backup.name) ?? archiveCard(backup.name, () => list.refresh());
+      const card = cards.get(backup.name) ?? archiveCard(backup.name, () => list.refresh(), context);
       card.show(backup, archive);
       return [backup.name, card];
     }));
@@ -76,18 +97,37 @@ function archivesView(signal) {
 }
 
 /** @param {import("../../lib/router.js").Page} page */
-export function render({ root, signal }) {
+export function render(page) {
+  const { root, signal, path, query } = page;
   const subtitle = "What can be restored, and how much a disaster would lose now.";
+  const isChanges = path[0] === "changes";
+  const sections = tabs([
+    { label: "Overview", href: "#/recovery", current: !isChanges },
+    { label: "What changed?", href: changesLink(""), current: isChanges },
+  ]);
+  if (isChanges) {
+    const header = pageHeader("Recovery", { subtitle: "Find a change in the history, and put the keys back." });
+    return root.append(header, sections, ...whatChanged(page));
+  }
   if (!isAdmin()) {
     const text =
       "Archives, mirrors and feeds need the admin permission on all keys. Their alarms are shown to everyone.";
     const action = h("a.button", { href: "#/cluster" }, "See the alarms");
     return root.append(
       pageHeader("Recovery", { subtitle }),
+      sections,
       card({}, empty("For administrators only", text, { icon: "lock", action })),
     );
   }
-  const archives = archivesView(signal);
+  const deletes = massDeletesView(signal);
+  const archives = archivesView(signal, { query, changes: () => deletes.poller.state.data, onUndone: deletes.refresh });
+  deletes.poller.subscribe(() => archives.refresh(), signal);
   const actions = freshness(archives.poller, signal);
-  root.append(pageHeader("Recovery", { subtitle, actions }), archives.element, syncsView(signal));
+  root.append(
+    pageHeader("Recovery", { subtitle, actions }),
+    sections,
+    archives.element,
+    card({ title: "Newest mass deletes", flush: true }, deletes.element),
+    syncsView(signal),
+  );
 }

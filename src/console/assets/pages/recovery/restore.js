@@ -1,4 +1,4 @@
-// Picks a restore point of one archive, and shows the commands that restore it. The console itself restores nothing.
+// Picks a restore point of one archive, and shows the commands that restore it. The console does not run them.
 
 import { fill, h, update } from "../../lib/dom.js";
 import { count, dateTime, duration, list, plural } from "../../lib/format.js";
@@ -7,6 +7,7 @@ import { session } from "../../lib/session.js";
 import { button, codeBlock, segmented } from "../../ui/controls.js";
 import { checkbox, field, input } from "../../ui/forms.js";
 import { notice } from "../../ui/states.js";
+import { eventList } from "./change-list.js";
 import { option, pathOption, restoreCommand } from "./command.js";
 import { obstacle, parsePoint, spansOf, textOf, utc } from "./points.js";
 import { timeline } from "./timeline.js";
@@ -14,6 +15,12 @@ import { timeline } from "./timeline.js";
 /** @typedef {import("./points.js").Archive} Archive */
 /** @typedef {import("./points.js").Point} Point */
 /** @typedef {{ label: string, control: HTMLInputElement, element: HTMLElement }} Setting */
+/**
+ * @typedef {object} Context
+ * @property {URLSearchParams} query May preset `point` and `prefix`.
+ * @property {() => import("./change-search.js").ChangeSearch | null | undefined} changes The summary of the history.
+ * @property {() => unknown} onUndone
+ */
 
 /**
  * @param {string} label
@@ -30,26 +37,27 @@ function setting(label, value, hint) {
  * The options of the command, besides the archive and the point.
  * @param {boolean} isEncrypted
  * @param {() => void} onChange
+ * @param {string | null} presetPrefix
  */
-function destinationForm(isEncrypted, onChange) {
+function destinationForm(isEncrypted, onChange, presetPrefix) {
   const { status, cluster } = health.state.data ?? {};
   const member = cluster?.members.find(({ id }) => id === status?.id);
   const directory = setting("Data directory", "/var/lib/quorate-restored", "Must be empty or new.");
   const name = setting("Node name", member?.name);
   const peer = setting("Peer address", member?.peer_addr);
   const client = setting("Client URL", member?.client_url);
-  const prefix = setting("Key prefix", "");
+  const prefix = setting("Key prefix", presetPrefix ?? "");
   const into = setting("Into the cluster at", member?.client_url);
   const identity = setting("Private key file", "key.txt", "Decrypts the archive.");
   const replace = checkbox("Replace the keys that exist under the prefix");
   const fields = h("div.stack", { oninput: onChange });
-  let isPrefix = false;
+  let isPrefix = presetPrefix !== null;
   const shown =
     () => [...isPrefix ? [prefix, into] : [directory, name, peer, client], ...isEncrypted ? [identity] : []];
   const arrange = () =>
     fill(fields, h("div.form-grid", shown().map(({ element }) => element)), isPrefix && replace.element);
   const modes = [{ value: "cluster", label: "As a new cluster" }, { value: "prefix", label: "One prefix only" }];
-  const mode = segmented("What to restore", modes, "cluster", (value) => {
+  const mode = segmented("What to restore", modes, isPrefix ? "prefix" : "cluster", (value) => {
     isPrefix = value === "prefix";
     arrange();
     onChange();
@@ -115,11 +123,14 @@ function step(title, text, command) {
   );
 }
 
-/** @param {Archive} archive Must have a restorable window, as must every archive passed to `show`. */
-export function restorePanel(archive) {
-  const typed = input({ class: "mono", placeholder: "2026-11-20T09:30:00Z", oninput: draw });
-  const slider = timeline(archive, (value) => choose({ kind: "time", value }));
-  const [range, verdict, commands] = [h("span.muted.small"), h("div.restore-verdict"), h("div.stack")];
+/**
+ * @param {Archive} archive Must have a restorable window, as must every archive passed to `show`.
+ * @param {Context} context
+ */
+export function restorePanel(archive, { query, changes, onUndone }) {
+  const typed = input({ class: "mono", placeholder: "2026-11-20T09:30:00Z", oninput: draw, value: query.get("point") });
+  const slider = timeline(archive, choose, changes);
+  const [range, verdict, commands] = [h("span.muted.small"), h("div.restore-verdict.stack-s"), h("div.stack")];
   const destination = h("div.stack.restore-destination");
   /** @type {ReturnType<typeof destinationForm> | null} Created late, when this node's addresses are known. */
   let form = null;
@@ -132,7 +143,9 @@ export function restorePanel(archive) {
 
   /** @param {Point} point */
   function drawCommands(point) {
-    if (!form) fill(destination, (form = destinationForm(archive.encrypted, draw)).element, commands);
+    if (!form) {
+      fill(destination, (form = destinationForm(archive.encrypted, draw, query.get("prefix"))).element, commands);
+    }
     const preview = "It changes nothing. The store's credentials come from the environment, or add --credentials-file.";
     const missing = form.missing();
     update(
@@ -159,14 +172,25 @@ export function restorePanel(archive) {
     const point = parsePoint(text);
     const problem = point && obstacle(archive, point);
     const spans = spansOf(archive, "time");
-    const moment = point?.kind === "time" ? point.value : point?.kind === "latest" ? spans.at(-1)?.to : null;
+    const marked = changes()?.events.find((event) =>
+      point?.kind === "revision" && event.first_revision === point.value + 1
+    );
+    const moment = point?.kind === "time"
+      ? point.value
+      : point?.kind === "latest"
+      ? spans.at(-1)?.to
+      : marked?.time_min_unix_ms;
     slider.element.hidden = !spans.length;
     if (spans.length) slider.show(archive, problem ? null : moment ?? null);
     update(range, summary(archive));
     const help = text
       ? h("p.hint.text-warn", 'Enter a time such as 2026-11-20T09:30:00Z, a revision, or "latest".')
       : h("p.hint", "Pick a moment on the timeline, or type it, to get the restore command.");
-    update(verdict, problem ? refusal(problem) : point ? h("p.hint", meaning(point)) : help);
+    update(
+      verdict,
+      problem ? refusal(problem) : point ? h("p.hint", meaning(point)) : help,
+      marked && eventList("The next change", [marked], onUndone),
+    );
     destination.hidden = !point || problem !== null;
     if (point && !problem) drawCommands(point);
   }

@@ -1,12 +1,16 @@
 // The restorable windows of an archive on a time axis in UTC. It is a slider that stops only at restorable moments.
 
-import { fill, h } from "../../lib/dom.js";
-import { count, duration, size } from "../../lib/format.js";
+import { fill, h, update } from "../../lib/dom.js";
+import { count, duration, plural, size } from "../../lib/format.js";
 import { button } from "../../ui/controls.js";
+import { showKey } from "../keys/bytestring.js";
+import { prefixOf } from "./change-list.js";
 import { nearest, spansOf, utc } from "./points.js";
 
 /** @typedef {import("./points.js").Archive} Archive */
 /** @typedef {import("./points.js").Span} Span */
+/** @typedef {import("./change-search.js").ChangeSearch} ChangeSearch */
+/** @typedef {(point: import("./points.js").Point) => void} OnPick */
 
 const SECOND = 1000;
 const DAY = 86_400_000;
@@ -18,6 +22,7 @@ const LENGTH_MIN = 4 * SECOND;
 const ZOOM = 4;
 const TICKS_MAX = 8;
 const KEY_STEPS_MAX = 100;
+const MARKS_MAX = 40;
 const DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", timeZone: "UTC" });
 
 /**
@@ -80,6 +85,35 @@ function shapes(archive, view) {
 }
 
 /**
+ * The changes that are in view: bars on the track, and a button for each of the largest mass deletes.
+ * @param {ChangeSearch} summary
+ * @param {Span} view
+ * @param {OnPick} onPick
+ */
+function changeMarks({ events, periods, periodMs }, view, onPick) {
+  const most = Math.max(...[...periods.values()].map(({ puts, deletes }) => puts + deletes));
+  const bars = [...periods].map(([start, { puts, deletes }]) => {
+    if (start === null || start > view.to || start + periodMs <= view.from) return null;
+    const [left, right] = [offsetOf(view, start), offsetOf(view, start + periodMs)];
+    const style = { left, "--length": `calc(${right} - ${left})`, height: `${3 + 24 * (puts + deletes) / most}px` };
+    return h("span.timeline-changes", { style, title: `${plural(puts, "put")}, ${plural(deletes, "delete")}` });
+  });
+  const shown = events.map((event) => ({ event, at: event.time_min_unix_ms ?? event.time_max_unix_ms ?? 0 }))
+    .filter(({ at }) => at >= view.from && at <= view.to)
+    .sort((a, b) => a.event.deletes - b.event.deletes).slice(-MARKS_MAX);
+  const buttons = shown.map(({ event, at }) => {
+    const title = `${plural(event.deletes, "key")} deleted under ${showKey(prefixOf(event)) || "several prefixes"} at ${
+      utc(at)
+    }`;
+    const onclick = () => onPick({ kind: "revision", value: event.first_revision - 1 });
+    const attributes = { type: "button", title, "aria-label": title, "data-key": `mark ${event.first_revision}` };
+    return h("button", { ...attributes, onclick, style: { left: offsetOf(view, at) } }, h("i.timeline-delete"));
+  });
+  const cuts = shown.map(({ at }) => h("span.timeline-cut", { style: { left: offsetOf(view, at) } }));
+  return { shapes: [bars, cuts], buttons };
+}
+
+/**
  * The time that a key press moves the slider to; null if it is not a navigation key.
  * @param {KeyboardEvent} event
  * @param {Archive} archive
@@ -112,15 +146,21 @@ function movedBy({ key, shiftKey }, archive, view, from) {
 }
 
 function legend() {
-  const entries = [["window", "Restorable"], ["gap", "Gap"], ["full", "Full snapshot"]];
+  const entries = [["window", "Restorable"], ["gap", "Gap"], ["full", "Full snapshot"], ["changes", "Changes"], [
+    "delete",
+    "Mass delete",
+  ]];
   return entries.map(([kind, label]) => h("span.timeline-legend", h("i", { class: `timeline-${kind}` }), label));
 }
 
 /**
  * @param {Archive} archive Must have a restorable window with times, as must every archive passed to `show`.
- * @param {(unixMs: number) => void} onPick
+ * @param {OnPick} choose
+ * @param {() => ChangeSearch | null | undefined} changes
  */
-export function timeline(archive, onPick) {
+export function timeline(archive, choose, changes) {
+  const onPick = (/** @type {number} */ value) => choose({ kind: "time", value });
+  const events = h("div.timeline-events");
   /** @type {number | null} */
   let picked = null;
   /** @type {Span | null} Null while the whole archive is shown. */
@@ -149,7 +189,10 @@ export function timeline(archive, onPick) {
 
   function draw() {
     const [all, shown] = [whole(), view()];
-    fill(marks, shapes(archive, shown));
+    const summary = changes();
+    const changed = summary && changeMarks(summary, shown, choose);
+    fill(marks, shapes(archive, shown), changed?.shapes);
+    update(events, changed?.buttons);
     fill(axis, ticks(shown));
     cursor.hidden = picked === null;
     cursor.style.left = offsetOf(shown, picked ?? all.to);
@@ -186,7 +229,7 @@ export function timeline(archive, onPick) {
   const keys = "Arrow keys move, with Shift by one second. Page Up and Page Down go to snapshots. + and − zoom.";
   const tools = h("div.spread", h("div.row.muted.small", legend(), "Times in UTC"), h("div.row", zoomOut, zoomIn));
   return {
-    element: h("div.timeline", track, axis, tools, h("p.hint.timeline-keys", keys)),
+    element: h("div.timeline", events, track, axis, tools, h("p.hint.timeline-keys", keys)),
     /**
      * @param {Archive} current
      * @param {number | null} moment

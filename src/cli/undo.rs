@@ -192,7 +192,7 @@ async fn dry_run(global: &Global, client: &Client, mut query: UndoQuery) -> Resu
         return out.finish();
     }
     out.finish()?;
-    note(&format!("nothing was changed; to write these {} keys, use {}", totals.writes(), pinned_options(&query)));
+    note(&format!("nothing was changed; to write exactly this preview, use {}", pinned_options(&query)));
     Ok(())
 }
 

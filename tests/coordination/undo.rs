@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::browse::{column, get};
-use crate::fake::{self, Server, Reaction};
+use crate::fake::{self, Reaction, Server};
 use crate::http::{Http, refused};
 use crate::mirrors::{cli_output, run_cli};
 use crate::support;
@@ -223,6 +223,7 @@ async fn a_batch_with_an_unknown_outcome_is_repeated_and_never_reported_as_rejec
     let (page, line) = (|| fake::json(200, &page.to_string()), "undo k --before 2 --yes");
     let node = Server::script([page(), Reaction::HangUp, page()]);
     assert_eq!(cli_json(&Http::new(&node.url), line)["create"], 1);
-    let node = Server::script([page(), Reaction::HangUp, fake::problem(410, "revision_compacted", false, "not_applied")]);
+    let node =
+        Server::script([page(), Reaction::HangUp, fake::problem(410, "revision_compacted", false, "not_applied")]);
     cli_failure(&Http::new(&node.url), line, 3, &["not known", "--preview-revision 2"]);
 }

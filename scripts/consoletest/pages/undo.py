@@ -88,6 +88,12 @@ def a_reader_sees_only_readable_changes_without_users_or_undo(console: Console) 
     expect(rows(page, "Deleted keys")).to_have_count(12)
     for hidden in ("shut", "by root", "Undo"):
         expect(page.get_by_role("main")).not_to_contain_text(hidden)
+    page.get_by_label("From", exact=True).fill(rows(page, "Mass deletes").locator("span[title]").inner_text())
+    page.get_by_role("button", name="Show changes").click()
+    page.wait_for_url(lambda url: "from=" in url)
+    page.reload()
+    expect(rows(page, "Deleted keys")).to_have_count(12)
+    page.get_by_label("From", exact=True).fill("")
     for text, result in (("soon", "is not a moment"), ("1d", "0 puts0 deletes")):
         page.get_by_label("To", exact=True).fill(text)
         page.get_by_role("button", name="Show changes").click()

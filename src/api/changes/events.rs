@@ -121,7 +121,8 @@ impl<'a> EventCollector<'a> {
             Some(period) => (period.puts, period.deletes) = (period.puts + group.puts, period.deletes + group.deletes),
             None => self.periods.push(ChangePeriod { start_unix_ms, puts: group.puts, deletes: group.deletes }),
         }
-        if group.deletes > 0 {
+        // A small transaction that also puts is an edit, such as a rename, and no part of a burst.
+        if group.puts == 0 || group.deletes >= MASS_DELETE_KEYS {
             self.extend_deletes(group);
         }
     }

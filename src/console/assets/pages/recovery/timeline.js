@@ -95,7 +95,7 @@ function changeMarks({ events, periods, periodMs }, view, onPick) {
   const bars = [...periods].map(([start, { puts, deletes }]) => {
     if (start === null || start > view.to || start + periodMs <= view.from) return null;
     const [left, right] = [offsetOf(view, start), offsetOf(view, start + periodMs)];
-    const style = { left, "--length": `calc(${right} - ${left})`, height: `${3 + 24 * (puts + deletes) / most}px` };
+    const style = { left, "--length": `calc(${right} - ${left})`, height: `${2 + 14 * (puts + deletes) / most}px` };
     return h("span.timeline-changes", { style, title: `${plural(puts, "put")}, ${plural(deletes, "delete")}` });
   });
   const shown = events.map((event) => ({ event, at: event.time_min_unix_ms ?? event.time_max_unix_ms ?? 0 }))

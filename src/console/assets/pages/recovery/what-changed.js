@@ -18,7 +18,7 @@ const ROWS = 15;
 const MORE_ROWS = 100;
 /** @type {Record<string, number>} */
 const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
-const FORMS = "an age such as 30m, 2h or 7d, a time such as 2026-11-20T09:30:00Z, or a revision";
+const FORMS = "an age such as 30m, 2h or 7d, a local time such as 2026-11-20 09:30 (add Z for UTC), or a revision";
 
 /**
  * @param {string} text
@@ -29,7 +29,9 @@ function parseMoment(text) {
   if (age) return { kind: "time", value: Math.max(Date.now() - Number(age[1]) * UNIT_MS[age[2]], 0) };
   const point = parsePoint(text);
   if (!point || point.kind === "latest") throw new Error(`"${text}" is not a moment. Enter ${FORMS}.`);
-  return point;
+  // This tab shows local times, so a time that is copied from it must mean the same.
+  const isLocal = /^[\d-]{10}[T ][\d:.]+$/i.test(text);
+  return isLocal ? { kind: "time", value: Date.parse(text.replace(/[t ]/, "T")) } : point;
 }
 
 /**
@@ -141,7 +143,7 @@ export function whatChanged({ query, signal }) {
     const preview = () =>
       openUndo({ name, isKey: false }, parseMoment(moment.value.trim()), () => signal.aborted || reload());
     const title = h("span.wrap", `Put ${showKey(name) || "all keys"} back to any moment`);
-    const form = lineForm([field("Age, time (UTC) or revision", moment)], "Preview", preview);
+    const form = lineForm([field("Age, local time or revision", moment)], "Preview", preview);
     return [top, ...results(name, span(), signal), card({ title }, form)];
   } catch (error) {
     return [top, errorNotice(error)];

@@ -79,14 +79,14 @@ fn section(text: &str, name: &str, mut unreadable: impl FnMut(usize, String)) ->
     let mut inside = false;
     let lines = (1..).zip(text.lines());
     for (number, line) in lines.filter(|(_, line)| !text_file::is_comment(line) && !line.starts_with([' ', '\t'])) {
-        if let Some(header) = line.strip_prefix('[') {
+        if let Some(header) = line.trim_start_matches(text_file::is_blank).strip_prefix('[') {
             let header = header.split(']').next().unwrap_or_default().trim();
             inside = header.strip_prefix("profile ").map_or(header, str::trim) == name;
             if inside {
                 found.get_or_insert_with(Options::new);
             }
         } else if let (true, Some(settings), Some((key, value))) = (inside, &mut found, line.split_once('=')) {
-            let key = key.trim().to_ascii_lowercase();
+            let key = key.trim_matches(text_file::is_blank).to_ascii_lowercase();
             match text_file::value(value) {
                 // An empty value is unset, as in the environment.
                 Ok("") => {}

@@ -243,6 +243,9 @@ fn google_key(settings: &mut Options) -> Result<(), String> {
     };
     let text = text_file::read(path.as_ref(), KEY_FILE_BYTES_MAX);
     let text = text.map_err(|error| format!("can't read the key file {path}: {error}"))?;
+    if text.trim().is_empty() {
+        return Err(format!("the key file {path} is empty; save the service account's key (JSON) in it"));
+    }
     let key: serde_json::Value = serde_json::from_str(&text)
         .map_err(|error| format!("{path} is not a Google service account key file (JSON): {error}"))?;
     // Other credential types, such as those from `gcloud auth`, are left to the client.

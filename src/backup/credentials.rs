@@ -120,7 +120,9 @@ pub fn read(path: &Path) -> Result<Options, String> {
     let mut options = Options::new();
     let mut is_in_section = false;
     for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !text_file::is_comment(content)) {
-        let content = content.trim();
+        let content = content.trim_matches(text_file::is_blank);
+        // A shell's `export` can list one variable in each of several continued lines.
+        let content = content.strip_suffix(" \\").unwrap_or(content);
         if content.starts_with('[') {
             if is_in_section || !options.is_empty() {
                 return Err(format!(
@@ -130,7 +132,12 @@ pub fn read(path: &Path) -> Result<Options, String> {
             is_in_section = true;
             continue;
         }
-        let (key, value) = parse_line(content).map_err(|why| format!("{shown}:{line}: {why}"))?;
+        let (key, value) = parse_line(content).map_err(|why| {
+            let is_continued = text.lines().take(line).any(|line| line.ends_with('\\'));
+            let hint =
+                if is_continued { "; a backslash does not continue a value, so write it in one line" } else { "" };
+            format!("{shown}:{line}: {why}{hint}")
+        })?;
         // An empty value is unset, as in the environment.
         if !value.is_empty() {
             options.insert(key, value.to_owned());
@@ -150,7 +157,7 @@ fn parse_line(line: &str) -> Result<(String, &str), String> {
         .iter()
         .find(|shell| line.get(..shell.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(shell)));
     let (key, value) = line[shell.map_or(0, |shell| shell.len())..].split_once('=').unwrap_or_default();
-    let key = key.trim().to_ascii_lowercase();
+    let key = key.trim_matches(text_file::is_blank).to_ascii_lowercase();
     if !bucket::is_option(&key) {
         return Err("expected KEY=VALUE with an option of a store, such as AWS_ACCESS_KEY_ID=…".to_owned());
     }
@@ -194,6 +201,7 @@ mod tests {
             "AWS_ACCESS_KEY_ID=me # whose\nAWS_SECRET_ACCESS_KEY=a/b+c== ; which\nAWS_SESSION_TOKEN=\n",
             "AWS_ACCESS_KEY_ID=“me”\nAWS_SECRET_ACCESS_KEY='a/b+c==';\n",
             "; AWS's own file\n[default]\naws_access_key_id = me\naws_secret_access_key = a/b+c==\n",
+            "//AWS_ACCESS_KEY_ID=old\nexport AWS_ACCESS_KEY_ID=me \\\n\u{200b}AWS_SECRET_ACCESS_KEY=a/b+c==\n",
             "SET AWS_ACCESS_KEY_ID=me\n$Env:AWS_SECRET_ACCESS_KEY=\"a/b+c==\"\n",
         ] {
             assert_eq!(read(text).as_ref(), Ok(&expected), "{text}");
@@ -203,6 +211,7 @@ mod tests {
             ("AWS_ACCESS_KEY_ID: me\n", "keys:1: expected KEY=VALUE"),
             ("[one]\naws_access_key_id=me\n[two]\naws_access_key_id=hunter2\n", "keys:3: a second section"),
             ("{\n\"private_key\": \"hunter2\"}", "GOOGLE_SERVICE_ACCOUNT="),
+            ("AWS_SECRET_ACCESS_KEY=a\\\nhunter2\n", "a backslash does not continue"),
             ("", "no credentials in it"),
             ("# later\nAWS_ACCESS_KEY_ID=\n", "no credentials in it"),
         ] {

@@ -6,7 +6,7 @@
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use crate::codec::text;
+use crate::codec::{invisible, text};
 
 /// Any quotation mark of a group closes any other of the same group, because word processors mix them.
 const DOUBLE_QUOTES: [char; 7] = ['"', '“', '”', '„', '‟', '«', '»'];
@@ -29,7 +29,7 @@ pub(super) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
 /// Whether a line is blank or a comment.
 pub(super) fn is_comment(line: &str) -> bool {
     let line = line.trim_matches(is_blank);
-    line.is_empty() || line.starts_with(['#', ';'])
+    line.is_empty() || line.starts_with(['#', ';']) || line.starts_with("//")
 }
 
 /// Strips quotation marks, blanks, a comment and a trailing `;` from a value.
@@ -66,8 +66,8 @@ fn unquoted(text: &str) -> &str {
 }
 
 /// Whitespace and invisible characters.
-fn is_blank(character: char) -> bool {
-    character.is_whitespace() || matches!(character, '\u{200B}'..='\u{200F}' | '\u{2060}' | '\u{FEFF}')
+pub(super) fn is_blank(character: char) -> bool {
+    invisible::is_blank(character) || matches!(character, '\u{200C}' | '\u{200D}')
 }
 
 #[cfg(test)]

@@ -12,7 +12,10 @@ pub(super) fn password(question: &str) -> Result<String, Failure> {
     }
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
-    Ok(line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned())
+    match line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}') {
+        "" if line.is_empty() => Err(Failure::usage("standard input is empty; give the password in its first line")),
+        password => Ok(password.to_owned()),
+    }
 }
 
 /// Prints `explanation` and asks for confirmation. Uses standard error, because a script may read standard output.

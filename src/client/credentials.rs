@@ -65,7 +65,10 @@ impl CredentialSource {
             }
         };
         let header = HeaderValue::try_from(text);
-        let mut header = header.map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
+        let mut header = header.map_err(|_| {
+            let remedy = self.path().map(|path| format!("; {} must hold only the token, in one line", path.display()));
+            Error::Usage(format!("the token is not a valid HTTP header value{}", remedy.unwrap_or_default()))
+        })?;
         header.set_sensitive(true);
         Ok(header)
     }
@@ -128,7 +131,7 @@ impl Credentials {
         self.cached.lock().1 = clock::now();
         let source = self.source.clone();
         let reading = host::blocking(move || {
-            let secret = source.secret().ok().filter(|secret| !secret.is_empty())?;
+            let secret = source.secret().ok()?;
             source.header(&secret).ok()
         });
         if let Ok(Ok(Some(header))) = tokio::time::timeout(POLL_INTERVAL, reading).await {

@@ -5,6 +5,7 @@
 //! versions.
 
 pub mod framed;
+pub(crate) mod invisible;
 pub mod ordered;
 pub(crate) mod secret;
 pub(crate) mod sha256;

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use super::invisible::is_blank;
 use super::text::{self, TextError};
 
 /// The largest file that is read, in bytes.
@@ -21,21 +22,34 @@ pub(crate) enum SecretError {
     Text(#[from] TextError),
     #[error("it has more than {FILE_BYTES_MAX} bytes; it must hold only the secret")]
     TooLarge,
+    #[error("the file is empty; write the token, password or secret into it")]
+    Empty,
+    #[error("the first line is empty; put the password in the first line")]
+    EmptyFirstLine,
 }
 
 /// The secret in a file.
 pub(crate) fn read(path: &Path) -> Result<String, SecretError> {
-    Ok(unquote(&read_with_quotes(path)?).to_owned())
+    non_empty(unquote(&read_with_quotes(path)?))
 }
 
 /// The secret with its quotes, if it has any. Peers that run an earlier release may still expect this form.
 pub(crate) fn read_with_quotes(path: &Path) -> Result<String, SecretError> {
-    Ok(read_text(path)?.trim().to_owned())
+    non_empty(read_text(path)?.trim())
+}
+
+fn non_empty(secret: &str) -> Result<String, SecretError> {
+    if secret.chars().all(is_blank) { Err(SecretError::Empty) } else { Ok(secret.to_owned()) }
 }
 
 /// A user's password: the first line, unchanged. That is how a password is set from standard input.
 pub(crate) fn read_password(path: &Path) -> Result<String, SecretError> {
-    Ok(read_text(path)?.lines().next().unwrap_or_default().trim_end_matches('\r').to_owned())
+    let text = read_text(path)?;
+    match text.lines().next().unwrap_or_default().trim_end_matches('\r') {
+        "" if text.trim().is_empty() => Err(SecretError::Empty),
+        "" => Err(SecretError::EmptyFirstLine),
+        password => Ok(password.to_owned()),
+    }
 }
 
 fn read_text(path: &Path) -> Result<String, SecretError> {
@@ -47,10 +61,10 @@ fn read_text(path: &Path) -> Result<String, SecretError> {
     Ok(text::read(&bytes)?.into_owned())
 }
 
-/// A value without surrounding whitespace, byte order marks and one pair of quotes.
+/// A value without surrounding whitespace, zero-width characters and one pair of quotes.
 #[must_use]
 pub fn unquote(text: &str) -> &str {
-    let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
+    let text = text.trim_matches(is_blank);
     let quotes = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
     let inner = quotes.into_iter().find_map(|(begin, end)| text.strip_prefix(begin)?.strip_suffix(end));
     inner.map_or(text, str::trim)
@@ -72,6 +86,20 @@ mod tests {
         assert_eq!(read_with_quotes(file.path()).unwrap(), "\"s3cret\"");
         std::fs::write(&file, "\"it's").unwrap();
         assert_eq!(read(file.path()).unwrap(), "\"it's");
+    }
+
+    #[test]
+    fn an_empty_file_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for bytes in [&b""[..], b"\n", b"\xEF\xBB\xBF\r\n", b"\xFF\xFE\r\0\n\0"] {
+            std::fs::write(&file, bytes).unwrap();
+            for reader in [read, read_with_quotes, read_password] {
+                assert!(matches!(reader(file.path()), Err(SecretError::Empty)), "{bytes:?}");
+            }
+        }
+        std::fs::write(&file, "\n\u{200b}s3cret\n").unwrap();
+        assert!(matches!(read_password(file.path()), Err(SecretError::EmptyFirstLine)));
+        assert_eq!(read(file.path()).unwrap(), "s3cret");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::error::ConfigError;
 use super::settings::NodeSettings;
-use crate::codec::text;
+use crate::codec::{invisible, text};
 use crate::types::redact_urls;
 use crate::types::units::Quantity;
 
@@ -70,6 +70,12 @@ pub(crate) fn syntax_hint(line: &str, error: &str) -> Option<&'static str> {
         Some("remove the Markdown fence")
     } else if setting.contains(|character: char| character.is_whitespace() && !character.is_ascii()) {
         Some("the line has a no-break space or another special space; replace it with a plain one")
+    } else if setting.contains(invisible::is_zero_width) {
+        Some("the line has an invisible character, such as a zero-width space; retype it")
+    } else if line.contains('\0') {
+        Some("part of the line is probably in UTF-16; save the whole file as UTF-8")
+    } else if setting.trim_start().starts_with(';') || setting.trim_start().starts_with("//") {
+        Some("only # begins a comment")
     } else if setting.contains(['“', '”', '‘', '’']) {
         Some("the line has typographic quotes; replace them with plain ones")
     } else if error.starts_with("invalid type: string, expected u") {

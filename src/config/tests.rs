@@ -121,6 +121,8 @@ fn an_error_in_pasted_text_names_its_cause() {
     for (text, cause) in [
         ("```toml\nname = 'n1'", "Markdown fence"),
         ("name\u{a0}= 'n1'", "no-break space"),
+        ("\u{200b}name = 'n1'", "invisible character"),
+        ("; name = 'n1'", "only # begins a comment"),
         ("name = “n1”", "typographic quotes"),
         ("connections_max = '10'", "a whole number, without quotes"),
     ] {

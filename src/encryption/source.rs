@@ -16,7 +16,7 @@ use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::cipher::Key;
-use crate::codec::text;
+use crate::codec::{invisible, text};
 
 /// The most bytes that are read from a file or a command.
 const TEXT_BYTES_MAX: u64 = 64 * 1024;
@@ -97,7 +97,7 @@ impl MasterKeys {
     /// A message with the number of the invalid line, or that there is no key.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = text::read_in_part(bytes).replace("\r\n", "\n");
-        let is_separator = |character: char| character.is_whitespace() || ",\"'\u{feff}".contains(character);
+        let is_separator = |character: char| invisible::is_blank(character) || ",\"'".contains(character);
         let mut keys = Vec::new();
         for (at, line) in text.split(['\n', '\r']).enumerate() {
             let words = line.split('#').next().unwrap_or_default().split(is_separator);
@@ -106,7 +106,8 @@ impl MasterKeys {
             }
         }
         if keys.is_empty() {
-            return Err(format!("there is no key; {KEY_FORMAT}"));
+            let cause = if text.trim().is_empty() { ", because it is empty" } else { "" };
+            return Err(format!("there is no key{cause}; {KEY_FORMAT}"));
         }
         Ok(Self(keys))
     }

@@ -217,6 +217,11 @@ impl LoadedKeys {
         }
         let bytes = std::fs::read(path).map_err(|error| wrong(&error))?;
         let text = text::read(&bytes).map_err(|error| wrong(&error))?.into_owned();
+        if text.trim().is_empty() {
+            return Err(wrong(
+                &"the file is empty, so it is not a JSON Web Key Set (JWKS); save the issuer's keys in it",
+            ));
+        }
         let set: KeySet = serde_json::from_str(&text).map_err(|error| {
             wrong(&format!("it is not a JSON Web Key Set (JWKS), which begins with {{\"keys\": [: {error}"))
         })?;

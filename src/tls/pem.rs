@@ -13,7 +13,7 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::der::{self, INTEGER, OBJECT_ID, OCTET_STRING, SEQUENCE};
-use crate::codec::text;
+use crate::codec::{invisible, text};
 use crate::types::InvalidValue;
 
 /// The largest file that is read, in bytes: all root certificates of a system fit several times over.
@@ -128,7 +128,7 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
 }
 
 fn is_padding(character: char) -> bool {
-    character.is_whitespace() || "\u{feff}\"'".contains(character)
+    invisible::is_blank(character) || "\"'".contains(character)
 }
 
 /// The block in the text that follows a `-----BEGIN `.
@@ -140,8 +140,9 @@ fn block(text: &str) -> Option<Block<'_>> {
 }
 
 /// Describes the contents of a file that lacks the expected block, for an error.
-fn describe_content(blocks: &[Block<'_>]) -> String {
+fn describe_content(text: &str, blocks: &[Block<'_>]) -> String {
     match blocks.iter().map(|block| block.label).collect::<Vec<_>>().as_slice() {
+        [] if text.trim().is_empty() => "the file is empty, so it holds nothing in PEM form".to_owned(),
         [] => "it holds nothing in PEM form, which begins with '-----BEGIN'".to_owned(),
         ["PKCS7", ..] => "it is a PKCS#7 bundle; convert it: openssl pkcs7 -print_certs -in FILE -out NEW".to_owned(),
         ["TRUSTED CERTIFICATE" | "X509 CERTIFICATE", ..] => {
@@ -163,7 +164,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
         certificates.push(der.into());
     }
     if certificates.is_empty() {
-        return Err(file_error(path, format!("there is no certificate; {}", describe_content(&blocks))));
+        return Err(file_error(path, format!("there is no certificate; {}", describe_content(&text, &blocks))));
     }
     Ok(certificates)
 }
@@ -201,7 +202,7 @@ pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, InvalidValue> {
             "its key has a passphrase; write it without one: openssl pkey -in FILE -out NEW".to_owned()
         }
         Some(Err(why)) => format!("the private key is corrupt: {why}"),
-        None => format!("there is no private key; {}", describe_content(&blocks)),
+        None => format!("there is no private key; {}", describe_content(&text, &blocks)),
     };
     Err(file_error(path, why))
 }

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use super::run_server::signal;
 use super::{Failure, fields, secret_file};
 use crate::client::Client;
 use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
-use crate::migrate::formats::{Header, Parsed, ReadOptions, TableOptions, excerpt, summarize};
+use crate::migrate::formats::{Header, Parsed, ReadOptions, Selection, TableOptions, excerpt, summarize};
 use crate::migrate::import::{Existing, Importer, Phase};
 use crate::migrate::live::SourceOptions;
 use crate::migrate::{folder, input};
@@ -49,9 +50,16 @@ pub(super) struct Import {
     #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     separator: Option<char>,
     /// Line number of a table's header, or 'none'. Lines above it are skipped. Unless it names the columns key and
-    /// value, they are the first two [default: detected]
+    /// value, they are the first two; a table that contradicts this is rejected [default: detected]
     #[arg(long, value_name = "LINE", value_parser = parse_header)]
     header: Option<Header>,
+    /// Spring profiles to activate in a YAML or properties file, separated by commas [default: those that the file
+    /// activates]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    profile: Vec<String>,
+    /// Import only this document of a settings file that has several, counting from 1
+    #[arg(long, value_name = "NUMBER", conflicts_with = "profile")]
+    document: Option<NonZeroUsize>,
     /// What to do with keys that exist with another value
     #[arg(long, value_name = "WHAT", value_enum, default_value_t = ExistingName::Fail)]
     existing: ExistingName,
@@ -146,6 +154,9 @@ impl Import {
                 "--existing skip can't be used with --follow, which overwrites every key that changes in etcd",
             ));
         }
+        if is_url(&name) || self.file.is_dir() {
+            self.selection().require_none().map_err(Failure::usage)?;
+        }
         let mut source = if is_url(&name) { Some(self.running.open(&name).await?) } else { None };
         let mut parsed = Parsed::default();
         if let Some(source) = &mut source {
@@ -199,6 +210,11 @@ impl Import {
         follow(global, &mut source, &client, &prefix).await
     }
 
+    fn selection(&self) -> Selection {
+        let profiles = self.profile.iter().map(|name| name.trim().to_owned()).collect();
+        Selection { profiles, document: self.document.map(NonZeroUsize::get) }
+    }
+
     /// Reads the file, the folder or standard input.
     fn read(&self) -> Result<Parsed, String> {
         let name = self.file.to_string_lossy();
@@ -206,7 +222,7 @@ impl Import {
             return Err("unsupported URL; give a file, or the http:// or https:// URL of an etcd".to_owned());
         }
         let table = TableOptions { separator: self.separator, header: self.header };
-        let options = ReadOptions { format: self.format.map(Into::into), table };
+        let options = ReadOptions { format: self.format.map(Into::into), table, selection: self.selection() };
         let bytes = if self.file == Path::new("-") {
             let mut bytes = Vec::new();
             std::io::stdin().lock().read_to_end(&mut bytes).map(|_| bytes)

@@ -71,7 +71,7 @@ pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize
         let (mut lines, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
             let line = line.map_err(failed)?;
-            let pair = read("", line.as_bytes(), options).ok().and_then(|mut parsed| parsed.pairs.pop());
+            let pair = read("", line.as_bytes(), options.clone()).ok().and_then(|mut parsed| parsed.pairs.pop());
             let entry = pair.and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
             batch.push(entry.ok_or_else(|| failed(io::Error::other("the file was changed by another process")))?);
             bytes += line.len();

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use super::IMPORT_VALUE_BYTES_MAX;
-use super::formats::{ItemError, Pair, Parsed, excerpt, first_few};
+use super::formats::{ItemError, Pair, Parsed, excerpt, first_few, warn_of_suspect_file_names};
 
 /// Metadata files that tools leave in a folder. Other dotfiles are imported: `.dockerconfigjson` is a key of a
 /// Kubernetes Secret.
@@ -23,6 +23,7 @@ pub(crate) fn read(folder: &Path) -> io::Result<Parsed> {
     if !walk.skipped.is_empty() {
         walk.parsed.warnings.push(format!("skipped: {}", first_few(&walk.skipped, ", ")));
     }
+    warn_of_suspect_file_names(&mut walk.parsed);
     Ok(walk.parsed)
 }
 
@@ -96,6 +97,15 @@ mod tests {
 
     fn pairs(parsed: &Parsed) -> Vec<String> {
         parsed.pairs.iter().map(|pair| format!("{}={}", excerpt(&pair.key), excerpt(&pair.value))).collect()
+    }
+
+    #[test]
+    fn an_invisible_character_in_a_file_name_is_reported() {
+        let folder = tempfile::tempdir().unwrap();
+        write(folder.path(), "port\u{200b}", b"80");
+        let parsed = read(folder.path()).unwrap();
+        assert_eq!(parsed.pairs[0].key, "port\u{200b}");
+        assert!(parsed.warnings[0].contains("U+200B"), "{:?}", parsed.warnings);
     }
 
     #[test]

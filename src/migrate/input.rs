@@ -37,6 +37,7 @@ pub(crate) fn parse(name: &str, bytes: Vec<u8>, options: ReadOptions) -> Result<
         return Err(advice.to_owned());
     }
     let mut parsed = if etcd_snapshot::is_snapshot(&bytes) {
+        options.selection.require_none()?;
         if options != ReadOptions::default() {
             return Err("this is an etcd snapshot; import it without --format, --separator and --header".to_owned());
         }

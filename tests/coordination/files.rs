@@ -102,6 +102,34 @@ async fn a_dry_run_predicts_the_import_and_writes_nothing() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_options_choose_a_spring_profile_or_a_document() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    let (http, folder) = (Http::new(&node.url), folder.path());
+    std::fs::write(folder.join("app.yml"), "port: 8080\n---\nspring.profiles: prod & eu\nport: 80\n").unwrap();
+    for (flags, port) in [(&["--profile", "prod,eu"][..], "80"), (&[], "8080"), (&["--document", "2"], "80")] {
+        let arguments = [&["import", "app.yml", "--existing", "replace"], flags].concat();
+        let (code, _, stderr) = run_cli(&node.url, folder, &arguments).await;
+        assert_eq!(code, Some(0), "{stderr}");
+        assert_eq!(http.get("/v1/kv/port").await.text().await.unwrap(), port, "{flags:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_credentials_are_reported_as_empty() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    std::fs::write(folder.path().join("secret"), "\n").unwrap();
+    for (command, message) in [
+        ("list k --token-file secret", "secret: the file is empty"),
+        ("list k --login ada --password-file secret", "secret: the file is empty"),
+        ("list k --cacert secret", "the file is empty"),
+        ("auth sign-in ada", "standard input is empty"),
+    ] {
+        let (code, _, stderr) = run_cli(&node.url, folder.path(), &Vec::from_iter(command.split(' '))).await;
+        assert!(code == Some(2) && stderr.contains(message), "{command}: {code:?} {stderr}");
+    }
+}
+
 /// Saved by etcd 3.4.23 after these writes: `k/000` to `k/099` with their numbers, an update of `k/001`, a delete of
 /// `k/002`, `long`, and a key with a lease.
 const ETCD_SNAPSHOT: &[u8] = include_bytes!("etcd-3.4.snapshot.zst");

@@ -4,7 +4,7 @@
 //! `--format`. [`documents`] then tells the layouts of JSON and YAML apart.
 
 use super::tree::Value;
-use super::{Format, TableOptions, documents, json, table, toml_tree, yaml};
+use super::{Format, TableOptions, documents, json, table, toml_tree, yaml, yaml_repair};
 
 /// Whether a file name ends with `.gz`.
 pub(crate) fn is_gzip_name(name: &str) -> bool {
@@ -76,7 +76,7 @@ fn format_of_content(text: &str) -> Result<Format, String> {
     let candidates = match first.chars().find(|character| "=:,;\t|".contains(*character)) {
         Some('=') => "env, properties or toml, which read quotes and backslashes differently",
         Some(':') => "yaml or properties, which read quotes and backslashes differently",
-        Some(_) => "csv if this is a table without a header",
+        Some(_) => "csv if this is a table without a header; in a header, the columns must be called key and value",
         None => "jsonl, csv, env, properties, configmap, consul, json, yaml or toml",
     };
     Err(format!("can't detect the format; use --format {candidates}"))
@@ -84,7 +84,8 @@ fn format_of_content(text: &str) -> Result<Format, String> {
 
 /// Flat `name: value` lines are also valid Java properties, so only a nested document is detected as YAML.
 fn is_nested_yaml(text: &str) -> bool {
-    yaml::parse(text).is_ok_and(|roots| {
+    let Ok(repaired) = yaml_repair::repair(text) else { return false };
+    yaml::parse(&repaired.text).is_ok_and(|roots| {
         roots.first().is_some_and(|root| match &*root.value {
             Value::Map(entries) => documents::is_manifest(root) || entries.iter().any(|(_, node)| node.is_container()),
             Value::List(_) => true,

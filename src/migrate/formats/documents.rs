@@ -10,8 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
 use super::key_paths::KeyPaths;
+use super::profiles::{self, Document, Selection};
 use super::tree::{LineIndex, Node, TreeError, Value};
-use super::{Format, ItemError, Parsed, excerpt, first_few};
+use super::{Format, ItemError, LineWarnings, Pair, Parsed, excerpt, first_few};
 use crate::types::limits::KEY_BYTES_MAX;
 
 /// The fields of a record that are imported, and the metadata that Quorate writes next to them.
@@ -152,10 +153,11 @@ pub(super) fn read<'a>(
     text: &str,
     syntax: Format,
     mut layout: Layout,
+    selection: &Selection,
     roots: impl Iterator<Item = Result<Node<'a>, TreeError>>,
 ) -> Result<Parsed, String> {
     let mut reader = Reader::new(text);
-    let (mut roots, mut manifests, mut paths) = (roots.peekable(), Vec::new(), KeyPaths::default());
+    let (mut roots, mut manifests, mut settings) = (roots.peekable(), Vec::new(), Vec::new());
     while let Some(root) = roots.next() {
         let Some(root) = root.map_err(|error| reader.errors.push(error)).ok() else { continue };
         if let Layout::Detect { fallback_to_records } = layout {
@@ -171,12 +173,18 @@ pub(super) fn read<'a>(
                 if syntax != Format::Toml && matches!(kind(&root), Some("ConfigMap" | "Secret")) {
                     reader.warn(&root, "this is a Kubernetes manifest; --format configmap imports only its data");
                 }
-                paths.add(&root);
+                settings.push(root);
             }
         }
     }
     reader.manifests(&manifests);
-    reader.key_paths(paths);
+    if !matches!(layout, Layout::KeyPaths | Layout::Detect { .. }) {
+        selection.require_none()?;
+    } else if !reader.select(&settings, selection)? {
+        let mut paths = KeyPaths::default();
+        settings.into_iter().for_each(|root| paths.add(&root));
+        reader.parsed.pairs = reader.key_paths(paths);
+    }
     let syntax = syntax.title();
     Ok(reader.finish(match layout {
         Layout::Detect { .. } => syntax.to_owned(),
@@ -193,8 +201,7 @@ struct Reader {
     lines: LineIndex,
     parsed: Parsed,
     errors: Vec<TreeError>,
-    /// Each warning with the line that it applies to.
-    warnings: Vec<(&'static str, usize)>,
+    warnings: LineWarnings,
     consul_flags: usize,
     etcd_leases: usize,
     /// The names of the records' other fields, as messages quote them.
@@ -210,7 +217,7 @@ impl Reader {
             lines: LineIndex::new(text),
             parsed: Parsed::default(),
             errors: Vec::new(),
-            warnings: Vec::new(),
+            warnings: LineWarnings::default(),
             consul_flags: 0,
             etcd_leases: 0,
             ignored_fields: BTreeSet::new(),
@@ -220,17 +227,13 @@ impl Reader {
     }
 
     fn finish(self, description: String) -> Parsed {
-        let Self { lines, mut parsed, mut errors, mut warnings, consul_flags, etcd_leases, .. } = self;
+        let Self { lines, mut parsed, mut errors, warnings, consul_flags, etcd_leases, .. } = self;
         errors.sort_by_key(|error| error.at);
         for error in errors {
             let (line, column) = lines.position(error.at);
             parsed.errors.push(ItemError::at(line, column, error.reason));
         }
-        warnings.sort_unstable();
-        warnings.dedup();
-        for same in warnings.chunk_by(|one, other| one.0 == other.0) {
-            parsed.warn_at(&same.iter().map(|(_, line)| *line).collect::<Vec<_>>(), same[0].0);
-        }
+        warnings.report(&mut parsed);
         if consul_flags > 0 {
             parsed.warnings.push(format!("keys with flags ({consul_flags}) are imported without their flags"));
         }
@@ -254,7 +257,7 @@ impl Reader {
     }
 
     fn warn(&mut self, node: &Node<'_>, warning: &'static str) {
-        self.warnings.push((warning, self.lines.position(node.at).0));
+        self.warnings.add(self.lines.position(node.at).0, warning);
     }
 
     fn push(&mut self, node: &Node<'_>, key: impl Into<Bytes>, value: Vec<u8>) {
@@ -291,6 +294,9 @@ impl Reader {
         let Some(entries) = record.entries() else {
             return self.error(record, "expected an object with the fields key and value");
         };
+        if !has_any(record, &["key", "key_base64", "name"]) {
+            return self.error(record, "key is missing; the fields must be called key and value");
+        }
         let mut field = |name: &str, encoded_name: &str, alias: Option<&Node<'_>>| {
             if [name, encoded_name].iter().any(|name| entries.iter().filter(|(key, _)| key == name).count() > 1) {
                 return self.error(record, format!("{name} is given twice"));
@@ -427,13 +433,34 @@ impl Reader {
         Some(())
     }
 
-    fn key_paths(&mut self, KeyPaths { values, empty, errors }: KeyPaths) {
-        for (key, (value, at)) in values {
-            self.parsed.push(key, value, self.lines.position(at).0);
+    /// Reads the documents that the user or Spring's profiles select. Returns false if there is nothing to select.
+    fn select(&mut self, roots: &[Node<'_>], selection: &Selection) -> Result<bool, String> {
+        if !self.errors.is_empty() || (roots.len() < 2 && !selection.is_given()) {
+            return Ok(false);
         }
-        let warning = "an empty map or list gives no key";
-        self.warnings.extend(empty.into_iter().map(|at| (warning, self.lines.position(at).0)));
+        let mut documents = Vec::new();
+        for (number, root) in (1..).zip(roots) {
+            let mut paths = KeyPaths::default();
+            if selection.document.is_none_or(|selected| selected == number) {
+                paths.add(root);
+            }
+            let lists = std::mem::take(&mut paths.lists);
+            documents.push(Document::new(self.lines.position(root.at).0, self.key_paths(paths), &lists));
+        }
+        let Some(pairs) = profiles::select(&documents, selection, &mut self.parsed)? else {
+            // Reading all documents together finds the same errors again.
+            self.errors.clear();
+            return Ok(false);
+        };
+        self.parsed.pairs = pairs;
+        Ok(true)
+    }
+
+    fn key_paths(&mut self, KeyPaths { values, empty, errors, .. }: KeyPaths) -> Vec<Pair> {
+        let line = |at| self.lines.position(at).0;
+        empty.into_iter().for_each(|at| self.warnings.add(line(at), "an empty map or list gives no key"));
         self.errors.extend(errors);
+        values.into_iter().map(|(key, (value, at))| Pair { key: key.into(), value, line: line(at) }).collect()
     }
 }
 

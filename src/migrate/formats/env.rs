@@ -5,13 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use super::{Format, ItemError, Parsed, excerpt, offset};
+use super::names::{NUL_ERROR, dropped_warning, is_foreign_comment};
+use super::{Format, ItemError, LineWarnings, Parsed, excerpt, offset};
+use crate::codec::invisible::is_blank;
 
 /// The most bytes that expanding `${NAME}` references may add to a file. Each line can double a value's size.
 const EXPANSION_BYTES_MAX: usize = 64 << 20;
 
 /// The longest reference that is recognized, default included. It bounds the search for the closing brace.
 const REFERENCE_BYTES_MAX: usize = 1024;
+
+const CONTINUED: &str = "the backslash continues the value in the next line, as in a shell; single quotes prevent that";
 
 fn is_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || character == '_'
@@ -31,7 +35,7 @@ pub(super) fn read(text: &str) -> Parsed {
         }
     }
     let Reader { mut parsed, warnings, .. } = reader;
-    warnings.into_iter().for_each(|(warning, lines)| parsed.warn_at(&lines, warning));
+    warnings.report(&mut parsed);
     parsed
 }
 
@@ -44,12 +48,23 @@ struct Reader<'a> {
     /// The index in `parsed.pairs` of each name's latest value.
     variables: BTreeMap<&'a str, usize>,
     expanded_bytes: usize,
-    warnings: BTreeMap<&'static str, Vec<usize>>,
+    warnings: LineWarnings,
 }
 
 /// Whether only whitespace or a comment is left of a line.
 fn is_end(rest: &str) -> bool {
-    rest.trim_start().chars().next().is_none_or(|first| first == '#')
+    rest.trim_start_matches(is_blank).chars().next().is_none_or(|first| first == '#')
+}
+
+/// Whether a line looks like a variable of its own, rather than the rest of a value.
+fn is_assignment(line: &str) -> bool {
+    let line = line.trim_start();
+    let name = line.split_once('=').map_or("", |(name, _)| name.trim_end());
+    line.starts_with("export ") || (is_variable(name) && !name.contains(char::is_lowercase))
+}
+
+fn is_windows_path(text: &str) -> bool {
+    matches!(text.as_bytes(), [_, b':', b'\\', ..] | [b'\\' | b'.', b'\\', ..] | [b'.', b'.', b'\\', ..])
 }
 
 impl<'a> Reader<'a> {
@@ -61,7 +76,7 @@ impl<'a> Reader<'a> {
             parsed: Parsed::new(Format::Env.title()),
             variables: BTreeMap::new(),
             expanded_bytes: 0,
-            warnings: BTreeMap::new(),
+            warnings: LineWarnings::default(),
         }
     }
 
@@ -75,33 +90,48 @@ impl<'a> Reader<'a> {
         ItemError::at(self.number, self.line[..offset(self.line, slice)].chars().count() + 1, reason)
     }
 
-    fn warn(&mut self, warning: &'static str) {
-        let lines = self.warnings.entry(warning).or_default();
-        if lines.last() != Some(&self.number) {
-            lines.push(self.number);
-        }
+    fn warn(&mut self, warning: &str) {
+        self.warnings.add(self.number, warning);
+    }
+
+    fn reject_nul(&self, text: &str) -> Result<(), ItemError> {
+        text.find('\0').map_or(Ok(()), |at| Err(self.error(&text[at..], NUL_ERROR)))
     }
 
     fn assignment(&mut self, line: &'a str) -> Result<(), ItemError> {
-        // Concatenated files have a byte order mark in the middle.
-        let line = line.trim_start_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
-        let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).map(str::trim_start);
+        self.reject_nul(line.split_once('=').map_or(line, |(name, _)| name))?;
+        let (indentation, line) = line.split_at(line.len() - line.trim_start_matches(is_blank).len());
+        let exported =
+            line.strip_prefix("export").filter(|rest| rest.starts_with(char::is_whitespace)).map(str::trim_start);
         let line = exported.filter(|rest| !rest.starts_with('=')).unwrap_or(line);
         if is_end(line) {
+            return Ok(());
+        }
+        let is_remark = line
+            .split_once(' ')
+            .is_some_and(|(word, rest)| word.eq_ignore_ascii_case("rem") && !rest.trim_start().starts_with('='));
+        if is_foreign_comment(line) || is_remark {
+            self.warn("skipped as a comment, although only # begins a comment in a .env file");
             return Ok(());
         }
         let Some((name, value)) = line.split_once('=') else {
             let after_name = line.trim_start_matches(|character: char| !character.is_whitespace());
             return Err(self.error(after_name, "missing '='; expected NAME=value"));
         };
-        let name = name.trim_end();
+        let (name, padding) = name.split_at(name.trim_end_matches(is_blank).len());
+        if let Some(warning) = dropped_warning(indentation).or_else(|| dropped_warning(padding)) {
+            self.warn(&warning);
+        }
         let unquoted = |quote: char| name.strip_prefix(quote)?.strip_suffix(quote);
         let name = unquoted('\'').or_else(|| unquoted('"')).unwrap_or(name);
         if name.is_empty() || name.contains(char::is_whitespace) {
             return Err(self.error(line, format!("'{}' is not a valid name", excerpt(name))));
         }
+        if ["!", "'", "*", "--", "::", "/*", "<"].iter().any(|marker| name.starts_with(marker)) {
+            return Err(self.error(line, format!("'{}' is not a valid name; only # begins a comment", excerpt(name))));
+        }
         let number = self.number;
-        let start = value.trim_start();
+        let start = value.trim_start_matches(is_blank);
         let value = match start.chars().next() {
             Some(quote @ ('"' | '\'')) => self.quoted(start, quote)?,
             Some('`') if self.is_backtick_closed(&start[1..]) => self.quoted(start, '`')?,
@@ -119,10 +149,49 @@ impl<'a> Reader<'a> {
         lines.find_map(|line| line.split_once('`')).is_some_and(|(_, after)| is_end(after))
     }
 
-    fn unquoted(&mut self, text: &'a str) -> Result<String, ItemError> {
-        // A comment begins after whitespace.
-        let end = [" #", "\t#"].iter().filter_map(|start| text.find(start)).min().unwrap_or(text.len());
-        let (mut rest, mut value) = (text[..end].trim(), String::new());
+    /// Reads an unquoted value, and the lines that backslashes join to it.
+    fn unquoted(&mut self, mut text: &'a str) -> Result<String, ItemError> {
+        let mut value = String::new();
+        loop {
+            self.reject_nul(text)?;
+            // A comment begins after whitespace.
+            let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with(char::is_whitespace));
+            let piece = text[..comment.map_or(text.len(), |(at, _)| at)].trim_end();
+            let piece = if value.is_empty() { piece.trim_start() } else { piece };
+            let continues = self.continues(piece, comment.is_some())?;
+            value.push_str(&self.expanded(&piece[..piece.len() - usize::from(continues)])?);
+            if !continues {
+                return Ok(value);
+            }
+            self.warn(CONTINUED);
+            text = self.next_line().unwrap_or_default();
+        }
+    }
+
+    /// Whether `piece` ends with a backslash that joins the next line. Shells and systemd join it; docker and the
+    /// dotenv libraries keep the backslash.
+    fn continues(&mut self, piece: &str, has_comment: bool) -> Result<bool, ItemError> {
+        let before = piece.trim_end_matches('\\');
+        if (piece.len() - before.len()).is_multiple_of(2) {
+            return Ok(false);
+        }
+        let next = self.lines.clone().next().unwrap_or_default();
+        let is_open_list = before.trim_end().ends_with([',', ';']);
+        if has_comment || is_end(next) || (is_windows_path(piece) && !is_open_list && !before.ends_with(' ')) {
+            self.warn("the backslash at the end is kept as part of the value");
+            return Ok(false);
+        }
+        if is_assignment(next) && !is_open_list {
+            let reason = "the line ends with a backslash, but the next line looks like another variable; put the value \
+                          in single quotes to keep the backslash, or both lines in double quotes to join them";
+            return Err(self.error(&piece[before.len()..], reason));
+        }
+        Ok(true)
+    }
+
+    /// Unquoted text with its references replaced.
+    fn expanded(&mut self, mut rest: &'a str) -> Result<String, ItemError> {
+        let mut value = String::new();
         if rest.starts_with(['“', '„', '‘']) {
             self.warn("typographic quotes are kept as part of the value");
         }
@@ -163,6 +232,11 @@ impl<'a> Reader<'a> {
                          of quotes, and write \\\" for a quote inside it"
                     );
                     return Err(self.error(after.trim_start(), reason));
+                }
+                ('\\', '"') if after.is_empty() => {
+                    self.warn(CONTINUED);
+                    let Some(line) = self.next_line() else { return Err(unclosed) };
+                    line
                 }
                 ('$', '"') => self.reference(after, &mut value)?,
                 _ => {

@@ -7,8 +7,10 @@ use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::names::NUL_ERROR;
 use super::offset;
 use super::tree::{DEPTH_MAX, LineIndex, Node, TreeError, Value};
+use crate::codec::invisible::{describe, is_invisible};
 
 /// Whether `text` begins with a whole JSON object, or an array of objects, that ends its line.
 pub(super) fn begins_with_document(text: &str) -> bool {
@@ -57,6 +59,13 @@ fn syntax_error(text: &str, part: &str, error: &serde_json::Error) -> TreeError 
         Some('}' | ']') if before.trim_end().ends_with(',') && !error.is_eof() => {
             let comma = offset(text, part) + before.trim_end().len() - 1;
             return TreeError::new(comma, "trailing comma; remove it");
+        }
+        Some(character) if is_invisible(character) && !error.is_eof() => {
+            &format!("JSON does not allow {} here; remove it", describe(character))
+        }
+        Some('\0') => NUL_ERROR,
+        Some(';') if before.trim_end_matches([' ', '\t']).chars().next_back().is_none_or(|last| last == '\n') => {
+            "JSON does not allow comments; remove this one"
         }
         Some('/' | '#') if !error.is_eof() => "JSON does not allow comments; remove this one",
         Some('\'' | '“' | '”') if !error.is_eof() => "JSON needs straight double quotes",

@@ -1,6 +1,6 @@
 //! Flattens a tree: each scalar becomes a value, and the path to it its key, as in `db/hosts/0`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -16,10 +16,15 @@ pub(super) struct KeyPaths {
     /// The offsets of empty maps and lists.
     pub(super) empty: Vec<usize>,
     pub(super) errors: Vec<TreeError>,
+    /// The paths of all lists.
+    pub(super) lists: BTreeSet<String>,
+    /// The number of the current document, from 1, and its offset.
+    document: (usize, usize),
 }
 
 impl KeyPaths {
     pub(super) fn add(&mut self, root: &Node<'_>) {
+        self.document = (self.document.0 + 1, root.at);
         if root.is_container() {
             self.children(root, "");
         } else {
@@ -45,10 +50,19 @@ impl KeyPaths {
             let reason = format!("the key '{}' has more than {KEY_BYTES_MAX} bytes", excerpt(&path));
             return self.errors.push(TreeError::new(node.at, reason));
         }
+        if node.items().is_some() {
+            self.lists.insert(path.clone());
+        }
         let Some(value) = node.bytes() else { return self.children(node, &format!("{path}/")) };
         match self.values.get(&path) {
-            Some((earlier, _)) if earlier != value => {
-                let reason = format!("the key '{}' already has another value; remove one of the two", excerpt(&path));
+            Some((earlier, at)) if earlier != value => {
+                let (number, start) = self.document;
+                let remedy = if *at < start {
+                    &format!("this is document {number} of the file; use --document NUMBER to import only one")
+                } else {
+                    "remove one of the two"
+                };
+                let reason = format!("the key '{}' already has another value; {remedy}", excerpt(&path));
                 self.errors.push(TreeError::new(node.at, reason));
             }
             _ => drop(self.values.insert(path, (Bytes::copy_from_slice(value), node.at))),

@@ -8,6 +8,9 @@ mod documents;
 mod env;
 mod json;
 mod key_paths;
+mod names;
+mod profile_expression;
+mod profiles;
 mod properties;
 pub(super) mod read;
 mod rows;
@@ -17,9 +20,14 @@ mod toml_tree;
 mod tree;
 pub(super) mod write;
 mod yaml;
+mod yaml_repair;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 pub(crate) use detect::{format_of_name, is_gzip_name};
+pub(super) use names::warn_of_suspect_file_names;
+pub(crate) use profiles::Selection;
 pub(crate) use table::{Header, TableOptions};
 
 /// A file format.
@@ -56,10 +64,11 @@ impl Format {
 }
 
 /// The user's choices for reading a file. Anything left open is detected.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ReadOptions {
     pub(crate) format: Option<Format>,
     pub(crate) table: TableOptions,
+    pub(crate) selection: Selection,
 }
 
 /// The result of reading an input.
@@ -102,6 +111,20 @@ impl Parsed {
                 "keys with leases were skipped ({skipped}), because their owners can't keep them alive here"
             ));
         }
+    }
+}
+
+/// Warnings, each with the lines that it applies to.
+#[derive(Debug, Default)]
+struct LineWarnings(BTreeMap<String, BTreeSet<usize>>);
+
+impl LineWarnings {
+    fn add(&mut self, line: usize, warning: impl Into<String>) {
+        self.0.entry(warning.into()).or_default().insert(line);
+    }
+
+    fn report(self, parsed: &mut Parsed) {
+        self.0.into_iter().for_each(|(warning, lines)| parsed.warn_at(&Vec::from_iter(lines), &warning));
     }
 }
 

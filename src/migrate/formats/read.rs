@@ -4,20 +4,41 @@ use std::borrow::Cow;
 
 use super::detect::{detect_format, format_of_name};
 use super::documents::{self, Layout};
-use super::tree::LineIndex;
-use super::{Format, Parsed, ReadOptions, TableOptions, env, json, properties, table, toml_tree, yaml};
+use super::names::{is_foreign_comment, warn_of_suspect_pairs};
+use super::tree::{LineIndex, TreeError};
+use super::{Format, Parsed, ReadOptions, TableOptions, env, json, properties, table, toml_tree, yaml, yaml_repair};
+use crate::codec::invisible::{describe, is_invisible};
 use crate::codec::text::{self, TextError};
 
 /// Reads a text file. `Err` means that the file as a whole is unreadable or ambiguous.
 pub(crate) fn read(name: &str, bytes: &[u8], options: ReadOptions) -> Result<Parsed, String> {
+    if let Some(parsed) = read_export_with_nul(name, bytes, &options) {
+        return Ok(parsed);
+    }
     let is_properties = options.format.or_else(|| format_of_name(name)) == Some(Format::Properties);
     let (text, encoding) = match text::read(bytes) {
+        Ok(text) if text::is_mixed(bytes) => (text, ", partly in UTF-8 and partly in UTF-16"),
         Ok(text) => (text, ""),
         Err(error @ TextError::NotUtf8 { .. }) if is_properties => {
             (properties::decode_latin1(bytes).ok_or_else(|| error.to_string())?.into(), " in ISO 8859-1")
         }
         Err(error) => return Err(error.to_string()),
     };
+    let mut parsed = read_text(name, &text, &options)?;
+    parsed.description.push_str(encoding);
+    Ok(parsed)
+}
+
+/// Exported tables and `.env` files hold values verbatim, so lines of UTF-16 in them may be part of a value. Lines that
+/// were appended cause errors when they are read in that way.
+fn read_export_with_nul(name: &str, bytes: &[u8], options: &ReadOptions) -> Option<Parsed> {
+    let text = str::from_utf8(bytes).ok().filter(|text| text.contains('\0'))?;
+    let is_env = options.format.or_else(|| format_of_name(name)) == Some(Format::Env);
+    let is_table = text.lines().next()?.replace('\t', ",") == table::EXPORT_HEADER;
+    (is_env || is_table).then(|| read_text(name, text, options))?.ok().filter(|parsed| parsed.errors.is_empty())
+}
+
+fn read_text(name: &str, text: &str, options: &ReadOptions) -> Result<Parsed, String> {
     // A tool that adds a byte order mark may add a second one.
     let text = text.trim_start_matches('\u{feff}');
     if text.trim_start().starts_with("```") && text.trim_end().ends_with("\n```") {
@@ -31,21 +52,27 @@ pub(crate) fn read(name: &str, bytes: &[u8], options: ReadOptions) -> Result<Par
     if (is_table || matches!(format, Format::Env | Format::Properties)) && json::begins_with_document(text) {
         return Err(format!("the content is JSON, not {}; use --format jsonl, or no --format", format.title()));
     }
+    if is_table || format == Format::Env {
+        options.selection.require_none()?;
+    }
     let mut parsed = match format {
         // Line ends inside a quoted cell are part of the value.
         Format::Csv | Format::Tsv => table::read(text, format, options.table)?,
         Format::Env => env::read(&with_line_feeds(text)),
-        Format::Properties => properties::read(&without_marks(with_line_feeds(text))),
-        _ => read_documents(&without_marks(with_line_feeds(text)), format, options.format.is_some())?,
+        Format::Properties => properties::read(&without_marks(with_line_feeds(text)), &options.selection)?,
+        _ => read_documents(&without_marks(with_line_feeds(text)), format, options)?,
     };
-    parsed.description.push_str(encoding);
+    if !is_table {
+        warn_of_suspect_pairs(&mut parsed);
+    }
     if parsed.pairs.is_empty() && parsed.errors.is_empty() && parsed.warnings.is_empty() {
         parsed.warnings.push("the input has no keys".to_owned());
     }
     Ok(parsed)
 }
 
-fn read_documents(text: &str, format: Format, is_explicit: bool) -> Result<Parsed, String> {
+fn read_documents(text: &str, format: Format, options: &ReadOptions) -> Result<Parsed, String> {
+    let is_explicit = options.format.is_some();
     let layout = match format {
         Format::Configmap => Layout::Manifests,
         Format::Consul => Layout::Consul,
@@ -55,23 +82,43 @@ fn read_documents(text: &str, format: Format, is_explicit: bool) -> Result<Parse
         _ => Layout::KeyPaths,
     };
     let is_json = text.trim_start().starts_with(['{', '[']);
-    let (syntax, roots) = match format {
-        Format::Toml => (Format::Toml, toml_tree::parse(text).map(|root| vec![root])),
-        Format::Yaml => (Format::Yaml, yaml::parse(text)),
-        Format::Configmap if !is_json => (Format::Yaml, yaml::parse(text)),
-        _ => return documents::read(text, Format::Json, layout, json::parse(text)),
-    };
-    match roots {
-        Ok(roots) => documents::read(text, syntax, layout, roots.into_iter().map(Ok)),
-        Err(mut error) => {
-            // A no-break space looks like a space, so the parser's message alone would confuse the user.
-            if let Some(at) = text.find('\u{a0}').filter(|at| *at <= error.at) {
-                let (line, _) = LineIndex::new(text).position(at);
-                error.reason.push_str(&format!("; line {line} has a no-break space (U+00A0), which may be the cause"));
-            }
-            documents::read(text, syntax, layout, std::iter::once(Err(error)))
-        }
+    let selection = &options.selection;
+    let fail = |text, syntax, error| documents::read(text, syntax, layout, selection, std::iter::once(Err(error)));
+    if format == Format::Toml {
+        let root = toml_tree::parse(text).map_err(|error| with_likely_cause(text, error));
+        return documents::read(text, format, layout, selection, std::iter::once(root));
     }
+    if format != Format::Yaml && (format != Format::Configmap || is_json) {
+        return documents::read(text, Format::Json, layout, selection, json::parse(text));
+    }
+    let repaired = match yaml_repair::repair(text) {
+        Ok(repaired) => repaired,
+        Err(error) => return fail(text, Format::Yaml, error),
+    };
+    let text = &*repaired.text;
+    let mut parsed = match yaml::parse(text) {
+        Ok(roots) => documents::read(text, Format::Yaml, layout, selection, roots.into_iter().map(Ok))?,
+        Err(error) => fail(text, Format::Yaml, with_likely_cause(text, error))?,
+    };
+    repaired.warnings.report(&mut parsed);
+    Ok(parsed)
+}
+
+/// Adds a cause that the parser's message does not name. The parser often fails only at a later line.
+fn with_likely_cause(text: &str, mut error: TreeError) -> TreeError {
+    let lines = text.lines().zip(1..=LineIndex::new(text).position(error.at).0);
+    let causes = lines.filter_map(|(line, number)| {
+        if line.contains('\0') {
+            Some(format!("; line {number} may be partly in UTF-16; save the whole file as UTF-8"))
+        } else if is_foreign_comment(line.trim_start()) {
+            Some(format!("; line {number} looks like a comment, but only # begins one"))
+        } else {
+            let character = line.chars().find(|character| is_invisible(*character))?;
+            Some(format!("; line {number} has {}, which may be the cause", describe(character)))
+        }
+    });
+    error.reason.extend(causes.last());
+    error
 }
 
 /// Turns CRLF and CR into LF.

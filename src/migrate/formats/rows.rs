@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use super::ItemError;
+use crate::codec::invisible::is_zero_width;
 
 /// One row of a table.
 #[derive(Debug)]
@@ -42,7 +43,8 @@ impl<'a> Rows<'a> {
 
     fn cell(&mut self) -> Result<Cow<'a, str>, &'static str> {
         let start = self.rest;
-        let Some(inner) = start.trim_start_matches([' ', '\u{feff}']).strip_prefix('"') else {
+        let Some(inner) = start.trim_start_matches(|first| first == ' ' || is_zero_width(first)).strip_prefix('"')
+        else {
             let cell = self.take_unquoted();
             return Ok(if self.is_padded { cell.trim_matches(' ') } else { cell }.into());
         };

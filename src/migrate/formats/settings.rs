@@ -1,7 +1,7 @@
 //! Reads a YAML file of settings, such as etcd's, with the parser of imports.
 
 use super::tree::{LineIndex, Node, TreeError, Value};
-use super::yaml;
+use super::{yaml, yaml_repair};
 
 /// One setting of a YAML file.
 pub(crate) struct YamlSetting {
@@ -14,6 +14,9 @@ pub(crate) struct YamlSetting {
 
 /// The settings in file order. An error has the line and the reason.
 pub(crate) fn yaml_settings(text: &str) -> Result<Vec<YamlSetting>, (usize, String)> {
+    // etcd does not read special spaces as indentation, so repairing them would change the file's meaning.
+    let repaired = yaml_repair::repair(text).ok().filter(|repaired| !repaired.had_invisible);
+    let text = repaired.as_ref().map_or(text, |repaired| &repaired.text);
     let (lines, mut settings) = (LineIndex::new(text), Vec::new());
     let result = yaml::parse(text).and_then(|documents| match &documents[..] {
         [] => Ok(()),

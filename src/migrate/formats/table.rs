@@ -7,8 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::documents::is_readable;
+use super::names::{NUL_ERROR, dropped_warning, warn_of_suspect_pairs};
 use super::rows::{Row, Rows};
-use super::{Format, ItemError, Parsed, excerpt, first_few};
+use super::{Format, ItemError, LineWarnings, Parsed, excerpt, first_few};
+use crate::codec::invisible::{is_blank, is_zero_width};
 
 /// The first line of an exported CSV file.
 pub(super) const EXPORT_HEADER: &str = "key,value,encoding";
@@ -17,6 +19,9 @@ const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
 /// The names of the key column, the best first.
 const KEY_NAMES: [&str; 7] = ["key", "keys", "name", "variable", "setting", "parameter", "property"];
+
+/// The names of a column that only numbers the rows.
+const ID_NAMES: [&str; 9] = ["", "#", "id", "uuid", "pk", "no", "nr", "row", "index"];
 
 /// The most rows that are searched for a header.
 const HEADER_ROWS_MAX: usize = 30;
@@ -49,7 +54,7 @@ struct Columns {
 }
 
 fn column_name(cell: &str) -> &str {
-    cell.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
+    cell.trim_matches(is_blank)
 }
 
 fn column_names(row: &Row<'_>) -> Vec<String> {
@@ -90,7 +95,8 @@ fn filled_cells(row: &Row<'_>) -> usize {
 }
 
 fn is_comment(row: &Row<'_>) -> bool {
-    row.source.starts_with("# ") || (row.source.starts_with('#') && row.cells.len() == 1)
+    let has_marker = row.source.starts_with(['#', ';']) || row.source.starts_with("//");
+    row.source.starts_with("# ") || row.source.starts_with("// ") || (has_marker && row.cells.len() == 1)
 }
 
 /// The separator that Excel's first line `sep=;` declares.
@@ -175,6 +181,7 @@ fn detect_dialect(text: &str, format: Format, options: TableOptions) -> Result<(
 /// Reads a table. `Err` means that its dialect is ambiguous.
 pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<Parsed, String> {
     let (separator, header) = detect_dialect(text, format, options)?;
+    check_column_names(Rows::new(text, separator), header.as_ref(), options)?;
     let header_line = header.as_ref().map_or(0, |header| header.line);
     let place = if header.is_some() { format!("a header in line {header_line}") } else { "no header".to_owned() };
     let mut parsed = Parsed::new(format!("CSV with the separator {} and {place}", separator_name(separator)));
@@ -232,13 +239,60 @@ pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<
     parsed
         .warn_at(&binary_keys, "the key decodes to binary data; with the encoding base64, the key must be base64 too");
     if columns.encoding.is_none() {
+        trim_keys(&mut parsed);
         warn_of_spaced_keys(&mut parsed);
+        warn_of_suspect_pairs(&mut parsed);
     }
     if let Some(first) = parsed.pairs.first().filter(|_| header.is_none() && options.header.is_none()) {
         let (line, key) = (first.line, excerpt(&first.key));
         parsed.warn_at(&[line], &format!("read as data with the key '{key}'; if it is a header, use --header {line}"));
     }
     Ok(parsed)
+}
+
+/// Rejects a table of more than two columns whose header does not name the key and the value. With `--header`, the
+/// first two columns are used, unless the names of the columns contradict that.
+fn check_column_names(rows: Rows<'_>, header: Option<&Row<'_>>, options: TableOptions) -> Result<(), String> {
+    let rows = rows.flatten().filter(|row| header.is_none_or(|header| row.line > header.line));
+    let mut rows = rows.filter(|row| filled_cells(row) > 1 && !is_comment(row)).take(SAMPLE_ROWS_MAX);
+    let first = if options.header.is_none() { rows.next() } else { None };
+    let Some(row) = header.or(first.as_ref()).filter(|row| Columns::of_header(row).is_none()) else { return Ok(()) };
+    let names = column_names(row);
+    let position = |words: &[&str]| names.iter().position(|name| words.iter().any(|word| name.contains(word)));
+    let is_unclear = if header.is_none() {
+        rows.all(|other| other.cells.len() == names.len())
+    } else {
+        ID_NAMES.contains(&names[0].trim_end_matches('.'))
+            || names[0].ends_with("_id")
+            || position(&KEY_NAMES).is_some_and(|index| index != 0)
+            || position(&["val"]).is_some_and(|index| index != 1)
+    };
+    if is_unclear && names.iter().skip(2).any(|name| !name.is_empty()) {
+        let quoting = if header.is_none() { ", or put a value that contains the separator in quotes" } else { "" };
+        return Err(format!(
+            "line {} has {} columns, so the two to import must be called 'key' and 'value'; name them so in the \
+             header{quoting}",
+            row.line,
+            names.len()
+        ));
+    }
+    Ok(())
+}
+
+/// Removes zero-width characters around keys, such as the byte order marks of concatenated files.
+fn trim_keys(parsed: &mut Parsed) {
+    let mut warnings = LineWarnings::default();
+    for pair in &mut parsed.pairs {
+        let Ok(key) = str::from_utf8(&pair.key) else { continue };
+        let trimmed = key.trim_matches(is_zero_width);
+        if trimmed != key {
+            if let Some(warning) = dropped_warning(&key.replacen(trimmed, "", 1)) {
+                warnings.add(pair.line, warning);
+            }
+            pair.key = trimmed.to_owned().into();
+        }
+    }
+    warnings.report(parsed);
 }
 
 /// A spreadsheet hides whitespace around a key, so the user would not find the key under the name that it shows.
@@ -268,11 +322,15 @@ fn check_header(header: &Row<'_>, columns: &Columns, parsed: &mut Parsed) {
 
 fn pair(row: &Row<'_>, columns: &Columns) -> Result<(Vec<u8>, Vec<u8>), ItemError> {
     let error = |column: usize, reason: String| ItemError::at(row.line, column + 1, reason);
+    // Only an export, which has all its cells, can have a NUL.
+    if row.source.contains('\0') && (columns.encoding.is_none() || row.cells.len() != columns.width()) {
+        return Err(ItemError::at_line(row.line, NUL_ERROR));
+    }
     let (count, width) = (row.cells.len(), columns.width());
     // A cell in an unnamed column is treated like one beyond the last column.
     let is_stray = |index: usize| index >= width || (index > 1 && columns.names[index].is_empty());
     if let Some(stray) = (0..count).find(|index| is_stray(*index) && !row.cells[*index].trim().is_empty()) {
-        let hint = "put a value that contains the separator in quotes, or name the columns in a header";
+        let hint = "put a value that contains the separator in quotes, or name the columns key and value in a header";
         return Err(error(stray, format!("the row has {count} cells, expected {}; {hint}", width.min(stray))));
     }
     let (Some(key), Some(value)) = (row.cells.get(columns.key), row.cells.get(columns.value)) else {
@@ -280,8 +338,6 @@ fn pair(row: &Row<'_>, columns: &Columns) -> Result<(Vec<u8>, Vec<u8>), ItemErro
     };
     let encoding = columns.encoding.and_then(|column| row.cells.get(column)).map_or("", |cell| cell.trim());
     if encoding.is_empty() {
-        // Concatenated files have a byte order mark in the middle. In an export, it is part of the key.
-        let key = if columns.encoding.is_none() { key.trim_start_matches('\u{feff}') } else { key };
         return Ok((key.as_bytes().to_vec(), value.as_bytes().to_vec()));
     }
     if !encoding.eq_ignore_ascii_case("base64") {

@@ -2,6 +2,9 @@
 
 use super::*;
 
+mod hand_edits;
+mod spring;
+
 fn parse_with(name: &str, content: impl AsRef<[u8]>, options: ReadOptions) -> Result<Parsed, String> {
     let parsed = read::read(name, content.as_ref(), options)?;
     if parsed.errors.is_empty() { Ok(parsed) } else { Err(summarize(&parsed.errors)) }
@@ -224,7 +227,7 @@ fn a_table_without_a_header_says_that_its_first_row_is_data() {
 #[test]
 fn the_error_for_an_ambiguous_csv_file_suggests_the_separator_or_header_flag() {
     let read = |text: &str, separator, header| {
-        let options = ReadOptions { format: None, table: TableOptions { separator, header } };
+        let options = ReadOptions { table: TableOptions { separator, header }, ..ReadOptions::default() };
         parse_with("-", text, options).map(|parsed| listed(&parsed).join(" "))
     };
     assert_rejects("a.csv", "a;b,c\n", "',' and ';' both fit; use --separator");

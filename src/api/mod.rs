@@ -47,6 +47,7 @@ mod routes;
 mod series;
 mod settings;
 mod syncs;
+mod syntax;
 mod txn;
 mod users;
 mod verify;

@@ -35,6 +35,7 @@ use crate::wire;
         history::get_history_by_query,
         txn::run_txn,
         watch::watch,
+        super::syntax::check_yaml,
         leases::get_outcome,
         leases::list_leases,
         leases::post_lease,

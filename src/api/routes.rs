@@ -102,6 +102,9 @@ endpoints! {
     Watch "/v1/watch" {
         GET => watch::watch(api, call).await,
     }
+    YamlSyntax "/v1/syntax/yaml" {
+        POST => super::syntax::check_yaml(api, call, body).await,
+    }
     Outcome "/v1/outcomes/{key}" {
         GET => leases::get_outcome(api, call).await,
     }
@@ -282,6 +285,7 @@ impl Route {
             | Self::Digest
             | Self::Txn
             | Self::Watch
+            | Self::YamlSyntax
             | Self::Outcome
             | Self::Leases
             | Self::Lease

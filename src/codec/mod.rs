@@ -10,3 +10,4 @@ pub(crate) mod secret;
 pub(crate) mod sha256;
 pub(crate) mod shared;
 pub mod text;
+pub(crate) mod yaml_syntax;

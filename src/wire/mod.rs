@@ -30,6 +30,7 @@ mod settings;
 pub(crate) mod size;
 pub(crate) mod spelling;
 mod syncs;
+mod syntax;
 mod txn;
 mod txn_reply;
 mod users;
@@ -79,6 +80,7 @@ pub use selector::Selector;
 pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 pub use settings::SettingsReply;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
+pub(crate) use syntax::{SyntaxErrorInfo, SyntaxReply};
 pub use txn::TxnRequest;
 pub use txn_reply::{
     DeletedReply, DeletedWithPrevReply, GetReply, GrantedReply, NestedTxnReply, QueryReply, TxnOpReply, TxnReply,

@@ -28,6 +28,7 @@ mod support;
 mod switchover;
 mod sync_alarms;
 mod syncs;
+mod syntax;
 mod users;
 mod watches;
 

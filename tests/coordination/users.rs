@@ -73,6 +73,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
         "/v1/auth/permissions",
         "/v1/auth/tokens",
         "/v1/leases",
+        "/v1/syntax/yaml",
     ];
     let mut asked = 0;
     for (path, operations) in document["paths"].as_object().unwrap() {

@@ -4,10 +4,12 @@ import json
 
 from ..browser import Console, expect
 from ..keys_page import button, edit, open_key, put_all, value, wait_live
+from ..kubernetes_values import ENCRYPTED, deployment
 from ..lab import Lab
 from ..registry import seed, view
 
 LIMITS = "config/checkout/limits.json"
+DEPLOYMENT, SECRET = "/registry/deployments/shop/web", "/registry/secrets/shop/web"
 ROUTES = """# Routes of the public gateway
 listen: 0.0.0.0:8443
 timeout_seconds: 30
@@ -33,6 +35,9 @@ def example(lab: Lab) -> None:
     for rate, regions in [(200, ["eu-west"]), (500, ["eu-west"]), (800, ["eu-west"]), (1200, ["eu-west", "us-east"])]:
         lab.put(LIMITS, limits(rate, regions))
     lab.put("config/gateway/routes.yaml", ROUTES)
+    lab.put(DEPLOYMENT, deployment(3, "shop/web:1.4.2"))
+    lab.put(DEPLOYMENT, deployment(0, "shop/web:1.5.0"))
+    lab.put(SECRET, ENCRYPTED + bytes(range(128, 224)))
     lab.put("config/gateway/ticket.bin", bytes(range(200)))
     lab.put("config/checkout/maintenance", "off", "ttl=12h")
     put_all(lab, ["config/checkout/currency", "config/search/shards", "flags/new-basket", "flags/one-click"])
@@ -100,3 +105,35 @@ def delete_prefix(console: Console) -> None:
     page = console.open("#/keys?prefix=sessions/")
     button(page, "Delete prefix").click()
     expect(page.get_by_role("dialog")).to_be_visible()
+
+
+@view(member_down=False)
+def folder_contents(console: Console) -> None:
+    expect(button(console.open("#/keys?prefix=sessions/"), "Next")).to_be_visible()
+
+
+@view(member_down=False)
+def kubernetes_object(console: Console) -> None:
+    expect(value(open_key(console, DEPLOYMENT))).to_be_visible()
+
+
+@view(member_down=False)
+def kubernetes_diff(console: Console) -> None:
+    expect(open_key(console, DEPLOYMENT, "&tab=history").locator(".diff")).to_be_visible()
+
+
+@view(member_down=False)
+def kubernetes_encrypted(console: Console) -> None:
+    expect(value(open_key(console, SECRET))).to_be_visible()
+
+
+@view(member_down=False)
+def editor_highlighting(console: Console) -> None:
+    edit(open_key(console, "config/gateway/routes.yaml"), ROUTES.replace("    cache", "   cache"))
+
+
+@view(member_down=False)
+def editor_warning(console: Console) -> None:
+    editor_highlighting(console)
+    button(console.page, "Save").click()
+    expect(console.page.get_by_role("dialog")).to_be_visible()

@@ -1,13 +1,16 @@
 // Shows the difference between two values as a unified diff, one part at a time.
 
-import { equal, toText } from "../../lib/bytes.js";
+import { equal, toBytes, toText } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { count, plural } from "../../lib/format.js";
 import { pack, unpack } from "./bytestring.js";
 import { diffLines, diffRows, splitLines } from "./diff.js";
 import { detectFormat, indentJson } from "./formats.js";
+import { encryptionOf, fieldTreeOf } from "./kubernetes.js";
 import { pager } from "./parts.js";
 import { visible } from "./value-view.js";
+
+/** @typedef {"text" | "json" | "hex" | "fields" | "encrypted"} Form */
 
 const PART_ROWS = 400;
 /** A longer line is cut to this many bytes around its first difference. */
@@ -18,10 +21,35 @@ const INDENTED_BYTES_MAX = 8 * 1024 * 1024;
 const HEX_WIDTH = 16;
 
 /**
+ * The readable form of a Kubernetes value that is protobuf or encrypted; null for any other value.
+ * @param {Uint8Array} bytes
+ */
+function kubernetesForm(bytes) {
+  const encryption = encryptionOf(bytes);
+  const text = encryption ? `Encrypted (${encryption}), ${plural(bytes.length, "byte")}\n` : fieldTreeOf(bytes)?.text;
+  return text ? toBytes(text) : null;
+}
+
+/**
+ * The lines to compare if one value is from Kubernetes, and the other is too or is text.
+ * @param {Uint8Array[]} values
+ * @returns {{ sides: string[][], form: Form } | null}
+ */
+function comparableObjects(values) {
+  const forms = values.map(kubernetesForm);
+  if (!forms.some(Boolean) || values.some((bytes, at) => !forms[at] && detectFormat(bytes) === "hex")) return null;
+  const [a, b] = values.map((bytes, at) => pack(forms[at] ?? indentJson(bytes, INDENTED_BYTES_MAX) ?? bytes));
+  const form = values.some(encryptionOf) ? "encrypted" : "fields";
+  if (a !== b) return { sides: [splitLines(a), splitLines(b)], form };
+  // The values differ although their forms don't. Hex shows how, except for ciphertext.
+  return form === "encrypted" ? { sides: [[a], [b.replace("\n", ", different ciphertext\n")]], form } : null;
+}
+
+/**
  * The lines to compare: indented if both values are JSON, and rows of bytes if one is binary.
  * @param {Uint8Array} before
  * @param {Uint8Array} after
- * @returns {{ sides: string[][], form: "text" | "json" | "hex" }}
+ * @returns {{ sides: string[][], form: Form }}
  */
 function comparable(before, after) {
   const values = [before, after];
@@ -71,7 +99,7 @@ function boundary(line, at) {
 /**
  * @param {string} line
  * @param {string | undefined} other The line that it replaces, or is replaced by.
- * @param {"text" | "json" | "hex"} form
+ * @param {Form} form
  */
 function lineContent(line, other, form) {
   /** @param {string} piece */
@@ -107,7 +135,7 @@ function lineContent(line, other, form) {
 export function diffView(before, after, title) {
   const bar = h("div.pane-bar.row", h("strong.grow", title));
   if (equal(before, after)) return h("div.pane", bar, h("p.state.muted", "The values are identical."));
-  const { sides: [left, right], form } = comparable(before, after);
+  const { sides: [left, right], form } = comparableObjects([before, after]) ?? comparable(before, after);
   const { edits, isCoarse } = diffLines(left, right);
   const rows = diffRows(edits, left.length);
   const code = h("div.code.diff", { tabindex: 0, role: "region", "aria-label": "Differences" });
@@ -128,11 +156,13 @@ export function diffView(before, after, title) {
   });
   const remarks = [
     form === "json" && "Indented for comparison",
+    form === "fields" && "Kubernetes fields",
+    form === "encrypted" && "Encrypted by Kubernetes: the contents can't be compared",
     form === "hex" && `${HEX_WIDTH} bytes per line`,
     isCoarse && "Too many changes to align every line",
   ];
   bar.append(
-    h("span.muted.small", remarks.filter(Boolean).join(" · ")),
+    h("span.muted.small.pane-notes", remarks.filter(Boolean).join(" · ")),
     h("span.text-ok.small.num", `+${count(edits.reduce((sum, edit) => sum + edit.bEnd - edit.b, 0))}`),
     h("span.text-bad.small.num", `−${count(edits.reduce((sum, edit) => sum + edit.aEnd - edit.a, 0))}`),
   );

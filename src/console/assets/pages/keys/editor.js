@@ -1,6 +1,6 @@
 // Creates or edits a key. The draft stays in the editor until it is known to be saved, or the user discards it.
 
-import { equal, toText } from "../../lib/bytes.js";
+import { equal } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { sentence, size } from "../../lib/format.js";
 import { session } from "../../lib/session.js";
@@ -13,10 +13,10 @@ import { pack, parseKey, showKey, unpack } from "./bytestring.js";
 import { throttled } from "./changes.js";
 import { diffView } from "./diff-view.js";
 import { merge } from "./diff.js";
-import { detectFormat, jsonError } from "./formats.js";
 import { rejection } from "./parts.js";
 import { whyReadOnly } from "./scopes.js";
 import { hasNoUrl, isConflict, putKey, readKey } from "./store.js";
+import { confirmSyntax } from "./syntax.js";
 import { ValueField } from "./value-field.js";
 import { valueView } from "./value-view.js";
 
@@ -43,6 +43,8 @@ export class Editor {
   /** @type {{ key: string, value: Uint8Array, base: Version, ttl: string, retry: () => Promise<WriteResult> } | null} */
   #unsettled = null;
   #isSending = false;
+  /** Aborts a save that still waits for its syntax check. */
+  #check = new AbortController();
   #moved = h("span.text-warn.small", { role: "status" });
   #conflict = h("div.stack-s.conflict");
   #comparison = h("div.comparison");
@@ -73,6 +75,7 @@ export class Editor {
     this.ttl = input({ placeholder: "Never" });
     const onInput = throttled(() => this.#compare(), 400, signal);
     this.field = new ValueField(edit.base.value, { fileName: () => this.key, onInput });
+    this.name.addEventListener("input", () => this.field.highlight());
     this.element = h(
       "div.stack.editor",
       this.isNew && h(
@@ -126,6 +129,7 @@ export class Editor {
   }
 
   async #cancel() {
+    this.#check.abort();
     const body = this.#isInDoubt
       ? "The last save may or may not have been applied."
       : "Your changes have not been saved.";
@@ -147,16 +151,6 @@ export class Editor {
   }
 
   /**
-   * Asks before a JSON value is replaced by something that is not JSON.
-   * @param {Uint8Array} value
-   */
-  async #confirmSyntax(value) {
-    const error = detectFormat(this.base.value) === "json" && jsonError(toText(value) ?? "");
-    const body = `The value was valid JSON before. ${sentence(error || "")}`;
-    return !error || await confirm({ title: "Save invalid JSON?", body, confirmLabel: "Save anyway" });
-  }
-
-  /**
    * Repeats a save of unknown outcome under its idempotency key, as long as it is the same write.
    * @param {string} key
    * @param {Uint8Array} value
@@ -174,7 +168,17 @@ export class Editor {
     const objection = this.#objection();
     fill(this.#message, objection && notice("bad", "Not sent", objection));
     const [key, value, base] = [this.key, this.field.draft.bytes(), this.#theirs ?? this.base];
-    if (objection || !await this.#confirmSyntax(value)) return;
+    if (objection) return;
+    this.field.lock(true);
+    this.#check = new AbortController();
+    const isConfirmed = await confirmSyntax(
+      key,
+      this.base.value,
+      value,
+      AbortSignal.any([this.signal, this.#check.signal]),
+    );
+    this.field.lock(false);
+    if (!isConfirmed || !this.element.isConnected) return;
     if (base.exists && !this.#isInDoubt && equal(value, base.value)) return this.#finish(key, value, "Nothing to save");
     this.field.lock(this.#isSending = true);
     const result = await this.#send(key, value, base);

@@ -1,4 +1,4 @@
-// The detail view of a prefix: its key count, its delete button, and a live list of changes.
+// The detail view of a prefix: its key count, its delete button, its contents, and a live list of changes.
 
 import { get } from "../../lib/api.js";
 import { fill, h } from "../../lib/dom.js";
@@ -11,6 +11,7 @@ import { empty } from "../../ui/states.js";
 import { keyLink, showKey, unpack } from "./bytestring.js";
 import { throttled } from "./changes.js";
 import { confirmDeletePrefix } from "./deletion.js";
+import { FolderList } from "./folder-list.js";
 import { pathHeading, readOnlyBadge } from "./parts.js";
 import { scopeLabel, whyPrefixReadOnly } from "./scopes.js";
 
@@ -129,6 +130,7 @@ export function folderView(prefix, changes, signal) {
   return h(
     "div.stack",
     h("section.card.detail.stack-s", header, keyCount(prefix, changes, signal)),
+    new FolderList(prefix, changes, signal).element,
     feed(prefix, changes, signal),
   );
 }

@@ -4,7 +4,7 @@
 /** @typedef {[TokenKind, string]} Token */
 
 /** Longer lines are not highlighted, to limit regex time and the number of DOM elements. */
-const LINE_CHARS_MAX = 2000;
+const LINE_CHARS_MAX = { json: 32 * 1024, yaml: 2000 };
 
 const JSON_TOKEN = /("(?:[^"\\]|\\.)*"?)(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)|([[\]{},:]+)/g;
 const YAML_NAME = /^("(?:[^"\\]|\\.)*"|'[^']*'|[^\s#"'[{][^#]*?):(?=\s|$)/;
@@ -69,7 +69,7 @@ export function highlighter(format) {
   let blockColumn = Infinity;
   /** @type {(line: string) => Token[]} */
   const tokensOf = (line) => {
-    if (line.length > LINE_CHARS_MAX || (format !== "json" && format !== "yaml")) return [["plain", line]];
+    if ((format !== "json" && format !== "yaml") || line.length > LINE_CHARS_MAX[format]) return [["plain", line]];
     if (format === "json") return jsonTokens(line);
     const column = line.search(/\S/);
     if (column < 0 || column > blockColumn) return [["string", line]];

@@ -8,7 +8,7 @@ import { scopeQuery } from "./scopes.js";
 /** @typedef {import("../../lib/api.js").Json} Json */
 /** @typedef {import("../../lib/api.js").WriteResult} WriteResult */
 /** @typedef {import("./scopes.js").Scope} Scope */
-/** @typedef {{ path: string, isFolder: boolean, hasLease: boolean }} Entry A key, or a prefix that ends with `/`. */
+/** @typedef {{ path: string, isFolder: boolean, hasLease: boolean, revision?: number }} Entry A key or a folder. */
 /**
  * @typedef {object} Version
  * @property {boolean} exists False for a delete, and before the key was first written.
@@ -51,7 +51,7 @@ export const ABSENT = versionOf();
  * @returns {Entry}
  */
 export function entryOf(record) {
-  return { path: keyOf(record), isFolder: false, hasLease: Boolean(record.lease) };
+  return { path: keyOf(record), isFolder: false, hasLease: Boolean(record.lease), revision: record.mod_revision };
 }
 
 /**

@@ -9,7 +9,9 @@ import { button, segmented } from "../../ui/controls.js";
 import { textarea } from "../../ui/forms.js";
 import { Draft, isPlainText } from "./draft.js";
 import { indentJson, jsonError } from "./formats.js";
+import { HighlightedArea } from "./highlighted-area.js";
 import { download, pager } from "./parts.js";
+import { guessSyntax, syntaxOfName, syntaxOfValue } from "./syntax.js";
 
 /** @typedef {import("./draft.js").Mode} Mode */
 
@@ -22,6 +24,7 @@ const MODES = /** @type {const} */ ([
 export class ValueField {
   element = h("div.pane");
   #area = textarea({ "aria-label": "Value", class: "value-area" });
+  #highlighted = new HighlightedArea(this.#area);
   #status = h("span.muted.small.pane-notes");
   #problem = h("p.pane-problem.text-bad.small", { role: "alert" });
   #part = 0;
@@ -35,6 +38,7 @@ export class ValueField {
   constructor(bytes, handlers) {
     this.handlers = handlers;
     this.draft = new Draft(bytes);
+    this.storedSyntax = syntaxOfValue(bytes);
     this.#area.addEventListener("input", () => this.#read());
     this.#draw();
   }
@@ -63,6 +67,11 @@ export class ValueField {
     this.#area.readOnly = isLocked;
   }
 
+  highlight() {
+    const syntax = syntaxOfName(this.handlers.fileName()) ?? this.storedSyntax ?? guessSyntax(this.draft.parts[0]);
+    this.#highlighted.draw(this.draft.mode === "hex" ? null : syntax);
+  }
+
   #read() {
     try {
       this.draft.setText(this.#part, this.#area.value);
@@ -72,6 +81,7 @@ export class ValueField {
       this.isInvalid = true;
       fill(this.#problem, messageOf(error));
     }
+    this.highlight();
     this.#describe();
     this.handlers.onInput();
   }
@@ -133,6 +143,7 @@ export class ValueField {
       if (this.isInvalid) return false;
       this.#part = part;
       this.#area.value = this.draft.text(part);
+      this.highlight();
       return true;
     });
     const save = () => download(this.handlers.fileName(), this.draft.bytes());
@@ -148,6 +159,6 @@ export class ValueField {
     );
     fill(this.#problem);
     this.#describe();
-    fill(this.element, bar, this.#area, this.#problem, steps);
+    fill(this.element, bar, this.#highlighted.element, this.#problem, steps);
   }
 }

@@ -1,16 +1,18 @@
-// Shows a value as text, JSON, YAML or hex. A large value is paginated to limit the number of DOM elements.
+// Shows a value as text, JSON, YAML, hex or Kubernetes fields. A large value is paginated to limit the DOM's size.
 
-import { show, toText } from "../../lib/bytes.js";
+import { show, toBytes, toText } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { button, copyButton, segmented } from "../../ui/controls.js";
 import { checkbox } from "../../ui/forms.js";
 import { lineEnds } from "./draft.js";
 import { detectFormat, hasBom, hexRows, indentJson, splitParts } from "./formats.js";
 import { highlighter } from "./highlight.js";
+import { kubernetesSummary } from "./kubernetes-view.js";
+import { fieldTreeOf } from "./kubernetes.js";
 import { download, pager } from "./parts.js";
 
 /** @typedef {import("./formats.js").Format} Format */
-/** @typedef {{ format?: Format, isAsStored?: boolean }} Choices Display options, kept when the value changes. */
+/** @typedef {{ format?: Format | "fields", isAsStored?: boolean }} Choices Options kept when the value changes. */
 
 const PART_BYTES = 32 * 1024;
 const PART_LINES = 1000;
@@ -24,6 +26,7 @@ const FORMATS = /** @type {const} */ ([
   { value: "yaml", label: "YAML" },
   { value: "hex", label: "Hex" },
 ]);
+const PROTOBUF_FORMATS = /** @type {const} */ ([{ value: "fields", label: "Fields" }, { value: "hex", label: "Hex" }]);
 
 /** Control characters and those that hide or reorder text. Joiners are left alone, because scripts and emoji need them. */
 const INVISIBLE = /((?:(?![\t\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}])+)/u;
@@ -94,15 +97,22 @@ function hexBody(bytes) {
 export function valueView(key, bytes, choices = {}) {
   const text = toText(bytes);
   const ends = text === null ? "LF" : lineEnds(text);
-  const detected = detectFormat(bytes, key);
+  const tree = fieldTreeOf(bytes);
+  const detected = tree ? "fields" : detectFormat(bytes, key);
+  const formats = tree ? PROTOBUF_FORMATS : FORMATS;
+  const chosen = () => formats.find(({ value }) => value === choices.format)?.value ?? detected;
   const [body, notes] = [h("div"), h("span.muted.small.pane-notes")];
   const indent = checkbox("Indent", { checked: !choices.isAsStored });
 
   function draw() {
-    const format = choices.format ?? detected;
+    const format = chosen();
     const unmarked = bytes.subarray(hasBom(bytes) ? 3 : 0);
     const indented = format === "json" && !choices.isAsStored ? indentJson(unmarked) : unmarked;
     indent.element.hidden = format !== "json" || !indented;
+    if (format === "fields") {
+      fill(notes, tree?.isPartial ? "Partly decoded: malformed, too large or too deep" : "Kubernetes protobuf");
+      return fill(body, textBody(toBytes(tree?.text ?? ""), "yaml", false));
+    }
     const remarks = [
       text === null && "Not UTF-8",
       text !== null && hasBom(bytes) && "Byte order mark",
@@ -121,14 +131,14 @@ export function valueView(key, bytes, choices = {}) {
   draw();
   const toolbar = h(
     "div.pane-bar.row",
-    segmented("Format", FORMATS, choices.format ?? detected, (format) => {
+    segmented("Format", formats, chosen(), (format) => {
       choices.format = format;
       draw();
     }),
     indent.element,
     notes,
     h("span.grow"),
-    text !== null && copyButton(text, "Copy the value"),
+    tree ? copyButton(tree.text, "Copy the fields") : text !== null && copyButton(text, "Copy the value"),
     button("Download", {
       icon: "download",
       iconOnly: true,
@@ -137,5 +147,5 @@ export function valueView(key, bytes, choices = {}) {
       onclick: () => download(key, bytes),
     }),
   );
-  return h("div.pane", toolbar, body);
+  return h("div.pane", toolbar, kubernetesSummary(bytes), body);
 }

@@ -12,6 +12,7 @@ use crate::wire::{Invalid, Problem, SyntaxErrorInfo, SyntaxReply};
 
 /// The console's `syntax.js` has the same limit.
 const TEXT_BYTES_MAX: usize = 512 * 1024;
+const MEMORY_BYTES_MAX: usize = 32 << 20;
 
 /// Check the syntax of YAML
 ///
@@ -33,7 +34,11 @@ pub(super) async fn check_yaml(api: &Api, call: &Call, body: Body) -> Result<Res
     scanned_json(api, call, move |budget| {
         let text = std::str::from_utf8(&bytes)
             .map_err(|error| Invalid::request(format!("the body must be UTF-8: {error}")))?;
-        budget.require(yaml_syntax::memory_needed(&bytes))?;
+        let memory = yaml_syntax::memory_needed(&bytes);
+        if memory > MEMORY_BYTES_MAX {
+            return Err(Invalid::request("the text has too many lines and items to check; split it").into());
+        }
+        budget.require(memory)?;
         let error = yaml_syntax::check(text).err();
         let error = error.map(|YamlError { line, column, message }| SyntaxErrorInfo { line, column, message });
         encode(budget, &SyntaxReply { error })

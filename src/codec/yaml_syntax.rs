@@ -45,6 +45,7 @@ pub(crate) fn check(text: &str) -> Result<(), YamlError> {
     // `None` is a sequence.
     let mut open: Vec<Option<Mapping<'_>>> = Vec::new();
     let (mut duplicate, mut tag_bytes) = (None, 0);
+    let tabbed = tab_indented_lines(text);
     for parsed in Parser::new_from_str(text) {
         let (event, span) = parsed.map_err(|error| YamlError::new(error.marker(), error.info()))?;
         if matches!(event, Event::MappingEnd | Event::SequenceEnd) {
@@ -63,6 +64,7 @@ pub(crate) fn check(text: &str) -> Result<(), YamlError> {
                 duplicate = Some(YamlError::new(&span.start, format!("the key {key:?} appears twice in one mapping")));
             }
         }
+        let is_root = open.is_empty();
         let tag = match event {
             Event::MappingStart(_, tag) => {
                 open.push(Some(Mapping::default()));
@@ -75,6 +77,9 @@ pub(crate) fn check(text: &str) -> Result<(), YamlError> {
             Event::Scalar(.., tag) => tag,
             _ => None,
         };
+        if is_root && !open.is_empty() && tabbed.contains(&span.start.line()) {
+            return Err(YamlError::new(&span.start, "a tab cannot be used as indentation"));
+        }
         tag_bytes += tag.map_or(0, |tag| tag.handle.len());
         if tag_bytes > TAG_BYTES_MAX {
             return Err(YamlError::new(&span.start, format!("tags expand to more than {} MiB", TAG_BYTES_MAX >> 20)));
@@ -84,6 +89,12 @@ pub(crate) fn check(text: &str) -> Result<(), YamlError> {
         }
     }
     duplicate.map_or(Ok(()), Err)
+}
+
+/// The lines where a block collection must not begin. The parser overlooks a tab before the first key of a document.
+fn tab_indented_lines(text: &str) -> BTreeSet<usize> {
+    let is_tabbed = |line: &str| line.starts_with('\t') && !line.trim_start().starts_with(['[', '{', '&', '!']);
+    (1..).zip(text.lines()).filter(|(_, line)| is_tabbed(line)).map(|(number, _)| number).collect()
 }
 
 /// The parser accepts control characters, and takes a NUL for the end of the text.

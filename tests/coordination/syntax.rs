@@ -25,6 +25,7 @@ async fn valid_yaml_passes_and_an_error_names_its_line() {
         ("a: 1\nb: *x\n", 2, "unknown anchor"),
         ("a: [1]\nb: {c: 1}\n'a': 2\n", 3, "\"a\" appears twice"),
         ("a: 1\na: 2\nb: 'c", 3, "quoted scalar"),
+        ("# c\n\ta: 1\n", 2, "tab"),
         ("a: 1\n\0[", 2, "U+0000"),
     ] {
         let error = error_in(&http, text).await;
@@ -41,6 +42,7 @@ async fn the_yaml_check_limits_size_depth_and_expansion() {
         let error = error_in(&http, &text).await;
         assert!(error["message"].as_str().unwrap().contains(cause), "{error}");
     }
+    assert_eq!(http.send("POST", PATH, &[], ":,".repeat(40_000)).await.status(), 400);
     assert_eq!(http.send("POST", PATH, &[], vec![0xff_u8]).await.status(), 400);
     assert_eq!(http.send("POST", PATH, &[], "a".repeat(512 * 1024 + 1)).await.status(), 413);
 }

@@ -49,6 +49,7 @@ mod routes;
 mod series;
 mod settings;
 mod syncs;
+mod syntax;
 mod txn;
 mod undo;
 mod usage;

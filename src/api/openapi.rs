@@ -40,6 +40,7 @@ use crate::wire;
         txn::run_txn,
         super::usage::get_usage,
         watch::watch,
+        super::syntax::check_yaml,
         leases::get_outcome,
         leases::list_leases,
         leases::post_lease,

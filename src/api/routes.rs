@@ -112,6 +112,9 @@ endpoints! {
     Watch "/v1/watch" {
         GET => watch::watch(api, call).await,
     }
+    YamlSyntax "/v1/syntax/yaml" {
+        POST => super::syntax::check_yaml(api, call, body).await,
+    }
     Outcome "/v1/outcomes/{key}" {
         GET => leases::get_outcome(api, call).await,
     }
@@ -305,6 +308,7 @@ impl Route {
             | Self::Usage
             | Self::Txn
             | Self::Watch
+            | Self::YamlSyntax
             | Self::Outcome
             | Self::Leases
             | Self::Lease

@@ -1,4 +1,4 @@
-// The detail view of a prefix: its key count, its delete button, and a live list of changes.
+// The detail view of a prefix: its key count, its delete button, its contents, and a live list of changes.
 
 import { get } from "../../lib/api.js";
 import { fill, h } from "../../lib/dom.js";
@@ -12,6 +12,7 @@ import { folderHistory } from "../recovery/change-list.js";
 import { keyLink, showKey, unpack } from "./bytestring.js";
 import { throttled } from "./changes.js";
 import { confirmDeletePrefix } from "./deletion.js";
+import { FolderList } from "./folder-list.js";
 import { pathHeading, readOnlyBadge } from "./parts.js";
 import { scopeLabel, whyPrefixReadOnly } from "./scopes.js";
 
@@ -130,6 +131,7 @@ export function folderView(prefix, changes, signal) {
   return h(
     "div.stack",
     h("section.card.detail.stack-s", header, keyCount(prefix, changes, signal)),
+    new FolderList(prefix, changes, signal).element,
     folderHistory(prefix, changes, signal),
     feed(prefix, changes, signal),
   );

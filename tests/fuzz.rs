@@ -138,7 +138,7 @@ fn fuzzed_histories_are_read_or_refused() {
 }
 
 /// Request line, headers and body.
-const REQUESTS: [(&str, &str, &str); 17] = [
+const REQUESTS: [(&str, &str, &str); 19] = [
     ("PUT /v1/kv/a%2Fb?ttl=30s", "If-None-Match: *\r\nIdempotency-Key: k1\r\nQuorate-Timeout: 5s\r\n", "value"),
     ("PUT /v1/kv/a?lease=77", "If-Match: \"3\", W/\"4\"\r\n", "value"),
     ("PUT /v1/kv/b", "Transfer-Encoding: chunked\r\n", "5\r\nvalue\r\n0\r\n\r\n"),

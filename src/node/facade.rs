@@ -79,6 +79,11 @@ impl Node {
         self.0.context.raft().map_or(0, |raft| raft.reader().overlay_percent())
     }
 
+    /// Above zero while writes of this size make the value files grow although the leader pauses.
+    pub(crate) fn excess_garbage_lag(&self, write_bytes: usize) -> u32 {
+        self.0.context.raft().map_or(0, |raft| raft.reader().excess_garbage_lag(write_bytes))
+    }
+
     /// How long bulk work should pause between two of its parts, so that it yields to other writes.
     pub(crate) fn bulk_pause(&self) -> Duration {
         self.0.context.raft().map_or(Duration::ZERO, |raft| crate::raft::bulk_pause(raft.reader().write_backlog()))

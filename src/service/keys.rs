@@ -73,7 +73,9 @@ impl KeyService {
             return Box::pin(self.read_txn(&caller, txn, deadline)).await;
         }
         stages::enter(Stage::Queue);
-        let backlog = || self.context.node.apply_backlog_percent();
+        let node = &self.context.node;
+        let backlog =
+            || node.apply_backlog_percent().max(super::write_limit::garbage_backlog(node.excess_garbage_lag(bytes)));
         let write_permit = match caller.queues_writes {
             true => self.context.admission.writes.begin_by(bytes, backlog, deadline).await?,
             false => self.context.admission.writes.begin_queued(bytes, backlog, deadline).await?,

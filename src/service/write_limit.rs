@@ -68,6 +68,14 @@ const BACKLOG_HIGH: usize = 70;
 /// headroom for writes that other nodes admit: each node checks its own backlog, but a write waits for the leader's.
 const BACKLOG_FULL: usize = 92;
 
+/// Each this many percent of excess garbage lag count as one percent of backlog.
+const GARBAGE_LAG_STEP: usize = 8;
+
+/// The backlog that an excess garbage lag counts as. Collection can take minutes, so one write is always admitted.
+pub(super) fn garbage_backlog(excess_lag: u32) -> usize {
+    (BACKLOG_HIGH + excess_lag as usize / GARBAGE_LAG_STEP).min(BACKLOG_FULL - 1)
+}
+
 /// The adaptive limit, and the bytes in flight.
 #[derive(Debug)]
 pub(crate) struct WriteLimiter {
@@ -437,5 +445,13 @@ mod tests {
         large.end();
         assert_eq!(limiter.taken(), 0);
         assert!(limiter.begin(1, 0).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_growing_garbage_lag_admits_fewer_large_writes_but_always_one() {
+        let limiter = WriteLimiter::new(INITIAL_LIMIT, Duration::from_secs(1));
+        let admitted =
+            |lag| std::iter::from_fn(|| limiter.begin(200_000, garbage_backlog(lag)).ok()).collect::<Vec<_>>().len();
+        assert_eq!([0, 88, u32::MAX].map(admitted), [10, 5, 1]);
     }
 }

@@ -3,6 +3,7 @@
 use super::checkpoint::Checkpointer;
 use super::overlay::Layer;
 use super::reader::StateReader;
+use super::rows::FILE_VALUE_BYTES_MIN;
 
 /// The work that waits for the checkpointer. It differs between replicas, and no result depends on it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -18,7 +19,21 @@ pub(crate) struct WriteBacklog {
     pub(crate) garbage_lag_percent: u32,
 }
 
+impl WriteBacklog {
+    /// From this garbage lag on, the usual pauses are not enough: the batches are too large, or the node too slow.
+    pub(crate) const SEVERE_GARBAGE_LAG: u32 = 450;
+}
+
 impl StateReader {
+    /// By how much the garbage lag exceeds [`WriteBacklog::SEVERE_GARBAGE_LAG`]. Zero for a write that is too small to
+    /// add to the value files.
+    pub(crate) fn excess_garbage_lag(&self, write_bytes: usize) -> u32 {
+        if write_bytes < FILE_VALUE_BYTES_MIN {
+            return 0;
+        }
+        self.store.compaction.lock().files.garbage_lag_percent().saturating_sub(WriteBacklog::SEVERE_GARBAGE_LAG)
+    }
+
     /// Does not wait for the disk.
     pub(crate) fn write_backlog(&self) -> WriteBacklog {
         let store = &self.store;

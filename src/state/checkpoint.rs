@@ -19,7 +19,7 @@ use super::level::Level;
 use super::long_values::{UsageDeltas, ValueWriter};
 use super::overlay::Layer;
 use super::record::Change;
-use super::rows::{FileRef, encode_pointer, encode_record, encode_with_file_ref, parts};
+use super::rows::{FILE_VALUE_BYTES_MIN, FileRef, encode_pointer, encode_record, encode_with_file_ref, parts};
 use super::schema::{Applied, StorageKey};
 use super::space::FrozenLayer;
 use super::store::{CheckpointSignal, Store};
@@ -176,15 +176,16 @@ impl Checkpointer {
         if **applied != **durable {
             let budget = &mut DiskBudget::new(&*self.store.engine, page_bytes, wait_for_space);
             let [users, internal] = self.store.spaces();
-            let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision, budget)?;
+            let (written, added, replaced) = write_layer(&*users.engine, &frozen[0], durable.revision, budget)?;
             // Long values of internal records are stored in rows, not in files.
-            let (internal_bytes, _) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision(), budget)?;
+            let (internal_bytes, ..) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision(), budget)?;
             let usage = self.store.compaction.lock().files.with(&added)?;
             let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, usage.rows())?;
             bytes = written + internal_bytes + marker;
-            let replaced_bytes = replaced_bytes(&frozen[0].layer, added.added());
             self.store.compaction.lock().files.note(usage);
-            self.store.compaction.lock().note_replaced(replaced_bytes);
+            let revisions = applied.revision.get().saturating_sub(durable.revision.get());
+            // Deletes alone do not make the files grow.
+            self.store.compaction.lock().note_replaced(replaced.min(added.added()), revisions);
             self.store.flush()?;
             *durable = Arc::clone(applied);
             self.store.checkpointed.store(Arc::clone(applied));
@@ -201,33 +202,41 @@ impl Checkpointer {
     }
 }
 
-/// Estimates how many bytes in value files a layer makes obsolete, up to the `added_bytes` of its own values.
-fn replaced_bytes(layer: &Layer, added_bytes: u64) -> u64 {
-    let Some(average) = added_bytes.checked_div(layer.long_values().len() as u64) else { return 0 };
-    let versions = layer.iter().flat_map(|(_, versions)| versions.as_slice());
-    let replacing = versions.filter(|version| !matches!(version.change, Change::Put { version: 1, .. }));
-    added_bytes.min(replacing.count() as u64 * average)
+/// The bytes of long values that later versions in the same layer replace.
+fn bytes_replaced_within(layer: &Layer) -> u64 {
+    let replaced = layer.iter().flat_map(|(_, versions)| versions.as_slice().iter().rev().skip(1));
+    replaced
+        .map(|version| match &version.change {
+            Change::Put { value, .. } if value.len() >= FILE_VALUE_BYTES_MIN => value.len() as u64,
+            _ => 0,
+        })
+        .sum()
 }
 
-/// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to
-/// value files.
+/// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, the usage added to
+/// value files, and the bytes of long values that were overwritten or deleted.
 fn write_layer(
     engine: &dyn Engine,
     frozen: &FrozenLayer,
     newest: Revision,
     budget: &mut DiskBudget<'_>,
-) -> Result<(usize, UsageDeltas), Error> {
+) -> Result<(usize, UsageDeltas, u64), Error> {
     let level = frozen.applied.level;
     let mut value_writer = ValueWriter::new(engine, level);
+    let mut replaced = bytes_replaced_within(&frozen.layer);
     // Versions above the engine's marker were left by an interrupted checkpoint.
-    let chain = |key: &Bytes| history::chain_at(engine, key, newest);
+    let chain = |key: &Bytes| {
+        let (chain, value_len) = history::chain_and_value_len_at(engine, key, newest)?;
+        replaced += value_len.filter(|len| *len >= FILE_VALUE_BYTES_MIN as u64).unwrap_or(0);
+        Ok(chain)
+    };
     let file_refs = value_writer.file(frozen.layer.long_values(), budget)?;
     let mut writer = BatchWriter::new(|batch| budget.commit(engine, batch, Placement::Appended));
     let pointers = write_records(&mut writer, &frozen.layer, level, chain, &file_refs)?;
     let bytes = writer.bytes + value_writer.changes.added() as usize;
     let mut writer = BatchWriter::new(|batch| budget.commit(engine, batch, Placement::Scattered));
     write_pointers(&mut writer, pointers)?;
-    Ok((bytes + writer.bytes, value_writer.changes))
+    Ok((bytes + writer.bytes, value_writer.changes, replaced))
 }
 
 /// Why a layer was not written completely.

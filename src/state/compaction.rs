@@ -115,7 +115,7 @@ impl StateReader {
         Ok(self.store.engine.size_on_disk()?.saturating_sub(files.values().sum()))
     }
 
-    /// Whether versions of user keys are being removed, and no snapshot, scrub or watch holds that back.
+    /// Whether versions of user keys are being removed, and no snapshot or watch holds that back.
     pub(crate) fn is_removing_versions(&self) -> bool {
         self.store.compaction.lock().can_remove_user_versions()
     }

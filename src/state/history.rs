@@ -144,13 +144,22 @@ fn check_key(key: &[u8], found: &[u8], record_id: RecordId) -> Result<(), Error>
 
 /// The chain of a key's versions up to a revision, to which the next version can be appended.
 pub(super) fn chain_at(engine: &dyn Engine, key: &[u8], at: Revision) -> Result<VersionChain, Error> {
-    let Some(pointer) = engine.get(&StorageKey::Latest { key }.encode())? else { return Ok(VersionChain::default()) };
-    let Pointer { chain, .. } = Pointer::decode(&pointer)?;
+    Ok(chain_and_value_len_at(engine, key, at)?.0)
+}
+
+/// Like [`chain_at`], with the length of the newest value in that chain if the pointer has it.
+pub(super) fn chain_and_value_len_at(
+    engine: &dyn Engine,
+    key: &[u8],
+    at: Revision,
+) -> Result<(VersionChain, Option<u64>), Error> {
+    let Some(pointer) = engine.get(&StorageKey::Latest { key }.encode())? else { return Ok(Default::default()) };
+    let Pointer { chain, value_len, .. } = Pointer::decode(&pointer)?;
     if chain.newest().is_none_or(|newest| newest.revision <= at) {
-        return Ok(chain);
+        return Ok((chain, value_len));
     }
     // An interrupted checkpoint left versions above `at`. Restart the chain at the newest version up to `at`.
-    Ok(search(engine, key, &chain, at)?.map_or_else(VersionChain::default, VersionChain::starting_at))
+    Ok((search(engine, key, &chain, at)?.map_or_else(VersionChain::default, VersionChain::starting_at), None))
 }
 
 #[cfg(test)]

@@ -212,7 +212,7 @@ impl FileTable {
 
     /// Whether compaction must not pause, because its debt could soon slow writes down.
     pub(super) fn is_compaction_urgent(&self) -> bool {
-        self.compaction_debt > DEBT_BYTES_MIN / 2
+        self.budget_percent.is_some() && self.compaction_debt > DEBT_BYTES_MIN / 2
     }
 
     /// The bytes of all values that a record refers to.

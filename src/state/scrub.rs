@@ -84,7 +84,7 @@ impl StateReader {
     pub(crate) fn scrub(&self, checks_index: bool) -> RecordScrub {
         let store = Arc::clone(&self.store);
         // The hold starts before the marker is read, so that compaction can't remove records of that state.
-        let (hold, [users, internal]) = CompactionHold::begin(&store);
+        let (hold, [users, internal]) = CompactionHold::begin_brief(&store);
         let applied = self.applied();
         let unread = hold.track_unread(applied.revision);
         hold.release_before(USERS, Revision::new(u64::MAX));
@@ -146,7 +146,7 @@ impl RecordScrub {
                 }
             },
             Cursor::UserRecords(from) => {
-                let _hold = CompactionHold::begin(&self.store);
+                let _hold = CompactionHold::begin_brief(&self.store);
                 let next = self.read_records(USERS, *from, &mut step, verified)?;
                 // Unlocked before the hold ends, which takes the lock of compaction.
                 let mut unread = self.unread.lock();

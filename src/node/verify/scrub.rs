@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -381,9 +382,9 @@ impl Scrub<'_> {
         let mut result = Ok(());
         // A handle keeps its snapshot on disk, so only one is held at a time.
         let paths: Vec<_> = files.into_iter().map(|file| file.path().to_owned()).collect();
-        for path in paths {
+        for path in &paths {
             let Some(file) = raft.snapshot_files().into_iter().find(|file| file.path() == path) else { continue };
-            match self.check_snapshot(&file, (done, total)).await {
+            match self.check_snapshot(&file, &paths[0], (done, total)).await {
                 Err(Fault::Corrupt(what)) => {
                     let outcome = match raft.replace_snapshot(&file, &what, clock::now() + SNAPSHOT_TIMEOUT).await {
                         Ok(()) => "it was replaced by a new snapshot".to_owned(),
@@ -398,10 +399,14 @@ impl Scrub<'_> {
         result
     }
 
-    async fn check_snapshot(&mut self, file: &SnapshotHandle, (done, total): (u64, u64)) -> Result<(), Fault> {
-        let raft = &self.verifier.raft;
-        let newest = || raft.snapshot_files().first().map(|newest| newest.meta().position);
-        let (newest_at_start, is_shared) = (newest(), file.is_shared());
+    /// `newest` is the snapshot that was the newest when the scrub of the snapshots began.
+    async fn check_snapshot(
+        &mut self,
+        file: &SnapshotHandle,
+        newest: &Path,
+        (done, total): (u64, u64),
+    ) -> Result<(), Fault> {
+        let is_shared = file.is_shared();
         let (file, verified) = (file.clone(), Arc::clone(&self.verified));
         let open = move || {
             page_cache::evict(file.path());
@@ -415,7 +420,8 @@ impl Scrub<'_> {
             (bytes, scrub) =
                 self.work(move || scrub.step::<Fault>(&mut verified.lock()).map(|bytes| (bytes, scrub))).await?;
             // An outdated shared snapshot keeps more and more value files that nothing else needs.
-            let can_wait = !is_shared || newest() == newest_at_start;
+            let can_wait =
+                !is_shared || self.verifier.raft.snapshot_files().first().is_some_and(|file| file.path() == newest);
             self.rest(bytes, self.is_throttled && can_wait).await;
         }
         Ok(())

@@ -26,6 +26,12 @@ const NEARLY_FULL_DIVISOR: usize = 8;
 /// The pause for each byte, for each percent by which garbage collection lags. At 100 %, that admits 10 MB a second.
 const GARBAGE_PAUSE: Duration = Duration::from_nanos(1);
 
+/// For each percent beyond a severe garbage lag, the longest pause grows by this much, up to [`PAUSE_MAX`].
+const SEVERE_PAUSE_STEP: Duration = Duration::from_micros(500);
+
+/// Each of those percent also counts this many more times.
+const SEVERE_LAG_FACTOR: u32 = 8;
+
 /// The pause for each record, for each percent by which compaction exceeds its allowed lag, up to [`EXCESS_LAG_MAX`].
 const LAG_PAUSE: Duration = Duration::from_nanos(200);
 const EXCESS_LAG_MAX: u32 = 1_000;
@@ -65,10 +71,13 @@ fn pause(before: WriteBacklog, after: WriteBacklog, took: Duration) -> Duration 
     let records = u32::try_from(after.records.saturating_sub(before.records)).unwrap_or(u32::MAX);
     let bytes = u32::try_from(after.bytes.saturating_sub(before.bytes)).unwrap_or(u32::MAX);
     let for_buffer = HORIZON.mul_f64((ramp * share).min(1.0)).saturating_sub(took);
-    let for_garbage = GARBAGE_PAUSE * after.garbage_lag_percent.min(EXCESS_LAG_MAX) * bytes;
+    let garbage_lag = after.garbage_lag_percent.min(EXCESS_LAG_MAX);
+    let severity = garbage_lag.saturating_sub(WriteBacklog::SEVERE_GARBAGE_LAG);
+    let for_garbage = GARBAGE_PAUSE * (garbage_lag + severity * SEVERE_LAG_FACTOR) * bytes;
     let for_lag = (LAG_PAUSE * excess_lag(after) * records).max(for_garbage).saturating_sub(took);
     let buffer_max = if free < after.bytes_max / NEARLY_FULL_DIVISOR { PAUSE_MAX } else { USUAL_PAUSE_MAX };
-    for_buffer.min(buffer_max).max(for_lag.min(USUAL_PAUSE_MAX))
+    let lag_max = (USUAL_PAUSE_MAX + SEVERE_PAUSE_STEP * severity).min(PAUSE_MAX);
+    for_buffer.min(buffer_max).max(for_lag.min(lag_max))
 }
 
 /// The pause between two parts of bulk work, such as the revocation of a large lease.
@@ -151,8 +160,9 @@ mod tests {
     #[test]
     fn writes_slow_down_by_their_size_while_garbage_collection_lags() {
         let after = |garbage_lag_percent| WriteBacklog { garbage_lag_percent, ..filled(100_000) };
-        let pauses = [0, 10, 100, u32::MAX].map(|lag| pause(filled(0), after(lag), Duration::ZERO).as_millis());
-        assert_eq!((pauses, is_high(after(1))), ([0, 1, 10, 60], true));
+        let pauses =
+            [0, 10, 100, 450, 550, u32::MAX].map(|lag| pause(filled(0), after(lag), Duration::ZERO).as_millis());
+        assert_eq!((pauses, is_high(after(1))), ([0, 1, 10, 45, 110, 200], true));
     }
 
     #[test]

@@ -34,17 +34,22 @@ impl UnreadRecords {
 }
 
 impl CompactionHold {
-    /// Starts a hold. Also returns what compaction has already removed from each record space.
-    pub(in crate::state) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
-        let (hold, removed) = Self::begin_without_waiting(store);
+    /// Starts a hold that is too short to count as a stop of compaction. Also returns what compaction has already
+    /// removed from each record space.
+    pub(in crate::state) fn begin_brief(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
+        let (hold, removed) = Self::register(store, CopyProgress { is_brief: true, ..CopyProgress::default() });
         hold.wait_for_removal();
         (hold, removed)
     }
 
-    /// As [`Self::begin`], but never waits for the engine. Records that count as removed may still be in the engine,
+    /// Starts a hold without waiting for the engine. Records that count as removed may still be in the engine,
     /// until [`Self::wait_for_removal`] returns.
     pub(in crate::state) fn begin_without_waiting(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
-        let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
+        Self::register(store, CopyProgress::default())
+    }
+
+    fn register(store: &Arc<Store>, copied: CopyProgress) -> (Self, [RemovedRecords; 2]) {
+        let (store, copied) = (Arc::clone(store), Arc::new(copied));
         let mut compaction = store.compaction.lock();
         compaction.copies.push(Arc::clone(&copied));
         let removed = compaction.removals.each_ref().map(SpaceCompaction::removed);
@@ -68,7 +73,7 @@ impl CompactionHold {
 
     /// Records that the copy has read all records of a space below `revision`, and will not read them again.
     pub(in crate::state) fn release_before(&self, space: usize, revision: Revision) {
-        self.copied.0[space].store(revision.get(), Ordering::Release);
+        self.copied.oldest[space].store(revision.get(), Ordering::Release);
         self.store.wake();
     }
 }

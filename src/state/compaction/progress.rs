@@ -113,9 +113,14 @@ fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> 
     Ok(!engine.scan(Scan { start, end, order, limit: 1, bytes_max: RECORD_BYTES_MAX })?.is_empty())
 }
 
-/// For each record space, the oldest revision that one snapshot, scrub or watch may still read.
+/// The progress of one snapshot, scrub or watch.
 #[derive(Debug, Default)]
-pub(super) struct CopyProgress(pub(super) [AtomicU64; 2]);
+pub(super) struct CopyProgress {
+    /// For each record space, the oldest revision that it may still read.
+    pub(super) oldest: [AtomicU64; 2],
+    /// Whether it is one step of a scrub, after which compaction continues.
+    pub(super) is_brief: bool,
+}
 
 /// The compaction state that the writer, readers and the checkpointer share.
 pub(in crate::state) struct CompactionState {
@@ -178,11 +183,13 @@ impl CompactionState {
         self.backlog = if self.is_behind() { backlog } else { 0 };
     }
 
-    /// Counts the bytes of long values that a checkpoint has replaced, if compaction has unfinished work.
-    pub(in crate::state) fn note_replaced(&mut self, bytes: u64) {
-        if self.has_user_versions_to_remove() {
-            self.files.compaction_debt += bytes;
-        }
+    /// Counts the bytes of long values that a checkpoint of `revisions` has replaced, if compaction has unfinished work.
+    /// The debt grows only up to what that work would free at the same rate, because later history is retained anyway.
+    pub(in crate::state) fn note_replaced(&mut self, bytes: u64, revisions: u64) {
+        let Some(to) = self.removals[0].due(Revision::new(u64::MAX)) else { return };
+        let pending = to.next().get().saturating_sub(self.removals[0].progress.removed.next.revision.get());
+        let debt_max = bytes.saturating_mul(pending) / revisions.max(1);
+        self.files.compaction_debt += bytes.min(debt_max.saturating_sub(self.files.compaction_debt));
     }
 
     /// Takes a committed step of compaction off the backlog and the debt. Both are zero once everything is removed,
@@ -210,7 +217,9 @@ impl CompactionState {
     }
 
     pub(super) fn can_remove_user_versions(&self) -> bool {
-        self.removals[0].due(self.oldest_held_revision(0)).is_some()
+        let lasting = self.copies.iter().filter(|copy| !copy.is_brief);
+        let held = lasting.map(|copy| copy.oldest[0].load(Ordering::Acquire)).min();
+        self.removals[0].due(Revision::new(held.unwrap_or(u64::MAX))).is_some()
     }
 
     /// Whether there is something to remove, now or once no reader needs it.
@@ -230,7 +239,7 @@ impl CompactionState {
 
     /// The oldest revision of a space that a copy in progress may still need.
     pub(super) fn oldest_held_revision(&self, space: usize) -> Revision {
-        let copied = self.copies.iter().map(|copy| copy.0[space].load(Ordering::Acquire));
+        let copied = self.copies.iter().map(|copy| copy.oldest[space].load(Ordering::Acquire));
         Revision::new(copied.min().unwrap_or(u64::MAX))
     }
 }

@@ -117,21 +117,23 @@ fn user_records_add_no_lag_while_only_internal_records_are_compacted() {
 }
 
 #[test]
-fn overwrites_but_not_new_keys_slow_down_while_a_snapshot_holds_compaction_back() {
+fn overwritten_long_values_slow_writes_down_while_a_snapshot_holds_compaction_back() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::NEWEST)));
     let reader = harness.machine.reader();
     reader.set_garbage_budget(Some(20));
     let lag_after_puts = |harness: &mut Harness, prefix: &str| {
         (0..6).for_each(|number| harness.done(put(format!("{prefix}{number}"), vec![0; 512 * 1024])));
+        (0..6).for_each(|_| harness.done(put("counter", "1")));
         harness.checkpoint().unwrap();
         reader.write_backlog().garbage_lag_percent
     };
     assert_eq!(["a", "a"].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 0], "this history is retained");
     let snapshot = harness.machine.pin();
-    harness.done(operation(Operation::Compact(Revision::new(7))));
+    harness.done(operation(Operation::Compact(Revision::new(23))));
     harness.checkpoint().unwrap();
-    assert_eq!(["b", "b", "b"].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 100, 400]);
+    // New keys add no lag. Neither does more history than the compaction can remove.
+    assert_eq!(["b"; 4].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 100, 400, 400]);
     assert!(harness.machine.checkpointer().has_urgent_garbage());
     drop(snapshot);
     harness.compact().unwrap();

@@ -145,7 +145,9 @@ fn compaction_counts_as_running_only_while_it_can_make_progress() {
     let (reader, copy) = (harness.machine.reader(), harness.machine.pin());
     assert!(!reader.is_removing_versions());
     drop(copy);
+    let scrub_step = crate::state::compaction::CompactionHold::begin_brief(&reader.store);
     assert!(reader.is_removing_versions());
+    drop(scrub_step);
     harness.compact().unwrap();
     assert!(!reader.is_removing_versions());
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::names::{NUL_ERROR, dropped_warning, is_foreign_comment};
 use super::{Format, ItemError, LineWarnings, Parsed, excerpt, offset};
-use crate::codec::invisible::is_blank;
+use crate::codec::invisible::{is_blank, is_invisible};
 
 /// The most bytes that expanding `${NAME}` references may add to a file. Each line can double a value's size.
 const EXPANSION_BYTES_MAX: usize = 64 << 20;
@@ -61,6 +61,12 @@ fn is_assignment(line: &str) -> bool {
     let line = line.trim_start();
     let name = line.split_once('=').map_or("", |(name, _)| name.trim_end());
     line.starts_with("export ") || (is_variable(name) && !name.contains(char::is_lowercase))
+}
+
+/// Like [`is_assignment`], for an unindented name in any case. The padding of base64 is not a value.
+fn is_any_assignment(line: &str) -> bool {
+    let (name, value) = line.split_once('=').unwrap_or_default();
+    is_assignment(line) || (is_variable(&name.trim_end().replace('.', "_")) && !matches!(value, "" | "="))
 }
 
 fn is_windows_path(text: &str) -> bool {
@@ -155,9 +161,12 @@ impl<'a> Reader<'a> {
         loop {
             self.reject_nul(text)?;
             // A comment begins after whitespace.
-            let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with(char::is_whitespace));
+            let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with([' ', '\t']));
             let piece = text[..comment.map_or(text.len(), |(at, _)| at)].trim_end();
             let piece = if value.is_empty() { piece.trim_start() } else { piece };
+            if piece.match_indices('#').any(|(at, _)| piece[..at].ends_with(is_invisible)) {
+                self.warn("the # is kept in the value, because it follows a special space instead of a plain one");
+            }
             let continues = self.continues(piece, comment.is_some())?;
             value.push_str(&self.expanded(&piece[..piece.len() - usize::from(continues)])?);
             if !continues {
@@ -177,7 +186,8 @@ impl<'a> Reader<'a> {
         }
         let next = self.lines.clone().next().unwrap_or_default();
         let is_open_list = before.trim_end().ends_with([',', ';']);
-        if has_comment || is_end(next) || (is_windows_path(piece) && !is_open_list && !before.ends_with(' ')) {
+        let ends_word = !before.is_empty() && !before.ends_with([' ', '\t', ',', ';', '&', '?', '|']);
+        if has_comment || is_end(next) || (ends_word && (is_windows_path(piece) || is_any_assignment(next))) {
             self.warn("the backslash at the end is kept as part of the value");
             return Ok(false);
         }

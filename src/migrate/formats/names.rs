@@ -1,7 +1,7 @@
 //! Finds text that the author of a file probably did not mean as part of a key: invisible characters, and the comment
 //! markers of other languages.
 
-use super::{LineWarnings, Pair, Parsed, excerpt, first_few};
+use super::{Format, LineWarnings, Pair, Parsed, excerpt, first_few};
 use crate::codec::invisible::{describe, is_invisible, is_zero_width};
 
 /// The error for a NUL where a format has no use for one.
@@ -31,7 +31,12 @@ fn first_invisible(key: &str) -> Option<char> {
 }
 
 /// Warns of suspect keys and values. They are kept, because an export can have any key.
-pub(super) fn warn_of_suspect_pairs(parsed: &mut Parsed) {
+pub(super) fn warn_of_suspect_pairs(parsed: &mut Parsed, format: Format) {
+    let remedy = match format {
+        Format::Properties => "only # and ! begin a comment",
+        Format::Yaml => "only # begins a comment",
+        _ => "remove it if it is a comment",
+    };
     let mut warnings = LineWarnings::default();
     for Pair { key, value, line } in &parsed.pairs {
         let [key, value] = [key, value].map(|bytes| str::from_utf8(bytes).unwrap_or_default());
@@ -39,7 +44,7 @@ pub(super) fn warn_of_suspect_pairs(parsed: &mut Parsed) {
             warnings.add(*line, format!("the key has {}, which is kept", describe(character)));
         }
         if is_foreign_comment(key) || key.starts_with('#') || key.contains("/;") || key.contains("///") {
-            warnings.add(*line, "the name begins like a comment, but is imported; remove it if it is a comment");
+            warnings.add(*line, format!("the name begins like a comment, but is imported; {remedy}"));
         }
         let mut ends = value.chars().take(1).chain(value.chars().next_back());
         if let Some(character) = ends.find(|character| is_zero_width(*character)) {

@@ -1,6 +1,6 @@
 //! Parsing and escaping for `.properties` files, by the rules of `java.util.Properties`.
 //!
-//! Unlike Java, it makes no keys of invisible indentation, `[sections]`, or comments that begin with `;` or `//`.
+//! Unlike Java, it makes no keys of invisible indentation, `[sections]`, or prose after `;` or `//`.
 
 use std::collections::BTreeSet;
 
@@ -111,7 +111,8 @@ pub(super) fn read(text: &str, selection: &Selection) -> Result<Parsed, String> 
 
 /// The warning for a line that Java would read as a property, although it is not meant as one.
 fn skip_warning(line: &str) -> Option<&'static str> {
-    if is_foreign_comment(line) {
+    // `;name=value` stays a property, because an export writes such a key in that way.
+    if is_foreign_comment(line) && !split_property(line).1.contains(['=', ':']) {
         Some("skipped as a comment, although only # and ! begin one in Java; put a backslash first to import the line")
     } else if line.starts_with('[') && line.trim_end().ends_with(']') && !line.contains(['=', ':']) {
         Some("skipped, because properties have no sections; the names below it get no prefix")
@@ -215,7 +216,6 @@ pub(super) fn escape(text: &str, is_name: bool) -> String {
             '\\' => written.push_str("\\\\"),
             ' ' if is_name || at == 0 => written.push_str("\\ "),
             '=' | ':' | '#' | '!' if is_name => written.extend(['\\', character]),
-            ';' | '/' if is_name && at == 0 && is_foreign_comment(text) => written.extend(['\\', character]),
             // Before version 9, Java does not read UTF-8.
             character if !(' '..='~').contains(&character) => {
                 let mut units = [0; 2];

@@ -63,7 +63,7 @@ fn read_text(name: &str, text: &str, options: &ReadOptions) -> Result<Parsed, St
         _ => read_documents(&without_marks(with_line_feeds(text)), format, options)?,
     };
     if !is_table {
-        warn_of_suspect_pairs(&mut parsed);
+        warn_of_suspect_pairs(&mut parsed, format);
     }
     if parsed.pairs.is_empty() && parsed.errors.is_empty() && parsed.warnings.is_empty() {
         parsed.warnings.push("the input has no keys".to_owned());

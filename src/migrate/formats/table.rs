@@ -241,7 +241,7 @@ pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<
     if columns.encoding.is_none() {
         trim_keys(&mut parsed);
         warn_of_spaced_keys(&mut parsed);
-        warn_of_suspect_pairs(&mut parsed);
+        warn_of_suspect_pairs(&mut parsed, format);
     }
     if let Some(first) = parsed.pairs.first().filter(|_| header.is_none() && options.header.is_none()) {
         let (line, key) = (first.line, excerpt(&first.key));
@@ -262,10 +262,12 @@ fn check_column_names(rows: Rows<'_>, header: Option<&Row<'_>>, options: TableOp
     let is_unclear = if header.is_none() {
         rows.all(|other| other.cells.len() == names.len())
     } else {
-        ID_NAMES.contains(&names[0].trim_end_matches('.'))
-            || names[0].ends_with("_id")
-            || position(&KEY_NAMES).is_some_and(|index| index != 0)
-            || position(&["val"]).is_some_and(|index| index != 1)
+        let value = position(&["value", "_val"]).or_else(|| names.iter().position(|name| name == "val"));
+        let is_id = ID_NAMES.contains(&names[0].trim_end_matches('.')) || names[0].ends_with("_id");
+        (is_id && value.is_none() && rows.all(|other| other.cells[0].contains(char::is_numeric)))
+            || position(&KEY_NAMES).is_some_and(|index| index == 1 && value != Some(1))
+            || (position(&KEY_NAMES) != Some(0) && names.iter().any(|name| name.ends_with("key")))
+            || value.is_some_and(|index| index != 1)
     };
     if is_unclear && names.iter().skip(2).any(|name| !name.is_empty()) {
         let quoting = if header.is_none() { ", or put a value that contains the separator in quotes" } else { "" };

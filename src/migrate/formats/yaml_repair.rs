@@ -32,6 +32,7 @@ pub(super) fn repair(text: &str) -> Result<RepairedYaml<'_>, TreeError> {
         lines: LineIndex::new(text),
         rest: text,
         parent: None,
+        is_valid: None,
         output: String::new(),
         copied: 0,
         padded_lines: Vec::new(),
@@ -41,8 +42,11 @@ pub(super) fn repair(text: &str) -> Result<RepairedYaml<'_>, TreeError> {
         scanner.block_line()?;
     }
     let Scanner { mut output, copied, padded_lines, repaired, .. } = scanner;
+    if copied == 0 {
+        return Ok(RepairedYaml { text: text.into(), ..repaired });
+    }
     let unchanged = RepairedYaml { text: text.into(), ..RepairedYaml::default() };
-    if copied == 0 || (!repaired.had_invisible && yaml::parse(text).is_ok()) {
+    if !repaired.had_invisible && yaml::parse(text).is_ok() {
         return Ok(unchanged);
     }
     output.push_str(&text[copied..]);
@@ -127,6 +131,8 @@ struct Scanner<'a> {
     rest: &'a str,
     /// The column of the latest key or `-`. The lines of its value must be indented further.
     parent: Option<usize>,
+    /// Whether `text` parses without repairs; `None` until that is needed.
+    is_valid: Option<bool>,
     /// The repaired form of the first `copied` bytes of `text`.
     output: String,
     copied: usize,
@@ -177,7 +183,7 @@ impl<'a> Scanner<'a> {
         }
         let (mut column, mut has_key) = (0, false);
         loop {
-            column += self.blanks(has_key);
+            column += self.blanks(has_key, has_key || column > 0);
             match self.rest.chars().next() {
                 None | Some('\n' | '#' | '%') => break,
                 Some('\t') => column += self.take(1).len(),
@@ -188,7 +194,7 @@ impl<'a> Scanner<'a> {
                 Some('&' | '!') => {
                     // A key begins at its anchor or tag, so the column stays.
                     self.take(self.rest.find(char::is_whitespace).unwrap_or(self.rest.len()));
-                    self.blanks(true);
+                    self.blanks(true, true);
                 }
                 Some('|' | '>') => {
                     self.scalar_lines(true);
@@ -218,17 +224,35 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips blanks, and returns their width. Special spaces that begin an unquoted value stay part of it.
-    fn blanks(&mut self, has_key: bool) -> usize {
+    fn blanks(&mut self, has_key: bool, may_be_value: bool) -> usize {
         let blank = self.take(indentation(self.rest).len());
         if !blank.is_ascii() {
             let is_syntax = ends_token(self.rest) || self.rest.starts_with(['#', '[', '{', '"', '\'', '|', '>']);
             let is_item = !has_key && self.rest.strip_prefix('-').is_some_and(|rest| rest.starts_with(is_blank));
             let is_key = !has_key && self.rest[plain_scalar(self.rest).len()..].starts_with(':');
+            if may_be_value && !is_key && (is_syntax || is_item) && self.keep_in_value(blank) {
+                return leading_spaces(blank);
+            }
             if is_syntax || is_item || is_key || !blank.starts_with(' ') {
                 self.normalize(blank);
             }
         }
         width(blank)
+    }
+
+    /// Moves back to the first invisible character of `blank`, if it begins a value in a valid file. YAML writers put
+    /// no quotes around such a value, for example a no-break space that separates thousands.
+    fn keep_in_value(&mut self, blank: &str) -> bool {
+        let (before, value) = self.text.split_at(offset(self.text, blank) + leading_spaces(blank));
+        let keeps = before.ends_with(' ')
+            && !self.repaired.had_invisible
+            && *self.is_valid.get_or_insert_with(|| yaml::parse(self.text).is_ok());
+        if keeps && let Some(first) = value.chars().next() {
+            let warning = format!("the value begins with {}, so all of it is read as plain text", describe(first));
+            self.repaired.warnings.add(self.line_of(value), warning);
+            self.rest = value;
+        }
+        keeps
     }
 
     fn plain(&mut self, has_key: bool) -> Result<(), TreeError> {
@@ -251,7 +275,10 @@ impl<'a> Scanner<'a> {
 
     /// Skips the current line and the further lines of a scalar. Special spaces after the indentation are content.
     fn scalar_lines(&mut self, is_block: bool) {
-        let mut block_indent = None;
+        // A header such as `|2` states the indentation.
+        let mut header = self.rest.chars().take_while(|character| is_block && !character.is_whitespace());
+        let stated = header.find_map(|character| character.to_digit(10));
+        let mut block_indent = stated.map(|indent| self.parent.unwrap_or(0) + indent as usize);
         self.skip_line();
         while !self.rest.is_empty() && !is_document_marker(self.rest) {
             let (blank, spaces) = (indentation(self.rest), leading_spaces(self.rest));

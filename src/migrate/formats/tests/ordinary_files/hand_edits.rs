@@ -17,15 +17,18 @@ fn a_backslash_continues_a_value_unless_it_ends_a_windows_path() {
         "lines 1, 2: the backslash at the end is kept",
     );
     assert_reads(".env", "A=x\\\\\nB=1 # c\\\nC=2", &["A=x\\\\", "B=1", "C=2"], "");
-    assert_rejects(".env", "A=secret\\\nB=1\n", "line 1: column 9: the line ends with a backslash");
+    assert_rejects(".env", "A=first \\\nB=1\n", "line 1: column 9: the line ends with a backslash");
+    assert_reads(".env", "A=secret\\\nB=%TMP%\\\nc=1\n", &["A=secret\\", "B=%TMP%\\", "c=1"], "is kept");
+    assert_reads(".env", "A=YWJj\\\nZg==\nB=?a=1&\\\nb=2\n", &["A=YWJjZg==", "B=?a=1&b=2"], "continues");
     assert_reads("a.properties", "a=1,\\ \nb=2\n", &["a=1, ", "b=2"], "line 1: whitespace follows the backslash");
 }
 
 #[test]
 fn comments_of_other_languages_are_skipped_or_reported() {
-    for name in [".env", "a.properties"] {
-        assert_reads(name, ";PORT=80\n //HOST=old\nPORT=8080\n", &["PORT=8080"], "lines 1, 2: skipped as a comment");
-    }
+    assert_reads(".env", ";PORT=80\n //HOST=old\nPORT=8080\n", &["PORT=8080"], "lines 1, 2: skipped as a comment");
+    assert_reads("a.properties", "; a=1\n //old host\nb=2\n", &["b=2"], "lines 1, 2: skipped as a comment");
+    // As every release exports these keys.
+    assert_reads("a.properties", "//a=1\n;\\ b=2\n", &["//a=1", "; b=2"], "only # and ! begin a comment");
     assert_reads(".env", "REM A=1\nREM =2\n", &["REM=2"], "line 1: skipped");
     assert_rejects(".env", "--PORT=80\n", "only # begins a comment");
     assert_rejects("a.properties", "/*\na=1\n*/\n", "only # and ! begin a comment");
@@ -50,6 +53,7 @@ fn invisible_characters_around_unquoted_names_are_ignored_and_others_reported() 
         assert_rejects("a.yaml", with("db:\n  host:~h\n"), code);
     }
     assert_reads("a.csv", "\u{200b}key,value\na\u{200b},1\n", &["a=1"], "line 2: a zero-width space");
+    assert_reads(".env", "A=Room\u{a0}#1", &["A=Room\u{a0}#1"], "the # is kept");
     assert_reads(".env", "A=1\u{200b}", &["A=1\u{200b}"], "the value begins or ends with a zero-width space");
 }
 
@@ -59,6 +63,14 @@ fn special_spaces_in_yaml_values_are_kept() {
     let expected = ["a=~x:~1\n", "b=y ~z", "c=~1~000", "d=~-5", "e=Note:~"].map(with);
     let text = with("a: |\n  ~x:~1\nb: 'y\n  ~z'\nc: ~1~000\nd: ~-5\ne: Note:~\n");
     assert_reads("a.yaml", text, &expected.each_ref().map(String::as_str), "");
+    assert_reads(
+        "a.yaml",
+        with("a: ~\nb:\n- ~#1\n"),
+        &[&with("a=~"), &with("b/0=~#1")],
+        "lines 1, 3: the value begins",
+    );
+    assert_reads("a.yaml", with("a: ~\n  b: 1\n"), &["a/b=1"], "U+00A0");
+    assert_reads("a.yaml", with("a: |2\n   x\n  ~y\n"), &[&with("a= x\n~y\n")], "");
     assert_reads("a.yaml", with("a:\n~ -~|\n~ ~ x\n~ ~ ~ y\n~ -~z\n"), &["a/0=x\n  y\n", "a/1=z"], "U+00A0");
 }
 
@@ -105,7 +117,11 @@ fn a_wide_table_must_name_its_key_and_value_columns() {
             assert!(read(text, header).unwrap_err().contains("must be called 'key' and 'value'"), "{text}");
         }
     }
-    assert_eq!(listed(&read("Feld;Wert;Notiz\nport;80;x\n", Some(Header::Line(1))).unwrap()), ["port=80"]);
+    for names in
+        ["Feld;Wert;Notiz", "Feld;Wert;Intervall", "id;value;note", "id;text;note", "option;default;display name"]
+    {
+        assert_eq!(listed(&read(&format!("{names}\nport;80;x\n"), Some(Header::Line(1))).unwrap()), ["port=80"]);
+    }
     assert_rejects("a.jsonl", r#"{"id":1,"config_key":"a"}"#, "must be called key and value");
 }
 

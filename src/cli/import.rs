@@ -13,7 +13,7 @@ use serde_json::json;
 use super::connect::Global;
 use super::export::FormatName;
 use super::failure::note;
-use super::prompt::password;
+use super::prompt::optional_password;
 use super::run_server::signal;
 use super::{Failure, fields, secret_file};
 use crate::client::Client;
@@ -256,7 +256,8 @@ impl SourceArgs {
         };
         let tls = tls.transpose().map_err(|error| Failure::usage(error.to_string()))?;
         let user = self.source_user.as_ref().map(|user| {
-            let password = password(&format!("etcd password for {user}: "))?;
+            // An etcd without authentication needs no password.
+            let password = optional_password(&format!("etcd password for {user}: "))?.unwrap_or_default();
             Ok::<_, Failure>((user.clone(), password))
         });
         Ok(SourceOptions { url: url.to_owned(), tls, user: user.transpose()?, prefix: self.prefix() })

@@ -6,16 +6,19 @@ use super::Failure;
 
 /// Asks for a password at a terminal, and otherwise reads the first line of standard input.
 pub(super) fn password(question: &str) -> Result<String, Failure> {
+    optional_password(question)?
+        .ok_or_else(|| Failure::usage("standard input is empty; give the password in its first line"))
+}
+
+/// Like [`password`]; `None` if standard input is empty.
+pub(super) fn optional_password(question: &str) -> Result<Option<String>, Failure> {
     let unreadable = |error: io::Error| Failure::usage(format!("can't read the password: {error}"));
     if io::stdin().is_terminal() {
-        return rpassword::prompt_password(question).map_err(unreadable);
+        return rpassword::prompt_password(question).map(Some).map_err(unreadable);
     }
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
-    match line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}') {
-        "" if line.is_empty() => Err(Failure::usage("standard input is empty; give the password in its first line")),
-        password => Ok(password.to_owned()),
-    }
+    Ok((!line.is_empty()).then(|| line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned()))
 }
 
 /// Prints `explanation` and asks for confirmation. Uses standard error, because a script may read standard output.

@@ -293,10 +293,10 @@ impl Client {
                     self.inner.retry_writes.store(false, Ordering::Relaxed);
                 }
                 Err(CallError { error: Error::Refused(_), reason: Some(Reason::StoredResponseTooLarge) }) => {}
-                done => return done.map_err(|failed| failed.error),
+                done => return done.map_err(|failed| self.explain_empty_secret(call, failed.error)),
             }
         }
-        self.retry_loop(call, collect).await.map_err(|failed| failed.error)
+        self.retry_loop(call, collect).await.map_err(|failed| self.explain_empty_secret(call, failed.error))
     }
 
     async fn retry_loop(&self, call: &Call, collect: bool) -> Result<RawResponse, CallError> {

@@ -20,6 +20,7 @@ use crate::clock::{self, Instant};
 use crate::codec::secret;
 use crate::host;
 use crate::types::UserName;
+use crate::wire::Code;
 
 /// How long the content of the file is used before a call reads it again.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,6 +105,20 @@ impl Credentials {
         if self.is_renewable && clock::now() >= read_at + REREAD_INTERVAL { self.reread().await } else { header }
     }
 
+    /// The message for an empty secret; `None` if the secret in use is not empty.
+    fn empty_message(&self) -> Option<String> {
+        let is_empty = self.source.header("").ok()? == self.cached.lock().0;
+        is_empty.then(|| match &self.source {
+            CredentialSource::Token(_) => "the token or its file is empty; give a valid token".to_owned(),
+            CredentialSource::TokenFile(path) => {
+                format!("{}: the file is empty; write the token into it", path.display())
+            }
+            CredentialSource::PasswordFile(_, path) => {
+                format!("{}: the file is empty, or its first line is; write the password there", path.display())
+            }
+        })
+    }
+
     pub(super) fn mark_accepted(&self) {
         self.was_accepted.store(true, Ordering::Relaxed);
     }
@@ -131,7 +146,7 @@ impl Credentials {
         self.cached.lock().1 = clock::now();
         let source = self.source.clone();
         let reading = host::blocking(move || {
-            let secret = source.secret().ok()?;
+            let secret = source.secret().ok().filter(|secret| !secret.is_empty())?;
             source.header(&secret).ok()
         });
         if let Ok(Ok(Some(header))) = tokio::time::timeout(POLL_INTERVAL, reading).await {
@@ -149,6 +164,21 @@ impl Client {
             return None;
         }
         Some(credentials.current().await)
+    }
+
+    /// Names an empty secret as the cause of a rejection. It is no error before that, because a cluster without
+    /// authentication accepts it.
+    pub(super) fn explain_empty_secret(&self, call: &Call, mut error: Error) -> Error {
+        if let Error::Refused(problem) = &mut error
+            && let Some(message) = self.inner.credentials.as_ref().and_then(Credentials::empty_message)
+        {
+            if problem.code == Code::BadRequest && problem.detail.contains("the header authorization must be") {
+                problem.detail = message;
+            } else if problem.code == Code::Unauthenticated && call.target != SIGN_IN {
+                problem.detail = format!("{}; {message}", problem.detail);
+            }
+        }
+        error
     }
 
     /// The header for another attempt of a call that got 401 and must end at `end`, if there are new credentials.

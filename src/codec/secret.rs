@@ -22,34 +22,21 @@ pub(crate) enum SecretError {
     Text(#[from] TextError),
     #[error("it has more than {FILE_BYTES_MAX} bytes; it must hold only the secret")]
     TooLarge,
-    #[error("the file is empty; write the token, password or secret into it")]
-    Empty,
-    #[error("the first line is empty; put the password in the first line")]
-    EmptyFirstLine,
 }
 
-/// The secret in a file.
+/// The secret in a file. It may be empty, because a server without authentication needs none.
 pub(crate) fn read(path: &Path) -> Result<String, SecretError> {
-    non_empty(unquote(&read_with_quotes(path)?))
+    Ok(unquote(&read_with_quotes(path)?).to_owned())
 }
 
 /// The secret with its quotes, if it has any. Peers that run an earlier release may still expect this form.
 pub(crate) fn read_with_quotes(path: &Path) -> Result<String, SecretError> {
-    non_empty(read_text(path)?.trim())
-}
-
-fn non_empty(secret: &str) -> Result<String, SecretError> {
-    if secret.chars().all(is_blank) { Err(SecretError::Empty) } else { Ok(secret.to_owned()) }
+    Ok(read_text(path)?.trim().to_owned())
 }
 
 /// A user's password: the first line, unchanged. That is how a password is set from standard input.
 pub(crate) fn read_password(path: &Path) -> Result<String, SecretError> {
-    let text = read_text(path)?;
-    match text.lines().next().unwrap_or_default().trim_end_matches('\r') {
-        "" if text.trim().is_empty() => Err(SecretError::Empty),
-        "" => Err(SecretError::EmptyFirstLine),
-        password => Ok(password.to_owned()),
-    }
+    Ok(read_text(path)?.lines().next().unwrap_or_default().trim_end_matches('\r').to_owned())
 }
 
 fn read_text(path: &Path) -> Result<String, SecretError> {
@@ -89,16 +76,16 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_is_refused() {
+    fn a_blank_file_holds_an_empty_secret() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for bytes in [&b""[..], b"\n", b"\xEF\xBB\xBF\r\n", b"\xFF\xFE\r\0\n\0"] {
             std::fs::write(&file, bytes).unwrap();
             for reader in [read, read_with_quotes, read_password] {
-                assert!(matches!(reader(file.path()), Err(SecretError::Empty)), "{bytes:?}");
+                assert_eq!(reader(file.path()).unwrap(), "", "{bytes:?}");
             }
         }
         std::fs::write(&file, "\n\u{200b}s3cret\n").unwrap();
-        assert!(matches!(read_password(file.path()), Err(SecretError::EmptyFirstLine)));
+        assert_eq!(read_password(file.path()).unwrap(), "");
         assert_eq!(read(file.path()).unwrap(), "s3cret");
     }
 

@@ -29,8 +29,9 @@ impl SetupSecret {
         let is_valid = |text: &str| CHARS.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_valid(unquoted) && !is_valid(&secret) {
             let (least, most) = CHARS.into_inner();
+            let cause = if unquoted.is_empty() { "the file is empty; " } else { "" };
             return Err(wrong(format!(
-                "it must be one word of {least} to {most} characters, as from 'openssl rand -hex 32'"
+                "{cause}it must be one word of {least} to {most} characters, as from 'openssl rand -hex 32'"
             )));
         }
         Ok(Self([Sha256::digest(unquoted).into(), Sha256::digest(&secret).into()]))

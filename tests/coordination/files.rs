@@ -116,17 +116,22 @@ async fn the_options_choose_a_spring_profile_or_a_document() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_credentials_are_reported_as_empty() {
+async fn empty_credentials_are_reported_once_they_are_needed() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("secret"), "\n").unwrap();
-    for (command, message) in [
-        ("list k --token-file secret", "secret: the file is empty"),
-        ("list k --login ada --password-file secret", "secret: the file is empty"),
-        ("list k --cacert secret", "the file is empty"),
-        ("auth sign-in ada", "standard input is empty"),
+    for command in ["list k --login ada --password-file secret", "auth enable --token-file secret"] {
+        let (code, _, stderr) = run_cli(&node.url, folder.path(), &Vec::from_iter(command.split(' '))).await;
+        assert_eq!(code, Some(0), "{command}: {stderr}");
+    }
+    for (command, exit, message) in [
+        ("list k --token-file secret", 1, "secret: the file is empty"),
+        ("put k v --token-file secret", 1, "secret: the file is empty"),
+        ("list k --login ada --password-file secret", 1, "secret: the file is empty"),
+        ("list k --cacert secret", 2, "the file is empty"),
+        ("auth sign-in ada", 2, "standard input is empty"),
     ] {
         let (code, _, stderr) = run_cli(&node.url, folder.path(), &Vec::from_iter(command.split(' '))).await;
-        assert!(code == Some(2) && stderr.contains(message), "{command}: {code:?} {stderr}");
+        assert!(code == Some(exit) && stderr.contains(message), "{command}: {code:?} {stderr}");
     }
 }
 

@@ -56,7 +56,9 @@ impl Webhook {
     /// Rereads the token file, to pick up a renewed token. Keeps the previous token if the file is missing or empty.
     async fn reread_token(&mut self) {
         let Some(source) = self.token_source.clone() else { return };
-        if let Ok(Ok(Some(token))) = host::blocking(move || source.0.sink_token(&source.1)).await {
+        if let Ok(Ok(Some(token))) = host::blocking(move || source.0.sink_token(&source.1)).await
+            && !token.is_empty()
+        {
             self.token = Some(token);
         }
     }

@@ -75,6 +75,7 @@ struct Totals {
     counts: BTreeMap<String, u64>,
     named: BTreeMap<String, Vec<String>>,
     is_atomic: bool,
+    is_approximate: bool,
     revision: u64,
 }
 
@@ -89,6 +90,7 @@ impl Totals {
             named.extend((named.len() < NAMED_KEYS).then(|| readable(&key)));
         }
         (self.is_atomic, self.revision) = (page.atomic, page.revision);
+        self.is_approximate |= page.approximate;
         page.next_cursor
     }
 
@@ -98,6 +100,11 @@ impl Totals {
 
     fn writes(&self) -> u64 {
         ACTIONS[..3].iter().map(|action| self.count(action)).sum()
+    }
+
+    /// The keys that are left out because of their lease or a mirror.
+    fn skipped(&self) -> u64 {
+        self.count("lease_ended") + self.count("mirrored")
     }
 
     /// The first keys of an action; `None` if it has none.
@@ -147,6 +154,12 @@ fn too_old(query: &UndoQuery) -> Failure {
     ))
 }
 
+fn note_no_difference(query: &UndoQuery) {
+    let (kind, name, revision) = (query.keys.0, readable(&query.keys.1), query.to_revision.unwrap_or(0));
+    let advice = if kind == "key" { "; for the keys under a prefix, give --prefix" } else { "" };
+    note(&format!("nothing to put back: the {kind} '{name}' is the same as at revision {revision}{advice}"));
+}
+
 /// Reads the whole preview, and pins `query` to its revisions.
 async fn preview(
     client: &Client,
@@ -173,6 +186,9 @@ async fn preview(
         cursor = totals.add(page);
         if cursor.is_none() {
             totals.note_skipped();
+            if totals.counts.is_empty() {
+                note_no_difference(query);
+            }
             return Ok(totals);
         }
     }
@@ -226,6 +242,13 @@ async fn write_all(client: &Client, query: &UndoQuery, planned: u64) -> Result<T
             Err(error) => break Failure::from(error).with(&resume),
         }
     };
+    // The node's message is about one batch, and earlier batches stay written.
+    let failure = match failure {
+        Failure::Line(exit, text) => {
+            Failure::Line(exit, text.replace("nothing was changed", "this batch was not written"))
+        }
+        Failure::PipeClosed => Failure::PipeClosed,
+    };
     Err(failure.with(&format!("{} of {planned} keys are confirmed as written", totals.writes())))
 }
 
@@ -249,7 +272,15 @@ impl Undo {
             return dry_run(global, &client, query).await;
         }
         let mut totals = preview(&client, &mut query, true, |_| Ok(())).await?;
+        let skipped_in_preview = totals.skipped();
         if totals.writes() > 0 {
+            if self.yes && totals.is_approximate {
+                return Err(Failure::refused(format!(
+                    "this undo could also revert changes from before --to-time, so nothing was changed; check it with \
+                     --dry-run, and confirm it with {} instead of --to-time",
+                    pinned_options(&query)
+                )));
+            }
             if !totals.is_atomic {
                 note(&format!(
                     "this undo may need several transactions, so clients can see a partly restored prefix. If it is \
@@ -266,10 +297,18 @@ impl Undo {
             totals = write_all(&client, &query, totals.writes()).await?;
         }
         fields::print(global, totals.fields(&query))?;
-        totals.names("conflict").map_or(Ok(()), |keys| {
-            Err(Failure::refused(format!(
+        let has_new_skips = totals.skipped() > skipped_in_preview;
+        if has_new_skips {
+            totals.note_skipped();
+        }
+        match totals.names("conflict") {
+            Some(keys) => Err(Failure::refused(format!(
                 "these keys changed after the preview, and were not put back: {keys}; a new preview includes them"
-            )))
-        })
+            ))),
+            None if has_new_skips => Err(Failure::refused(
+                "some keys were not put back, because their lease ended or a mirror was added after the preview",
+            )),
+            None => Ok(()),
+        }
     }
 }

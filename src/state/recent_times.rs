@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::timeline::TimeBounds;
+use super::timeline::{TimeBounds, Timeline};
 use crate::types::{Revision, WallTime};
 
 /// How many seconds with a write are kept: at least nine hours, in 1 MiB.
@@ -18,28 +18,42 @@ struct Second {
     last: (Revision, WallTime),
 }
 
-/// The most recent seconds with a write, oldest first.
+/// What this replica knows about times, in addition to the timeline.
 #[derive(Debug, Default)]
-pub(super) struct RecentTimes(VecDeque<Second>);
+pub(super) struct RecentTimes {
+    /// The newest revision when the replica was opened, and its latest time. The timeline loses that time with the next
+    /// write, which can be days later.
+    opened: Option<(Revision, WallTime)>,
+    /// The most recent seconds with a write, oldest first.
+    seconds: VecDeque<Second>,
+}
 
 impl RecentTimes {
+    /// The index of a replica that is opened at the revision `newest`.
+    pub(super) fn new(timeline: &Timeline, newest: Revision) -> Self {
+        Self { opened: timeline.bounds_of(newest, newest).latest.map(|at| (newest, at)), seconds: VecDeque::new() }
+    }
+
     /// Records the time of the next revision. A clock that was set back counts as stopped.
     pub(super) fn note(&mut self, revision: Revision, at: WallTime) {
-        if let Some(second) = self.0.back_mut().filter(|second| at.get() / 1_000 <= second.last.1.get() / 1_000) {
+        if let Some(second) = self.seconds.back_mut().filter(|second| at.get() / 1_000 <= second.last.1.get() / 1_000) {
             second.last = (revision, at.max(second.last.1));
             return;
         }
-        if self.0.len() == SECONDS_MAX {
-            self.0.pop_front();
+        if self.seconds.len() == SECONDS_MAX {
+            self.seconds.pop_front();
         }
-        self.0.push_back(Second { first: (revision, at), last: (revision, at) });
+        self.seconds.push_back(Second { first: (revision, at), last: (revision, at) });
     }
 
     /// Narrows the timeline's bounds of a revision.
-    pub(super) fn refine(&self, revision: Revision, coarse: TimeBounds) -> TimeBounds {
+    pub(super) fn refine(&self, revision: Revision, mut coarse: TimeBounds) -> TimeBounds {
+        if let Some((_, at)) = self.opened.filter(|(newest, _)| revision <= *newest) {
+            coarse.latest = coarse.latest.min(Some(at));
+        }
         let between = |earliest, latest| TimeBounds { earliest: Some(earliest), latest: Some(latest) };
-        let index = self.0.partition_point(|second| second.last.0 < revision);
-        match self.0.get(index).copied() {
+        let index = self.seconds.partition_point(|second| second.last.0 < revision);
+        match self.seconds.get(index).copied() {
             None => coarse,
             Some(Second { first, .. }) if revision == first.0 => between(first.1, first.1),
             Some(Second { last, .. }) if revision == last.0 => between(last.1, last.1),
@@ -54,6 +68,21 @@ impl RecentTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_after_a_restart_does_not_widen_the_times_of_earlier_revisions() {
+        let mut timeline = Timeline::default();
+        for revision in 1..=3 {
+            timeline.note(WallTime::new(revision * 1_000), Revision::new(revision), 1);
+        }
+        let mut times = RecentTimes::new(&timeline, Revision::new(3));
+        let (newest, now) = (Revision::new(4), WallTime::new(900_000));
+        timeline.note(now, newest, 1);
+        times.note(newest, now);
+        let latest =
+            |revision: Revision| times.refine(revision, timeline.bounds_of(revision, newest)).latest.unwrap().get();
+        assert_eq!([1, 2, 3, 4].map(Revision::new).map(latest), [1_000, 3_000, 3_000, 900_000]);
+    }
 
     #[test]
     fn times_are_known_to_the_second_and_never_go_back() {

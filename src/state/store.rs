@@ -104,7 +104,7 @@ impl Store {
             signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
             removal: Mutex::new(()),
-            recent_times: Mutex::default(),
+            recent_times: Mutex::new(RecentTimes::new(&applied.timeline, applied.revision)),
             copied_bytes: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),

@@ -47,7 +47,7 @@ pub(crate) enum UndoAction {
     Delete,
     /// It changed after the preview, and equals the target now.
     AlreadyRestored,
-    /// It changed after the preview in another way.
+    /// It changed after the preview in another way, or the replacement of its lease can't be used.
     Conflict,
     Claim,
     LeaseEnded,
@@ -126,8 +126,12 @@ impl Planner<'_> {
         // Every batch derives the same id, so the keys of one lease still expire together.
         let source = [&id.get().to_le_bytes()[..], self.undo.principal.user().unwrap_or_default().as_bytes()].concat();
         let new = LeaseId::new(xxh3_64_with_seed(&source, self.undo.preview.get()) % JSON_INTEGER_MAX + 1);
-        let exists = self.granted.contains(&new) || self.view.lease(new)?.is_some();
-        Ok(Ok((new, (!exists).then_some(ttl_ms))))
+        let Some(existing) = self.view.lease(new)? else {
+            return Ok(Ok((new, (!self.granted.contains(&new)).then_some(ttl_ms))));
+        };
+        // Any user can grant a lease with this id, and would then decide when the keys expire.
+        let is_own = existing.owner.is_none() || existing.owner.as_deref() == self.undo.principal.user();
+        Ok(if is_own && !existing.is_ending() { Ok((new, None)) } else { Err(UndoAction::Conflict) })
     }
 
     /// What to do with a key; `None` if it is the same at the target and in the preview.

@@ -89,7 +89,7 @@ pub(crate) struct RevisionWriter {
 pub(crate) struct UndoReply {
     /// The revision that the keys go back to.
     pub(crate) to_revision: u64,
-    /// Whether later revisions than `to_revision` may also precede the requested time.
+    /// Whether later revisions than `to_revision` may precede the requested time by a second or more.
     pub(crate) approximate: bool,
     /// Keys that changed after this revision are not written.
     pub(crate) preview_revision: u64,

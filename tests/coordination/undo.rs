@@ -170,7 +170,8 @@ async fn an_undo_of_large_binary_data_resumes_after_a_quota_and_stops_at_compact
     delete(&http, "p/").await;
     quota(5).await;
     let pinned = "--to-revision 2 --preview-revision 3";
-    cli_failure(&http, "undo --prefix p/ --before 3 --yes", 1, &["quota", "1 of 2 keys are confirmed", pinned]);
+    let texts = ["quota", "this batch was not written", "1 of 2 keys are confirmed", pinned];
+    cli_failure(&http, "undo --prefix p/ --before 3 --yes", 1, &texts);
     quota(9).await;
     let done = cli_json(&http, &format!("undo --prefix p/ {pinned} --yes"));
     assert_eq!(json!([done["create"], done["already_restored"]]), json!([1, 1]));
@@ -213,6 +214,7 @@ async fn malformed_requests_for_changes_and_undo_change_nothing() {
     cli_failure(&http, "undo k --before 1", 2, &["--yes"]);
     cli_failure(&http, "undo k --to-time 2001-01-01T00:00:00Z --yes", 1, &["does not reach back"]);
     assert_eq!(cli_json(&http, "undo k --to-time 0s --yes")["to_revision"], 1);
+    assert!(cli_output(&http, "undo p/ --before 1 --yes").contains("give --prefix"));
     assert_eq!(http.revision().await, 1);
 }
 
@@ -226,4 +228,50 @@ async fn a_batch_with_an_unknown_outcome_is_repeated_and_never_reported_as_rejec
     let node =
         Server::script([page(), Reaction::HangUp, fake::problem(410, "revision_compacted", false, "not_applied")]);
     cli_failure(&Http::new(&node.url), line, 3, &["not known", "--preview-revision 2"]);
+}
+
+/// The only page of an undo of one key.
+fn undo_page(action: &str, is_approximate: bool) -> Reaction {
+    let page = json!({ "to_revision": 1, "approximate": is_approximate, "preview_revision": 2, "revision": 2,
+        "atomic": true, "counts": { action: 1 }, "items": [{ "action": action, "key": "k" }], "next_cursor": null });
+    fake::json(200, &page.to_string())
+}
+
+#[tokio::test]
+async fn an_undo_to_an_approximate_time_is_not_written_unseen() {
+    let node = Server::script([undo_page("delete", true)]);
+    let texts = ["nothing was changed", "--to-revision 1 --preview-revision 2"];
+    cli_failure(&Http::new(&node.url), "undo k --to-time 10m --yes", 1, &texts);
+}
+
+#[tokio::test]
+async fn an_undo_reports_a_lease_that_ended_after_its_preview() {
+    let node = Server::script([undo_page("create", false), undo_page("lease_ended", false)]);
+    cli_failure(&Http::new(&node.url), "undo k --before 2 --yes", 1, &["not put back", "--lease-ttl"]);
+}
+
+#[tokio::test]
+async fn the_parts_of_a_large_lease_are_one_mass_delete() {
+    let (_node, http) = start().await;
+    send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
+    fill(&http, "p/", 10_100, 1).await;
+    send(&http, "DELETE", "/v1/leases/1", "").await;
+    assert_eq!(column(&get(&http, "/v1/changes?view=summary").await["events"], "deletes"), json!([10_100]));
+}
+
+#[tokio::test]
+async fn an_undo_attaches_no_key_to_a_replacement_lease_of_another_user() {
+    let (_node, http, root) = node_with_auth().await;
+    let call = async |method: &str, path: &str| ask(&http, &root, method, path, Value::Null).await.1;
+    let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "ada/" }])).await;
+    ask(&http, &root, "POST", "/v1/leases", json!({ "id": 1, "ttl_seconds": 600 })).await;
+    let puts = ["p/a", "p/b"].map(|key| json!({ "put": { "key": key, "value": "", "lease": 1 } }));
+    ask(&http, &root, "POST", "/v1/txn", json!({ "success": puts })).await;
+    call("DELETE", "/v1/leases/1").await;
+    let undo = "/v1/undo?to_revision=1&preview_revision=2&lease_ttl=1h";
+    call("POST", &format!("{undo}&key=p/a")).await;
+    let id = call("GET", "/v1/kv?prefix=p/").await["items"][0]["lease"].as_u64().unwrap();
+    call("DELETE", &format!("/v1/leases/{id}")).await;
+    ask(&http, &ada, "POST", "/v1/leases", json!({ "id": id, "ttl_seconds": 600 })).await;
+    assert_eq!(call("POST", &format!("{undo}&key=p/b")).await["counts"], json!({ "conflict": 1 }));
 }

@@ -16,6 +16,9 @@ const MASS_DELETE_KEYS: u64 = 10;
 const PART_KEYS: u64 = 1_000;
 const PART_GAP_MS: u64 = 5_000;
 
+/// The keys of a large lease are deleted in parts of exactly this size.
+const LEASE_PART_KEYS: u64 = 250;
+
 /// Small deletes form a burst while they are at most `BURST_GAP_MS` apart. The burst is a mass delete if it takes at
 /// most `BURST_MS_PER_KEY` for each key.
 const BURST_GAP_MS: u64 = 1_500;
@@ -106,7 +109,11 @@ impl<'a> EventCollector<'a> {
     pub(super) fn finish(mut self) -> (Vec<ChangeEvent>, Vec<ChangePeriod>, OpenDeletes) {
         self.close_current();
         let open = std::mem::take(&mut self.open);
-        open.iter().flatten().for_each(|group| self.report_if_mass_delete(group));
+        for (group, is_large) in open.iter().zip([false, true]) {
+            if let Some(group) = group {
+                self.report_if_mass_delete(group, is_large);
+            }
+        }
         self.events.sort_by_key(|event| Reverse(event.revision));
         (self.events, self.periods, open)
     }
@@ -132,23 +139,23 @@ impl<'a> EventCollector<'a> {
         if let Some(mut newer) = self.open[usize::from(is_large)].take() {
             let [from, to] = [group.last, newer.first].map(|revision| shown_time(self.view, revision).unwrap_or(0));
             let gap_ms = to.saturating_sub(from);
-            let continues =
-                if is_large { group.deletes >= PART_KEYS && gap_ms <= PART_GAP_MS } else { gap_ms <= BURST_GAP_MS };
+            let is_part = group.deletes >= PART_KEYS || group.deletes == LEASE_PART_KEYS;
+            let continues = if is_large { is_part && gap_ms <= PART_GAP_MS } else { gap_ms <= BURST_GAP_MS };
             if continues {
                 newer.add(group);
                 group = newer;
             } else {
-                self.report_if_mass_delete(&newer);
+                self.report_if_mass_delete(&newer, is_large);
             }
         }
         self.open[usize::from(is_large)] = Some(group);
     }
 
-    fn report_if_mass_delete(&mut self, group: &Group) {
+    fn report_if_mass_delete(&mut self, group: &Group, is_large: bool) {
         // Assume the longest duration, so that coarse times do not turn a trickle into a burst.
         let end = self.view.time_of(group.last).latest.map_or(u64::MAX, WallTime::get);
         let duration_ms = end.saturating_sub(shown_time(self.view, group.first).unwrap_or(0));
-        let is_sudden = group.first == group.last || duration_ms / BURST_MS_PER_KEY <= group.deletes;
+        let is_sudden = is_large || duration_ms / BURST_MS_PER_KEY <= group.deletes;
         if group.deletes >= PART_KEYS || group.deletes >= MASS_DELETE_KEYS && is_sudden {
             self.report(group);
         }

@@ -37,7 +37,7 @@ pub(crate) struct UndoRequest {
 pub(crate) struct UndoResult {
     pub(crate) page: UndoPage,
     pub(crate) target: Revision,
-    /// Whether later revisions than `target` may also precede the requested time.
+    /// Whether later revisions than `target` may precede the requested time by a second or more.
     pub(crate) is_approximate: bool,
     pub(crate) preview: Revision,
     /// The revision of the store afterwards.
@@ -59,7 +59,9 @@ fn resolve(view: &StateView, target: UndoTarget) -> Result<(Revision, bool), Ser
     if requested == Revision::ZERO {
         return Err(ReadError::Compacted { requested, oldest: oldest.max(requested.next()) }.into());
     }
-    Ok((requested, view.revision_possibly_at(time) > requested))
+    // Times are known to the second at best, so a busy store always has later revisions within that second.
+    let second_before = WallTime::new(time.get().saturating_sub(1_000));
+    Ok((requested, view.revision_possibly_at(second_before) > requested))
 }
 
 impl KeyService {

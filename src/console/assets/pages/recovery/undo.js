@@ -119,7 +119,7 @@ class UndoDialog {
         `This undoes every change here after revision ${to_revision}. A key that changes after this preview is left alone. `,
         atomic ? "It is one transaction." : "It may take several transactions, so clients can see it partly done.",
       ),
-      approximate && notice("warn", "", "Later revisions may also precede this time. Pick a revision to be exact."),
+      approximate && notice("warn", "", "This may also undo changes from before that time. Pick a revision instead."),
       !mayWrite && notice("warn", "", "You do not have the write permission on all of these keys."),
       actionGroups(this.#planned, this.#query, signal),
       fullList(this.#planned, this.#query, signal),

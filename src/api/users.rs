@@ -33,11 +33,21 @@ fn name<'a>(call: &'a Call, folder: &str) -> &'a str {
     call.head.uri.path().strip_prefix(folder).unwrap_or_default()
 }
 
-/// The user name in the path, percent-decoded.
 fn user_name(call: &Call) -> Result<String, Invalid> {
-    let decoded = path::decode(name(call, USERS).as_bytes(), false).ok();
+    decoded_name(call, USERS, "user")
+}
+
+fn role_name(call: &Call) -> Result<String, Invalid> {
+    decoded_name(call, ROLES, "role")
+}
+
+/// The name in the path, percent-decoded.
+fn decoded_name(call: &Call, folder: &str, kind: &str) -> Result<String, Invalid> {
+    let decoded = path::decode(name(call, folder).as_bytes(), false).ok();
     let name = decoded.and_then(|bytes| String::from_utf8(bytes.into_owned()).ok());
-    name.ok_or_else(|| Invalid::request("the user name in the path must be percent-encoded UTF-8; write % as %25"))
+    name.ok_or_else(|| {
+        Invalid::request(format!("the {kind} name in the path must be percent-encoded UTF-8; write % as %25"))
+    })
 }
 
 /// A response with a new token, which caches must not store.
@@ -261,7 +271,7 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
 
 /// Get a role
 #[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the role name"),
+    ("name" = String, Path, description = "the role name, percent-encoded"),
 ), responses(
     (status = 200, description = "the current state on this node", body = RoleDetails),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -270,7 +280,7 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
 ))]
 pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = name(call, ROLES);
+    let name: &str = &role_name(call)?;
     json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.role(call.request(api, name)?).await?))
 }
 
@@ -294,7 +304,8 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
     let buffered = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
     let rights: RoleRights =
         body::object(&buffered.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
-    let (name, grants) = (name(call, ROLES), rights.into_grants());
+    let name: &str = &role_name(call)?;
+    let grants = rights.into_grants();
     json(
         StatusCode::OK,
         &RoleDetails::new(name, &api.service().users.set_role(call.request(api, (name, grants))?).await?),
@@ -306,7 +317,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
 /// The change is atomic, and keeps the permissions that it does not name. Concurrent changes therefore never overwrite
 /// each other. Requires format level 10.
 #[utoipa::path(patch, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the role name"),
+    ("name" = String, Path, description = "the role name, percent-encoded"),
 ), request_body(content = RolePatch), responses(
     BodyErrorResponses,
     (status = 200, description = "the state after the change", body = RoleDetails),
@@ -324,14 +335,14 @@ pub(super) async fn patch_role(api: &Api, call: &Call, body: Body) -> Result<Res
     let buffered = body::read_audited(api, call, body, 2 * ROLE_BYTES_MAX).await?;
     let RolePatch { grant, revoke, create } =
         body::object(&buffered.bytes, r#"{"grant": {"rights": [{"right": "read", "prefix": "config/"}]}}"#)?;
-    let name = name(call, ROLES);
+    let name: &str = &role_name(call)?;
     let patch = AccessPatch { name, create, grant: grant.into_grants(), revoke: revoke.into_grants() };
     json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.patch_role(call.request(api, patch)?).await?))
 }
 
 /// Delete a role and remove it from its users
 #[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the role name"),
+    ("name" = String, Path, description = "the role name, percent-encoded"),
 ), responses(
     (status = 200, description = "deleted; its last state", body = RoleDetails),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -341,7 +352,7 @@ pub(super) async fn patch_role(api: &Api, call: &Call, body: Body) -> Result<Res
 ))]
 pub(super) async fn delete_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = name(call, ROLES);
+    let name: &str = &role_name(call)?;
     json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.remove_role(call.request(api, name)?).await?))
 }
 

@@ -93,6 +93,17 @@ def the_editor_highlights_and_warns_before_it_saves_broken_text(console: Console
 
 
 @scenario()
+def yaml_is_recognized_whatever_its_first_key_is(console: Console) -> None:
+    for name in ["log level", "aws:region", '"*.example.com"', ":verbose", "port "]:
+        console.lab.put("syntax/first", f"{name}: 1\nb: 2\n")
+        page = open_key(console, "syntax/first")
+        edit(page, f"{name}: 1\nb: [2\n")
+        expect_warning(page, "valid YAML before")
+        button(page, "Cancel").click()
+        save(page, "Discard")
+
+
+@scenario()
 def a_new_key_is_checked_by_its_name_and_other_text_is_saved_without_a_warning(console: Console) -> None:
     for name, warning in [("new.yml", "Save invalid YAML?"), ("new.json", "Save invalid JSON?")]:
         page = console.open(f"#/keys?new=syntax/{name}")

@@ -17,6 +17,7 @@ import { visible } from "./value-view.js";
 /** The limit of `POST /v1/syntax/yaml`. */
 const YAML_BYTES_MAX = 512 * 1024;
 const SAMPLE_BYTES = 64 * 1024;
+const SAMPLE_LINES = 20;
 const EXCERPT_CHARS_MAX = 200;
 
 /**
@@ -41,12 +42,26 @@ export function guessSyntax(bytes) {
 }
 
 /**
- * @param {Uint8Array} stored
+ * Whether the first lines form a YAML mapping with any keys, such as `log level` or `aws:region`.
+ * @param {Uint8Array} bytes
+ */
+function isMapping(bytes) {
+  const text = new TextDecoder().decode(bytes.subarray(0, SAMPLE_BYTES));
+  const lines = text.split("\n").filter((line) => !/^\s*(#|$)/.test(line)).slice(0, SAMPLE_LINES);
+  const isEntry = (/** @type {string} */ line) => /^[^\s[{<=][^=]*:(\s|$)/.test(line);
+  // One such line is as likely to be a sentence.
+  return lines.length > 1 && isEntry(lines[0]) && lines.every((line) => /^[\s-]/.test(line) || isEntry(line));
+}
+
+/**
+ * @param {Uint8Array} bytes
+ * @param {boolean} isStored A stored value allows a wider guess, because it can be parsed to confirm the guess.
  * @returns {Syntax | null}
  */
-export function syntaxOfValue(stored) {
-  const format = detectFormat(stored);
-  return format === "hex" ? null : format === "text" ? guessSyntax(stored) : format;
+export function syntaxOfValue(bytes, isStored = true) {
+  const format = detectFormat(bytes);
+  if (format !== "text") return format === "hex" ? null : format;
+  return guessSyntax(bytes) ?? (isStored && isMapping(bytes) ? "yaml" : null);
 }
 
 /**
@@ -79,7 +94,7 @@ async function parseError(syntax, bytes, signal) {
  */
 export async function confirmSyntax(key, stored, draft, signal) {
   const named = syntaxOfName(key);
-  const syntax = named ?? syntaxOfValue(stored.length > 0 ? stored : draft);
+  const syntax = named ?? (stored.length > 0 ? syntaxOfValue(stored) : syntaxOfValue(draft, false));
   if (!syntax || equal(stored, draft)) return true;
   const name = syntax.toUpperCase();
   /** @type {(title: string, body: import("../../lib/dom.js").Child) => Promise<boolean> | false} */

@@ -189,6 +189,16 @@ def large_integers_byte_keys_and_permissions_are_exact(console: Console) -> None
     assert run("session", "m.readablePrefixes().map((prefix) => new TextDecoder().decode(prefix))") == ["a/"]
 
 
+@scenario()
+def the_header_shows_the_whole_verdict_at_tablet_widths(console: Console) -> None:
+    page = console.open("#/leases", token=console.lab.user("a.long.user.name@corp.example", "read:"))
+    fits = "(label) => (label.textContent = '2 members down', label.scrollWidth <= label.clientWidth)"
+    for width in [721, 744, 781, 861, 1180, 1241]:
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.locator(".health > :last-child").evaluate(fits), width
+        console.check_width()
+
+
 @view(member_down=False)
 def sign_in_form(console: Console) -> None:
     expect(console.open(signed_in=False).get_by_label("User name")).to_be_focused()

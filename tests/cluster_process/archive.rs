@@ -42,12 +42,16 @@ impl Archived {
     }
 
     async fn start_as(more: &str, settings: &Settings) -> Self {
+        Self::start_with("", more, settings).await
+    }
+
+    async fn start_with(top_level: &str, more: &str, settings: &Settings) -> Self {
         let mut cluster = Cluster::prepare(settings).await;
         let folder = cluster.dir.path().join("off site");
         std::fs::create_dir(&folder).unwrap();
         let config = cluster.dir.path().join("quorate.toml");
         let url = format!("file://{}", folder.display()).replace(' ', "%20");
-        std::fs::write(&config, format!("[[backup]]\nname = '{MAIN}'\nurl = '{url}'\n{more}\n")).unwrap();
+        std::fs::write(&config, format!("{top_level}[[backup]]\nname = '{MAIN}'\nurl = '{url}'\n{more}\n")).unwrap();
         for node in &mut cluster.nodes {
             node.settings.flags.extend(["--config".to_owned(), config.display().to_string()]);
         }
@@ -343,6 +347,25 @@ async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     }
     let outcomes = load.stop().await;
     archived.check(&outcomes, &Identities::default()).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_repeated_undo_of_an_offsite_key_succeeds_only_once_it_is_archived() {
+    let (rule, settings) = ("offsite_prefixes = ['money/']\n", Settings::flags(&[]));
+    let archived = Archived::start_with(rule, "flush_interval = '100ms'", &settings).await;
+    archived.until("the target is healthy", |info| info.active.is_some() && info.full.is_some()).await;
+    let node = &archived.cluster.nodes[0];
+    put_offsite(node, "money/kept", "40s").await;
+    let (_, body) = put_offsite(node, "money/undone", "40s").await;
+    let revision = serde_json::from_str::<serde_json::Value>(&body).unwrap()["revision"].as_u64().unwrap();
+    let url = node.url(&format!("/v1/undo?prefix=money/&to_revision={}&preview_revision={revision}", revision - 1));
+    let undo = async |timeout: &str| http().post(&url).header("quorate-timeout", timeout).send().await.unwrap();
+    let outage = StoreOutage::begin(&archived.folder);
+    for _ in 0..2 {
+        assert_eq!(undo("3s").await.json::<Problem>().await.unwrap().code.as_str(), "not_offsite");
+    }
+    outage.end();
+    assert_eq!(undo("40s").await.status(), 200);
 }
 
 #[apply(concurrent_test!)]

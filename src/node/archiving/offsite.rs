@@ -34,6 +34,10 @@ impl Default for OffsiteRule {
 }
 
 impl OffsiteRule {
+    fn covers_key(&self, key: &[u8]) -> bool {
+        self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
     /// Whether a transaction may write a key under one of the prefixes.
     pub(super) fn covers(&self, txn: &Txn) -> bool {
         let touches = |op: &TxnOp| match op {
@@ -41,9 +45,7 @@ impl OffsiteRule {
             | TxnOp::Update { key, .. }
             | TxnOp::PutFor { key, .. }
             | TxnOp::Delete { selector: Selector::Key(key) }
-            | TxnOp::Take { selector: Selector::Key(key) } => {
-                self.prefixes.iter().any(|prefix| key.as_bytes().starts_with(prefix))
-            }
+            | TxnOp::Take { selector: Selector::Key(key) } => self.covers_key(key.as_bytes()),
             // The keys under a prefix form a range: from the prefix to the first greater key without that prefix.
             TxnOp::Delete { selector: Selector::Range(range) } | TxnOp::Take { selector: Selector::Range(range) } => {
                 self.prefixes.iter().any(|prefix| {
@@ -147,6 +149,10 @@ impl Archiving {
     /// Whether this node's rule requires a transaction to be archived before it is acknowledged.
     pub(in crate::node) fn requires_offsite(&self, txn: &Txn) -> bool {
         self.0.offsite.covers(txn)
+    }
+
+    pub(in crate::node) fn is_offsite_key(&self, key: &[u8]) -> bool {
+        self.0.offsite.covers_key(key)
     }
 
     /// Fails if too few backup targets are known for an off-site write.

@@ -6,7 +6,7 @@ use crate::node::{
     Alarm, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, Node, WriteError,
 };
 use crate::state::{Txn, TxnReply};
-use crate::types::NodeId;
+use crate::types::{NodeId, Revision};
 
 /// Backups and off-site writes.
 impl Node {
@@ -73,6 +73,16 @@ impl Node {
     /// [`WriteError::NotOffsite`]: the write is committed, but not archived yet.
     pub async fn await_offsite(&self, reply: &TxnReply, deadline: Instant) -> Result<(), WriteError> {
         let Some(revision) = Archiving::written_revision(reply) else { return Ok(()) };
+        self.await_revision_offsite(revision, deadline).await
+    }
+
+    /// Whether writes to this key wait until they are archived.
+    pub(crate) fn is_offsite_key(&self, key: &[u8]) -> bool {
+        self.0.archiving.get().is_some_and(|archiving| archiving.is_offsite_key(key))
+    }
+
+    /// Like [`Self::await_offsite`], for everything up to a revision.
+    pub(crate) async fn await_revision_offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
         self.archiving().map_err(WriteError::OutcomeUnknown)?.offsite(revision, deadline).await
     }
 }

@@ -7,7 +7,7 @@ use super::queries::read_error;
 use crate::clock;
 use crate::node::{ReadError, WriteError};
 use crate::service::{Freshness, Request, ServiceError, Write};
-use crate::state::{Denial, Permission, Rejection, StateView, Undo, UndoPage, UndoPageKind};
+use crate::state::{Denial, Permission, Rejection, StateView, Undo, UndoAction, UndoPage, UndoPageKind};
 use crate::types::{KeyRange, Revision, WallTime};
 
 /// How often a batch is planned. Each further attempt leaves out the keys that other clients have changed meanwhile.
@@ -75,12 +75,16 @@ impl KeyService {
             let mut result = self.plan_undo(&request).await?;
             let txn = std::mem::take(&mut result.page.txn);
             if txn.success.is_empty() {
-                return Ok(result);
+                return self.await_repeated_offsite(result, &request).await;
             }
             let bytes = txn.size().bytes;
             let operation = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
             match self.write(Request { caller: caller.clone(), deadline, operation }).await {
-                Ok(reply) if reply.succeeded => return Ok(UndoResult { revision: reply.revision, ..result }),
+                Ok(reply) if reply.succeeded => {
+                    return self
+                        .await_repeated_offsite(UndoResult { revision: reply.revision, ..result }, &request)
+                        .await;
+                }
                 Ok(_)
                 | Err(ServiceError::Write(WriteError::Rejected(
                     Rejection::NoSuchLease { .. } | Rejection::LeaseExists { .. },
@@ -90,6 +94,20 @@ impl KeyService {
         }
         let advice = "other clients keep changing the keys of this batch; stop them, or try again";
         Err(Denial::Conflict(advice.to_owned()).into())
+    }
+
+    /// A repeated batch does not write its keys again, but still waits for the archives if they must be off-site.
+    async fn await_repeated_offsite(
+        &self,
+        result: UndoResult,
+        request: &Request<UndoRequest>,
+    ) -> Result<UndoResult, ServiceError> {
+        let node = &self.context.node;
+        let must_wait = |(key, action): &(Bytes, _)| *action == UndoAction::AlreadyRestored && node.is_offsite_key(key);
+        if request.operation.kind == UndoPageKind::Batch && result.page.keys.iter().any(must_wait) {
+            Box::pin(node.await_revision_offsite(result.revision, request.deadline)).await?;
+        }
+        Ok(result)
     }
 
     async fn plan_undo(&self, request: &Request<UndoRequest>) -> Result<UndoResult, ServiceError> {

@@ -170,6 +170,9 @@ impl Generator {
     fn txn(&mut self, depth: usize) -> Txn {
         use CompareOperator::{Equal, Greater, GreaterOrEqual, Less, LessOrEqual, NotEqual};
         let compares = self.several(2, |this| {
+            if this.one_in(8) {
+                return Compare::unchanged_since(this.key(), this.revision());
+            }
             let operator = this.pick(&[Equal, NotEqual, Less, Greater, LessOrEqual, GreaterOrEqual]);
             Compare { key: this.key(), target: this.compare_target(), operator }
         });

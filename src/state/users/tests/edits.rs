@@ -1,8 +1,10 @@
 //! Tests of the edits of format level 9: grants on keys, enabling authentication, and session tokens.
 
 use super::*;
-use crate::state::KeyScope;
+use crate::state::schema::stored_key;
 use crate::state::users::edits::SESSIONS_MAX;
+use crate::state::{Compare, KeyScope, Txn};
+use crate::types::Revision;
 
 impl Machine {
     fn at_level_nine() -> Self {
@@ -118,4 +120,24 @@ fn the_encoding_of_user_and_role_edits_stays_readable() {
     assert_eq!(stored["batch"][..3], [5, 10, 9]);
     assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands.to_vec()));
     assert!(Batch::new(&commands[..1]).enables_auth() && !Batch::new(&commands[1..]).enables_auth());
+}
+
+#[test]
+fn the_encoding_of_patches_and_undo_guards_stays_readable() {
+    let grants =
+        |prefix: &'static str| vec![ScopedGrant { right: Permission::Write, scope: KeyScope::Prefix(prefix.into()) }];
+    let role = UserEdit::PatchRole { name: "r".into(), create: true, grant: grants("a"), revoke: grants("b") };
+    let (grant, revoke) = (vec!["a".into()], vec!["b".into()]);
+    let user = UserEdit::PatchUser { name: "u".into(), create: false, grant, revoke, password: Some("h".into()) };
+    let [role, user] = [role, user].map(|edit| Operation::Users(UserChange::Edit(edit)));
+    let guard = Compare::unchanged_since(stored_key("k".into()).unwrap(), Revision::new(7));
+    let txn = Operation::Txn(Txn { compares: vec![guard], ..Txn::default() });
+    let commands = [role, user, txn].map(|operation| Command {
+        proposed_at: WallTime::new(300),
+        principal: Principal::System,
+        request: None,
+        operation,
+    });
+    let stored = golden::check("commands-v5-patches", [("batch", Batch::new(&commands).as_bytes().to_vec())]);
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands.to_vec()));
 }

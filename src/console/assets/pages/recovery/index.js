@@ -17,6 +17,8 @@ import { whatChanged } from "./what-changed.js";
 
 const WINDOWS_WAIT_MS = 1000;
 const MASS_DELETES_SHOWN = 3;
+/** Polls reuse a search for this many times as long as it took, so that an open tab costs the node little. */
+const SEARCH_REUSE_FACTOR = 100;
 
 function noArchive() {
   const text = "If all disks are lost, so is the data. A backup target copies every write off-site within about a " +
@@ -30,14 +32,26 @@ function noArchive() {
 function massDeletesView(signal) {
   /** @type {(summary: ChangeSearch) => import("../../lib/dom.js").Child} */
   const view = ({ events, isComplete }) => [
-    events.length > 0 && eventList("Mass deletes", events.slice(0, MASS_DELETES_SHOWN), () => list.refresh()),
+    events.length > 0 && eventList("Mass deletes", events.slice(0, MASS_DELETES_SHOWN), refresh),
     isComplete
       ? !events.length && h("p.past-footer.muted", "The history has none.")
       : h("p.past-footer.muted", "This list and the timeline cover only the newest part of the history."),
   ];
-  const load = () => new ChangeSearch({ view: "summary" }, signal).read(Infinity, { pages: 15 });
+  /** @type {{ search: ChangeSearch, until: number } | undefined} */
+  let last;
+  async function load() {
+    const started = performance.now();
+    if (last && started < last.until) return last.search;
+    const search = await new ChangeSearch({ view: "summary" }, signal).read(Infinity, { pages: 15 });
+    last = { search, until: started + (performance.now() - started) * SEARCH_REUSE_FACTOR };
+    return search;
+  }
+  function refresh() {
+    last = undefined;
+    list.refresh();
+  }
   const list = live(load, view, { signal, intervalMs: 30_000 });
-  return list;
+  return { ...list, refresh };
 }
 
 /**

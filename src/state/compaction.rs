@@ -22,14 +22,14 @@
 mod hold;
 mod progress;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
-pub(super) use self::hold::{CompactionHold, UnreadRecords};
-pub(super) use self::progress::CompactionState;
+pub(super) use self::hold::CompactionHold;
 use self::progress::RemovalProgress;
+pub(super) use self::progress::{CompactionState, UnreadRecords};
 use super::checkpoint::Checkpointer;
 use super::history::{self, VersionToRemove};
 use super::level::Level;
@@ -216,10 +216,7 @@ impl Checkpointer {
         if removes_kept_deletes && compaction.oldest_held_revision(space) == progress.removed.next.revision {
             return Ok(Some(Default::default()));
         }
-        if space == 0 {
-            compaction.scrubs.iter().filter_map(Weak::upgrade).for_each(|unread| unread.lock().note_removed(&removed));
-        }
-        compaction.removals[space].removing = Some(progress.removed);
+        compaction.note_removing(space, progress.removed, &removed);
         let committed = MutexGuard::unlocked(&mut compaction, || engine.commit(batch));
         compaction.removals[space].removing = None;
         drop(removal);

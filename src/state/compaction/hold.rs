@@ -1,12 +1,11 @@
 //! Holds compaction back for a snapshot, a scrub or a watch that still has to read old records.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use super::progress::{CopyProgress, SpaceCompaction};
+use super::progress::{CopyProgress, SpaceCompaction, UnreadRecords};
 use crate::state::record::RemovedRecords;
 use crate::state::store::Store;
 use crate::types::Revision;
@@ -15,22 +14,6 @@ use crate::types::Revision;
 pub(in crate::state) struct CompactionHold {
     store: Arc<Store>,
     copied: Arc<CopyProgress>,
-}
-
-/// The user records that a scrub has yet to read. Compaction may remove them between the scrub's holds.
-pub(in crate::state) struct UnreadRecords {
-    /// May change only during a hold.
-    pub(in crate::state) revisions: RangeInclusive<Revision>,
-    /// The sum of the hashes of the records that were removed before they were read.
-    pub(in crate::state) removed_hash: u128,
-}
-
-impl UnreadRecords {
-    /// `removed` has the revision and hash of each record.
-    pub(super) fn note_removed(&mut self, removed: &[(Revision, u128)]) {
-        let unread = removed.iter().filter(|(revision, _)| self.revisions.contains(revision));
-        self.removed_hash = unread.fold(self.removed_hash, |sum, (_, hash)| sum.wrapping_add(*hash));
-    }
 }
 
 impl CompactionHold {

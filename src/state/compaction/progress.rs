@@ -1,6 +1,7 @@
 //! The progress of physical compaction: what is removed, what is due, and which readers it waits for.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{RECORD_BYTES_MAX, UnreadRecords};
+use super::RECORD_BYTES_MAX;
 use crate::state::long_values::FileTable;
 use crate::state::record::RemovedRecords;
 use crate::state::schema::{Applied, StorageKey};
@@ -122,6 +123,22 @@ pub(super) struct CopyProgress {
     pub(super) is_brief: bool,
 }
 
+/// The user records that a scrub has yet to read. Compaction may remove them between the scrub's holds.
+pub(in crate::state) struct UnreadRecords {
+    /// May change only during a hold.
+    pub(in crate::state) revisions: RangeInclusive<Revision>,
+    /// The sum of the hashes of the records that were removed before they were read.
+    pub(in crate::state) removed_hash: u128,
+}
+
+impl UnreadRecords {
+    /// `removed` has the revision and hash of each record.
+    fn note_removed(&mut self, removed: &[(Revision, u128)]) {
+        let unread = removed.iter().filter(|(revision, _)| self.revisions.contains(revision));
+        self.removed_hash = unread.fold(self.removed_hash, |sum, (_, hash)| sum.wrapping_add(*hash));
+    }
+}
+
 /// The compaction state that the writer, readers and the checkpointer share.
 pub(in crate::state) struct CompactionState {
     /// In the order of `Store::spaces`.
@@ -190,6 +207,14 @@ impl CompactionState {
         let pending = to.next().get().saturating_sub(self.removals[0].progress.removed.next.revision.get());
         let debt_max = bytes.saturating_mul(pending) / revisions.max(1);
         self.files.compaction_debt += bytes.min(debt_max.saturating_sub(self.files.compaction_debt));
+    }
+
+    /// Records that the engine is about to commit a batch that removes these `versions`.
+    pub(super) fn note_removing(&mut self, space: usize, total: RemovedRecords, versions: &[(Revision, u128)]) {
+        self.removals[space].removing = Some(total);
+        if space == 0 {
+            self.scrubs.iter().filter_map(Weak::upgrade).for_each(|unread| unread.lock().note_removed(versions));
+        }
     }
 
     /// Takes a committed step of compaction off the backlog and the debt. Both are zero once everything is removed,

@@ -27,7 +27,7 @@ impl Events {
         match out.format {
             Format::Json => out.json(&reply)?,
             Format::Text => {
-                out.table(&std::iter::once(head).chain(reply.events.iter().map(row)).collect::<Vec<_>>())?
+                out.table(&std::iter::once(head).chain(reply.events.iter().map(row)).collect::<Vec<_>>())?;
             }
         }
         out.finish()?;

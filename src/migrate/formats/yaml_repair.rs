@@ -203,9 +203,9 @@ impl<'a> Scanner<'a> {
                 Some(first) => {
                     let is_flow = "[{\"'".contains(first);
                     if is_flow {
-                        self.flow()
+                        self.flow();
                     } else {
-                        self.plain(has_key)?
+                        self.plain(has_key)?;
                     }
                     if self.rest.starts_with(':') && !has_key {
                         self.take(1);

@@ -36,7 +36,8 @@ async fn concurrent_grants_are_all_kept_and_only_one_concurrent_creation_succeed
 async fn a_role_with_a_name_from_etcd_is_managed_by_its_percent_encoded_name() {
     let (node, http, root) = node_with_auth().await;
     newest_level(&node).await;
-    assert_eq!(ask(&http, &root, "POST", "/v3/auth/role/add", json!({ "name": "team:a b" })).await.0, 200);
+    let add = http.client.post(format!("{}/v3/auth/role/add", http.url)).header("authorization", &root);
+    assert_eq!(add.json(&json!({ "name": "team:a b" })).send().await.unwrap().status(), 200);
     let patch = json!({ "grant": read("b/") });
     for (method, body) in [("GET", Value::Null), ("PUT", read("a/")), ("PATCH", patch), ("DELETE", Value::Null)] {
         let (status, role) = ask(&http, &root, method, "/v1/auth/roles/team%3Aa%20b", body).await;

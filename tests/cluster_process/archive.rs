@@ -357,7 +357,7 @@ async fn a_repeated_undo_of_an_offsite_key_succeeds_only_once_it_is_archived() {
     let node = &archived.cluster.nodes[0];
     put_offsite(node, "money/kept", "40s").await;
     let (_, body) = put_offsite(node, "money/undone", "40s").await;
-    let revision = serde_json::from_str::<serde_json::Value>(&body).unwrap()["revision"].as_u64().unwrap();
+    let revision = serde_json::from_str::<serde_json::Value>(&body).unwrap()["mod_revision"].as_u64().unwrap();
     let url = node.url(&format!("/v1/undo?prefix=money/&to_revision={}&preview_revision={revision}", revision - 1));
     let undo = async |timeout: &str| http().post(&url).header("quorate-timeout", timeout).send().await.unwrap();
     let outage = StoreOutage::begin(&archived.folder);

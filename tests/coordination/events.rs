@@ -59,14 +59,14 @@ async fn a_new_member_lists_earlier_events_and_each_membership_change_once() {
 async fn a_cleared_alarm_stays_listed_and_hides_a_prefix_that_the_caller_cannot_read() {
     let (node, http, root) = node_with_auth().await;
     newest_level(&node).await;
-    let nobody = user(&http, &root, "nobody", json!([])).await;
+    let guest = user(&http, &root, "guest", json!([])).await;
     let events = async |bearer: &str| ask(&http, bearer, "GET", EVENTS, Value::Null).await.1;
     ask(&http, &root, "PUT", "/v1/quotas/secret/", json!({ "limit_bytes": 1_000 })).await;
     assert_eq!(ask(&http, &root, "PUT", "/v1/kv/secret/k", json!("x".repeat(980))).await.0, 201);
     until("the alarm is raised", async || matching(&events(&root).await, "alarm_raised", "secret/").pop()).await;
     ask(&http, &root, "DELETE", "/v1/kv/secret/k", Value::Null).await;
     until("the alarm is cleared", async || matching(&events(&root).await, "alarm_cleared", "secret/").pop()).await;
-    let hidden = events(&nobody).await;
+    let hidden = events(&guest).await;
     assert!(!matching(&hidden, "alarm_raised", "(hidden)").is_empty(), "{hidden}");
     assert!(!hidden.to_string().contains("secret/"), "{hidden}");
 }

@@ -78,6 +78,8 @@ impl Level {
     pub(crate) const LOCAL_READS: Self = Self(10);
     /// The first level whose membership can have a witness.
     pub(crate) const WITNESS: Self = Self(10);
+    /// A member that supports this level exchanges its recent events with the others.
+    pub(crate) const EVENTS: Self = Self(10);
     /// The first level that can compare the revision at which a key was deleted.
     pub(crate) const UNCHANGED_GUARDS: Self = Self(10);
     /// The newest level that this program knows.

@@ -2,6 +2,7 @@
 //! periodic work.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use quorate::host::SimulatedHost;
@@ -128,6 +129,43 @@ async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
         assert_eq!(node.node.format_levels().level, Level::EXTENDED_TXNS);
     }
     for node in [n1, n2, n3] {
+        node.stop().await;
+    }
+}
+
+/// Counts the probes that precede an exchange of events. The periodic probes use the heartbeat connection.
+struct ProbeCounter(Arc<dyn PeerHandler>, Arc<AtomicUsize>);
+
+impl PeerHandler for ProbeCounter {
+    fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        self.1.fetch_add(usize::from(channel == Channel::Control && request.first() == Some(&ECHO)), Ordering::Relaxed);
+        self.0.handle(channel, request)
+    }
+}
+
+#[tokio::test]
+async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
+    raise_file_limit();
+    let (dir, unread, probes) = (tempfile::tempdir().unwrap(), Unread::default(), Arc::new(AtomicUsize::new(0)));
+    let (mut sockets, first) = listeners(&["n1", "n2"]).await;
+    let older = |handler| {
+        Arc::new(ProbeCounter(Arc::new(FirstVersion(handler, unread.clone())), probes.clone())) as Arc<dyn PeerHandler>
+    };
+    let (n1, n2) = tokio::join!(
+        start(config(dir.path(), "n1", &first), sockets.remove(0)),
+        start_wrapped(config(dir.path(), "n2", &first), sockets.remove(0), older),
+    );
+    let (n1, n2) = (n1.unwrap(), n2.unwrap());
+    // Each election is an event. An exchange begins only after the one before it has ended.
+    let deadline = Node::deadline_in(PATIENCE);
+    while unread.get().is_none() && probes.load(Ordering::Relaxed) < 2 {
+        assert!(quorate::clock::now() < deadline, "n1 did not try to pass on its events");
+        let follower = if n1.node.status().role == Role::Leader { &n2 } else { &n1 };
+        let _ = n1.node.transfer_leadership(follower.node.status().id, deadline).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(unread.get(), None, "the first version can't read this");
+    for node in [n1, n2] {
         node.stop().await;
     }
 }

@@ -16,6 +16,9 @@ use super::*;
 /// The first byte of the peer echo request, which asks for a member's clock and supported format level.
 const ECHO: u8 = 0xF8;
 
+/// The first byte of a query for data that only the other member has, such as its events.
+const QUERY: u8 = 0xFB;
+
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 /// The first message that a member of the first version could not have read.
@@ -133,12 +136,23 @@ async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
     }
 }
 
-/// Counts the probes that precede an exchange of events. The periodic probes use the heartbeat connection.
-struct ProbeCounter(Arc<dyn PeerHandler>, Arc<AtomicUsize>);
+/// The messages of an exchange of events that a member has received.
+#[derive(Default)]
+struct EventMessages {
+    /// The probes that ask for its level first. The periodic probes use the heartbeat connection.
+    probes: AtomicUsize,
+    queries: AtomicUsize,
+}
 
-impl PeerHandler for ProbeCounter {
+struct CountingHandler(FirstVersion, Arc<EventMessages>);
+
+impl PeerHandler for CountingHandler {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        self.1.fetch_add(usize::from(channel == Channel::Control && request.first() == Some(&ECHO)), Ordering::Relaxed);
+        match (channel, request.first()) {
+            (Channel::Control, Some(&ECHO)) => self.1.probes.fetch_add(1, Ordering::Relaxed),
+            (_, Some(&QUERY)) => self.1.queries.fetch_add(1, Ordering::Relaxed),
+            _ => 0,
+        };
         self.0.handle(channel, request)
     }
 }
@@ -146,25 +160,25 @@ impl PeerHandler for ProbeCounter {
 #[tokio::test]
 async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
     raise_file_limit();
-    let (dir, unread, probes) = (tempfile::tempdir().unwrap(), Unread::default(), Arc::new(AtomicUsize::new(0)));
+    let (dir, received) = (tempfile::tempdir().unwrap(), Arc::new(EventMessages::default()));
     let (mut sockets, first) = listeners(&["n1", "n2"]).await;
     let older = |handler| {
-        Arc::new(ProbeCounter(Arc::new(FirstVersion(handler, unread.clone())), probes.clone())) as Arc<dyn PeerHandler>
+        Arc::new(CountingHandler(FirstVersion(handler, Unread::default()), received.clone())) as Arc<dyn PeerHandler>
     };
     let (n1, n2) = tokio::join!(
         start(config(dir.path(), "n1", &first), sockets.remove(0)),
         start_wrapped(config(dir.path(), "n2", &first), sockets.remove(0), older),
     );
     let (n1, n2) = (n1.unwrap(), n2.unwrap());
-    // Each election is an event. An exchange begins only after the one before it has ended.
+    // Each election is an event. A second probe shows that the first exchange has ended.
     let deadline = Node::deadline_in(PATIENCE);
-    while unread.get().is_none() && probes.load(Ordering::Relaxed) < 2 {
+    while received.queries.load(Ordering::Relaxed) == 0 && received.probes.load(Ordering::Relaxed) < 2 {
         assert!(quorate::clock::now() < deadline, "n1 did not try to pass on its events");
         let follower = if n1.node.status().role == Role::Leader { &n2 } else { &n1 };
         let _ = n1.node.transfer_leadership(follower.node.status().id, deadline).await;
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    assert_eq!(unread.get(), None, "the first version can't read this");
+    assert_eq!(received.queries.load(Ordering::Relaxed), 0, "the first version can't read a query");
     for node in [n1, n2] {
         node.stop().await;
     }

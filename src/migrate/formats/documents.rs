@@ -184,6 +184,7 @@ pub(super) fn read<'a>(
         let mut paths = KeyPaths::default();
         settings.into_iter().for_each(|root| paths.add(&root));
         reader.parsed.pairs = reader.key_paths(paths);
+        profiles::warn_of_condition(selection, &mut reader.parsed);
     }
     let syntax = syntax.title();
     Ok(reader.finish(match layout {

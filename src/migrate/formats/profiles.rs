@@ -120,12 +120,36 @@ fn merge<'a>(documents: impl IntoIterator<Item = &'a Document>) -> Settings {
     merged
 }
 
-/// The profiles that `spring.profiles.{name}` lists. `${NAME:dev}` gives its default, and other placeholders nothing.
+/// Replaces each `${NAME:default}` by its default, which may hold further placeholders. `${NAME}` becomes `$`.
+fn with_defaults(text: &str) -> String {
+    // For each open placeholder: where its text begins, and whether its default has begun.
+    let (mut resolved, mut open) = (String::new(), Vec::new());
+    let mut chars = text.chars().peekable();
+    while let Some(next) = chars.next() {
+        match (next, open.last().copied()) {
+            ('$', _) if chars.next_if_eq(&'{').is_some() => open.push((resolved.len(), false)),
+            (':', Some((start, false))) => {
+                resolved.truncate(start);
+                open.pop();
+                open.push((start, true));
+            }
+            ('}', Some((start, has_default))) => {
+                if !has_default {
+                    resolved.replace_range(start.., "$");
+                }
+                open.pop();
+            }
+            _ => resolved.push(next),
+        }
+    }
+    resolved
+}
+
+/// The profiles that `spring.profiles.{name}` lists. A name with a placeholder that has no default is left out.
 fn listed_profiles(settings: &Settings, name: &str) -> Vec<String> {
     let text = text(settings, &canonical(&format!("spring.profiles.{name}"))).unwrap_or_default();
-    let default = text.strip_prefix("${").and_then(|inner| inner.strip_suffix('}')?.split_once(':'));
-    let names = default.map_or(text.as_str(), |(_, default)| default).split(',').map(str::trim);
-    names.filter(|name| !name.is_empty() && !name.starts_with(['@', '$'])).map(str::to_owned).collect()
+    let is_known = |name: &&str| !name.is_empty() && !name.starts_with('@') && !name.contains('$');
+    with_defaults(&text).split(',').map(str::trim).filter(is_known).map(str::to_owned).collect()
 }
 
 fn quoted_list(names: &BTreeSet<String>) -> String {
@@ -197,4 +221,16 @@ pub(super) fn select(
     let mut settings = merge(used);
     settings.retain(|name, _| !CONDITIONS.contains(&name.as_str()));
     Ok(Some(settings.into_values().flatten().collect()))
+}
+
+/// Warns if the pairs still hold a condition, because their document was read without being selected.
+pub(super) fn warn_of_condition(selection: &Selection, parsed: &mut Parsed) {
+    let is_set = |pair: &&Pair| pair.key.starts_with(b"spring") && !pair.value.is_empty() && is_condition(pair);
+    if let Some(pair) = parsed.pairs.iter().find(is_set).filter(|_| !selection.is_given()) {
+        parsed.warnings.push(format!(
+            "line {}: Spring uses these settings only for the profile '{}'; all of them are imported",
+            pair.line,
+            excerpt(&pair.value)
+        ));
+    }
 }

@@ -102,6 +102,7 @@ pub(super) fn read(text: &str, selection: &Selection) -> Result<Parsed, String> 
     {
         parsed.pairs = pairs;
     }
+    profiles::warn_of_condition(selection, &mut parsed);
     let is_quoted = |value: &[u8]| matches!(value, [b'"', .., b'"'] | [b'\'', .., b'\'']);
     let quoted: Vec<usize> = parsed.pairs.iter().filter(|pair| is_quoted(&pair.value)).map(|pair| pair.line).collect();
     parsed.warn_at(&quoted, "the quotes are part of the value, as they are in Java");

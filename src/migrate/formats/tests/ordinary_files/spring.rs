@@ -26,6 +26,13 @@ fn a_profile_is_imported_only_if_it_is_active() {
 }
 
 #[test]
+fn a_single_document_for_a_profile_is_imported_with_a_warning() {
+    let expected = ["spring.profiles=prod", "a=1"];
+    assert_reads("a.properties", "spring.profiles=prod\na=1\n", &expected, "only for the profile 'prod'");
+    assert_reads("a.yml", "spring:\n  profiles: prod\n", &["spring/profiles=prod"], "only for the profile 'prod'");
+}
+
+#[test]
 fn a_profile_replaces_lists_and_merges_maps_in_any_spelling() {
     let text = "a: [1, 2]\nb: [1]\nc: {0: x, 1: y}\nd: {max-size: 1}\n---\n\
                 spring.profiles: [p, q]\na: [3]\nb: []\nc: {0: z}\nd.maxSize: 2\n";
@@ -39,6 +46,9 @@ fn the_file_activates_profiles_unless_the_user_does() {
     for (general, given, expected) in [
         ("active: dev", &[][..], "a=dev"),
         ("active: '${PROFILE:dev}'", &[], "a=dev"),
+        ("active: '${PROFILE:dev},cloud'", &[], "a=dev"),
+        ("active: '${A:cloud},${B:${C:eu,dev}}'", &[], "a=dev"),
+        ("active: '${PROFILE}-dev'", &[], "a=default"),
         ("active: '@profile@'", &[], "a=default"),
         ("active: dev", &["default"], "a=default"),
         ("default: dev", &[], "a=dev"),

@@ -149,14 +149,19 @@ fn too_old(query: &UndoQuery) -> Failure {
         None => format!("time {}", fields::time(WallTime::new(query.to_unix_ms.unwrap_or(0)))),
     };
     Failure::refused(format!(
-        "the history does not reach back to {moment}; restore from an archive with 'quorate restore --from ARCHIVE \
-         --to-{moment} --prefix PREFIX --into URL --replace'"
+        "the history does not reach back to {moment}; 'quorate changes' lists the revisions that it has. For an older \
+         moment, use 'quorate restore --from ARCHIVE --to-{moment} --prefix PREFIX --into URL --replace'. That \
+         replaces every key that begins with PREFIX, and overwrites later changes"
     ))
 }
 
 fn note_no_difference(query: &UndoQuery) {
     let (kind, name, revision) = (query.keys.0, readable(&query.keys.1), query.to_revision.unwrap_or(0));
-    let advice = if kind == "key" { "; for the keys under a prefix, give --prefix" } else { "" };
+    let advice = match kind {
+        "key" => "; for the keys under a prefix, give --prefix",
+        _ if name.ends_with('*') => "; a prefix is not a pattern, so leave out the '*'",
+        _ => "",
+    };
     note(&format!("nothing to put back: the {kind} '{name}' is the same as at revision {revision}{advice}"));
 }
 
@@ -272,7 +277,9 @@ impl Undo {
             return dry_run(global, &client, query).await;
         }
         let mut totals = preview(&client, &mut query, true, |_| Ok(())).await?;
-        let skipped_in_preview = totals.skipped();
+        let already_noted = totals.skipped();
+        // An earlier preview may have listed these keys as restorable.
+        let expected_skips = if self.preview_revision.is_some() { 0 } else { already_noted };
         if totals.writes() > 0 {
             if self.yes && totals.is_approximate {
                 return Err(Failure::refused(format!(
@@ -297,17 +304,16 @@ impl Undo {
             totals = write_all(&client, &query, totals.writes()).await?;
         }
         fields::print(global, totals.fields(&query))?;
-        let has_new_skips = totals.skipped() > skipped_in_preview;
-        if has_new_skips {
+        if totals.skipped() > already_noted {
             totals.note_skipped();
         }
         match totals.names("conflict") {
             Some(keys) => Err(Failure::refused(format!(
                 "these keys changed after the preview, and were not put back: {keys}; a new preview includes them"
             ))),
-            None if has_new_skips => Err(Failure::refused(
-                "some keys were not put back, because their lease ended or a mirror was added after the preview",
-            )),
+            None if totals.skipped() > expected_skips => {
+                Err(Failure::refused("some keys were not put back, because their lease has ended or they are mirrored"))
+            }
             None => Ok(()),
         }
     }

@@ -81,9 +81,18 @@ struct KeyWrite {
     old: Option<LiveValue>,
     /// The key's current `mod_revision`; `None` if it is absent.
     current: Option<Revision>,
-    lease: LeaseId,
-    /// The TTL, if the lease has to be granted.
-    grant_ms: Option<u64>,
+    lease: LeaseChoice,
+}
+
+/// The lease of a key that is put back.
+#[derive(Clone, Copy)]
+enum LeaseChoice {
+    /// Zero for none.
+    Attach(LeaseId),
+    /// A new lease, with its TTL in milliseconds.
+    Grant(LeaseId, u64),
+    /// The key stays on its lease, to which the caller is not authorized to attach a key.
+    Keep,
 }
 
 struct Planner<'a> {
@@ -108,15 +117,19 @@ impl Planner<'_> {
         Ok(is_restored((&values.0, old.meta.lease != LeaseId::ZERO), (&values.1, new.meta.lease != LeaseId::ZERO)))
     }
 
-    /// The lease for an old version, with its TTL if it has to be granted; or the reason to leave the key out.
-    fn lease_for(&self, key: &[u8], id: LeaseId) -> Result<Result<(LeaseId, Option<u64>), UndoAction>, Error> {
+    /// The lease for a key that had lease `id` and now has `current`; or the reason to leave the key out.
+    fn lease_for(&self, key: &[u8], id: LeaseId, current: LeaseId) -> Result<Result<LeaseChoice, UndoAction>, Error> {
         let ttl_ms = match LeaseRule::of(self.view, key, id)? {
-            LeaseRule::Permanent => return Ok(Ok((id, None))),
+            LeaseRule::Permanent => return Ok(Ok(LeaseChoice::Attach(id))),
             LeaseRule::Claim => return Ok(Err(UndoAction::Claim)),
             LeaseRule::Expires(lease) if !lease.is_ending() => {
                 let may_use = self.applied.users.check_lease(&self.undo.principal, id, lease.owner.as_deref()).is_ok();
                 if may_use && lease.key.is_none_or(|only| only.as_bytes() == key) {
-                    return Ok(Ok((id, None)));
+                    return Ok(Ok(LeaseChoice::Attach(id)));
+                }
+                // No client would renew a replacement, so the key would expire while its owner is alive.
+                if id == current {
+                    return Ok(Ok(LeaseChoice::Keep));
                 }
                 Some(lease.ttl_ms)
             }
@@ -127,11 +140,12 @@ impl Planner<'_> {
         let source = [&id.get().to_le_bytes()[..], self.undo.principal.user().unwrap_or_default().as_bytes()].concat();
         let new = LeaseId::new(xxh3_64_with_seed(&source, self.undo.preview.get()) % JSON_INTEGER_MAX + 1);
         let Some(existing) = self.view.lease(new)? else {
-            return Ok(Ok((new, (!self.granted.contains(&new)).then_some(ttl_ms))));
+            let is_granted = self.granted.contains(&new);
+            return Ok(Ok(if is_granted { LeaseChoice::Attach(new) } else { LeaseChoice::Grant(new, ttl_ms) }));
         };
         // Any user can grant a lease with this id, and would then decide when the keys expire.
         let is_own = existing.owner.is_none() || existing.owner.as_deref() == self.undo.principal.user();
-        Ok(if is_own && !existing.is_ending() { Ok((new, None)) } else { Err(UndoAction::Conflict) })
+        Ok(if is_own && !existing.is_ending() { Ok(LeaseChoice::Attach(new)) } else { Err(UndoAction::Conflict) })
     }
 
     /// What to do with a key; `None` if it is the same at the target and in the preview.
@@ -151,7 +165,8 @@ impl Planner<'_> {
         {
             return leave(UndoAction::Claim);
         }
-        let (lease, grant_ms) = match self.lease_for(key, old.as_ref().map_or(LeaseId::ZERO, |old| old.meta.lease))? {
+        let lease_of = |live: &Option<LiveValue>| live.as_ref().map_or(LeaseId::ZERO, |live| live.meta.lease);
+        let lease = match self.lease_for(key, lease_of(&old), lease_of(&seen))? {
             Ok(lease) => lease,
             Err(reason) => return leave(reason),
         };
@@ -165,12 +180,13 @@ impl Planner<'_> {
             (_, None) => UndoAction::Create,
             _ => UndoAction::Change,
         };
-        Ok(Some((action, Some(KeyWrite { old, current: seen.map(|seen| seen.meta.mod_revision), lease, grant_ms }))))
+        Ok(Some((action, Some(KeyWrite { old, current: seen.map(|seen| seen.meta.mod_revision), lease }))))
     }
 
     /// Adds a write to the page. Returns `false` if the batch is full.
     fn add_write(&mut self, key: &Bytes, write: KeyWrite) -> Result<bool, Error> {
-        let KeyWrite { old, current, lease, grant_ms } = write;
+        let KeyWrite { old, current, lease } = write;
+        let grant = if let LeaseChoice::Grant(lease, ttl_ms) = lease { Some((lease, ttl_ms)) } else { None };
         let is_batch = self.kind == UndoPageKind::Batch;
         // A preview needs the size only to find out whether the undo is atomic.
         if !is_batch && !self.page.size.fits_transaction() {
@@ -178,13 +194,13 @@ impl Planner<'_> {
         }
         let value_bytes = old.as_ref().map_or(Ok(0), |old| self.space.value_len(key, old))?;
         let mut size = self.page.size.with(key, value_bytes as usize);
-        size.operations += usize::from(grant_ms.is_some());
+        size.operations += usize::from(grant.is_some());
         let fits = if self.undo.is_first_page { size.fits_transaction() } else { size.fits_part() };
         if is_batch && !fits && self.page.size.operations > 0 {
             return Ok(false);
         }
         self.page.size = size;
-        self.granted.extend(grant_ms.map(|_| lease));
+        self.granted.extend(grant.map(|(lease, _)| lease));
         if is_batch {
             let value = old.map(|old| self.space.value(key, old)).transpose()?;
             let (key, txn) = (stored_key(key.clone())?, &mut self.page.txn);
@@ -194,10 +210,13 @@ impl Planner<'_> {
                 let target = CompareTarget::ModRevision(current.unwrap_or_default());
                 Compare { key: key.clone(), target, operator: CompareOperator::Equal }
             });
-            txn.success.extend(grant_ms.map(|ttl_ms| TxnOp::Grant { lease, ttl_ms }));
-            txn.success.push(match value {
-                Some(value) => TxnOp::Put { key, value, lease },
-                None => TxnOp::Delete { selector: Selector::Key(key) },
+            txn.success.extend(grant.map(|(lease, ttl_ms)| TxnOp::Grant { lease, ttl_ms }));
+            txn.success.push(match (value, lease) {
+                (None, _) => TxnOp::Delete { selector: Selector::Key(key) },
+                (value, LeaseChoice::Keep) => TxnOp::Update { key, value, lease: None, previous: false },
+                (Some(value), LeaseChoice::Attach(lease) | LeaseChoice::Grant(lease, _)) => {
+                    TxnOp::Put { key, value, lease }
+                }
             });
         }
         Ok(true)

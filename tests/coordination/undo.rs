@@ -212,9 +212,10 @@ async fn malformed_requests_for_changes_and_undo_change_nothing() {
         http.refused(&refused(method, path, 400, "bad_request")).await;
     }
     cli_failure(&http, "undo k --before 1", 2, &["--yes"]);
-    cli_failure(&http, "undo k --to-time 2001-01-01T00:00:00Z --yes", 1, &["does not reach back"]);
+    cli_failure(&http, "undo k --to-time 2001-01-01T00:00:00Z --yes", 1, &["does not reach back", "later changes"]);
     assert_eq!(cli_json(&http, "undo k --to-time 0s --yes")["to_revision"], 1);
     assert!(cli_output(&http, "undo p/ --before 1 --yes").contains("give --prefix"));
+    assert!(cli_output(&http, "undo --prefix k* --before 1 --yes").contains("leave out the '*'"));
     assert_eq!(http.revision().await, 1);
 }
 
@@ -251,6 +252,17 @@ async fn an_undo_reports_a_lease_that_ended_after_its_preview() {
 }
 
 #[tokio::test]
+async fn a_confirmed_dry_run_fails_if_a_lease_has_ended_since() {
+    let (_node, http) = start().await;
+    send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
+    fill(&http, "p/", 1, 1).await;
+    delete(&http, "p/").await;
+    assert_eq!(cli_json(&http, "undo --prefix p/ --to-revision 1 --dry-run")["create"], 1);
+    send(&http, "DELETE", "/v1/leases/1", "").await;
+    cli_failure(&http, "undo --prefix p/ --to-revision 1 --preview-revision 2 --yes", 1, &["not put back", "p/0000"]);
+}
+
+#[tokio::test]
 async fn the_parts_of_a_large_lease_are_one_mass_delete() {
     let (_node, http) = start().await;
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
@@ -274,4 +286,26 @@ async fn an_undo_attaches_no_key_to_a_replacement_lease_of_another_user() {
     call("DELETE", &format!("/v1/leases/{id}")).await;
     ask(&http, &ada, "POST", "/v1/leases", json!({ "id": id, "ttl_seconds": 600 })).await;
     assert_eq!(call("POST", &format!("{undo}&key=p/b")).await["counts"], json!({ "conflict": 1 }));
+}
+
+#[tokio::test]
+async fn an_undo_leaves_a_key_on_the_lease_that_another_user_renews() {
+    let (_node, http, root) = node_with_auth().await;
+    let rights = json!([{ "right": "read", "prefix": "p/" }, { "right": "write", "prefix": "p/" }]);
+    let (owner, operator) =
+        (user(&http, &root, "owner", rights.clone()).await, user(&http, &root, "operator", rights).await);
+    ask(&http, &owner, "POST", "/v1/leases", json!({ "id": 1, "ttl_seconds": 600 })).await;
+    let put = |key, value| json!({ "put": { "key": key, "value": value, "lease": 1 } });
+    for writes in
+        [[put("p/a", "right"), put("p/b", "right")], [put("p/a", "wrong"), json!({ "delete": { "key": "p/b" } })]]
+    {
+        assert_eq!(ask(&http, &owner, "POST", "/v1/txn", json!({ "success": writes })).await.0, 200);
+    }
+    let undo = "/v1/undo?prefix=p/&to_revision=1&preview_revision=2";
+    let (_, done) = ask(&http, &operator, "POST", undo, Value::Null).await;
+    assert_eq!(done["counts"], json!({ "change": 1, "create": 1 }), "{done}");
+    let items = ask(&http, &root, "GET", "/v1/kv?prefix=p/", Value::Null).await.1["items"].take();
+    assert_eq!(column(&items, "value"), json!(["right", "right"]));
+    assert_eq!(items[0]["lease"], 1);
+    assert!(items[1]["lease"].as_u64() > Some(1), "a deleted key gets a lease of the caller: {items}");
 }

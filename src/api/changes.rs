@@ -158,12 +158,12 @@ pub(super) async fn find_writers(api: &Api, call: &mut Call) -> Result<Response,
     if search.revisions.len() > REVISIONS_MAX {
         return Err(wrong().into());
     }
-    let (found, rest) = api.service().audit.writers(call.request(api, search)?).await?;
-    let writers = found.into_iter().map(|(revision, record)| RevisionWriter {
+    let found = api.service().audit.writers(call.request(api, search)?).await?;
+    let writers = found.records.into_iter().map(|(revision, record)| RevisionWriter {
         revision: revision.get(),
         user: record.user,
         client: record.client.map(|address| address.to_string()),
     });
-    let next_cursor = (!rest.revisions.is_empty()).then(|| cursor::seal(WRITERS_MAGIC, &rest));
-    counted_json(api, call, &WritersPage { writers: writers.collect(), next_cursor })
+    let next_cursor = (!found.rest.revisions.is_empty()).then(|| cursor::seal(WRITERS_MAGIC, &found.rest));
+    counted_json(api, call, &WritersPage { writers: writers.collect(), silent: found.silent, next_cursor })
 }

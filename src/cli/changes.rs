@@ -87,12 +87,15 @@ struct Writers(BTreeMap<u64, String>);
 impl Writers {
     async fn find(client: &Client, events: impl Iterator<Item = &ChangeEvent>) -> Self {
         let revisions: BTreeSet<u64> = events.flat_map(|event| [event.first_revision, event.revision]).collect();
-        let found = client.writers(&Vec::from_iter(revisions)).await.unwrap_or_else(|error| {
+        let (found, silent) = client.writers(&Vec::from_iter(revisions)).await.unwrap_or_else(|error| {
             if !matches!(error.code(), Some(Code::PermissionDenied | Code::Unauthenticated)) {
                 note(&format!("users are not shown, because the audit log can't be searched: {error}"));
             }
-            Vec::new()
+            Default::default()
         });
+        if !silent.is_empty() {
+            note(&format!("{} did not respond, so users may be missing", Vec::from_iter(silent).join(", ")));
+        }
         Self(found.into_iter().filter_map(|one| Some((one.revision, one.user.or(one.client)?))).collect())
     }
 

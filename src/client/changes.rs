@@ -1,5 +1,6 @@
 //! Client calls for past changes, their writers, and their undo. A node of an earlier release rejects them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,18 +71,19 @@ impl Client {
         Ok(self.get_page("/v1/changes", &all, None).await?.value)
     }
 
-    /// The writers of those revisions that the audit log has a record of.
-    pub(crate) async fn writers(&self, revisions: &[u64]) -> Result<Vec<RevisionWriter>, Error> {
-        let mut writers = Vec::new();
+    /// The writers of those revisions that the audit log has a record of, and the members that did not respond.
+    pub(crate) async fn writers(&self, revisions: &[u64]) -> Result<(Vec<RevisionWriter>, BTreeSet<String>), Error> {
+        let (mut writers, mut silent) = (Vec::new(), BTreeSet::new());
         for some in revisions.chunks(200) {
             let mut next = Some(format!("revisions={}", some.iter().map(u64::to_string).collect::<Vec<_>>().join(",")));
             while let Some(query) = next {
                 let page: WritersPage = self.get_page("/v1/audit/writers", &[query], None).await?.value;
                 writers.extend(page.writers);
+                silent.extend(page.silent);
                 next = page.next_cursor.map(|cursor| parameter("cursor", cursor.as_str()));
             }
         }
-        Ok(writers)
+        Ok((writers, silent))
     }
 
     /// One page of the preview of an undo.

@@ -69,6 +69,8 @@ pub(crate) struct ChangePeriod {
 pub(crate) struct WritersPage {
     /// The revisions that the audit log has a record of.
     pub(crate) writers: Vec<RevisionWriter>,
+    /// The members that did not respond. The writes that they received are missing.
+    pub(crate) silent: Vec<String>,
     /// The cursor of the next page; `null` on the last page.
     pub(crate) next_cursor: Option<String>,
 }

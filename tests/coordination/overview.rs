@@ -138,6 +138,8 @@ async fn an_audit_search_merges_the_logs_of_all_members_and_names_unresponsive_m
         Some(get(&members[0], "/v1/audit/search?key=audited/4").await).filter(|page| page["silent"] == json!(["n3"]))
     });
     assert_eq!(column(&page.await["records"], "node"), json!(["n2"]));
+    let writers = get(&members[0], "/v1/audit/writers?revisions=1").await;
+    assert!(writers["silent"].as_array().unwrap().contains(&json!("n3")), "{writers}");
     let first = get(&members[0], "/v1/audit/search?limit=1").await;
     let later = get(&members[0], &format!("/v1/audit/search?cursor={}", first["next_cursor"].as_str().unwrap())).await;
     assert!(

@@ -25,23 +25,29 @@ pub(crate) struct WriterSearch {
     pub(crate) from: Option<AuditCursor>,
 }
 
+/// The result of one request of a search.
+pub(crate) struct WriterMatches {
+    pub(crate) records: Vec<(Revision, Record)>,
+    /// The names of the members that did not respond.
+    pub(crate) silent: Vec<String>,
+    pub(crate) rest: WriterSearch,
+}
+
 fn unix_ms(record: &Record) -> Option<u64> {
     let time = humantime::parse_rfc3339(&record.time).ok()?;
     Some(time.duration_since(std::time::UNIX_EPOCH).ok()?.as_millis() as u64)
 }
 
 impl AuditService {
-    /// Continues a search. Returns the records that it found, and its new state.
-    pub(crate) async fn writers(
-        &self,
-        request: Request<WriterSearch>,
-    ) -> Result<(Vec<(Revision, Record)>, WriterSearch), ServiceError> {
+    /// Continues a search.
+    pub(crate) async fn writers(&self, request: Request<WriterSearch>) -> Result<WriterMatches, ServiceError> {
         let Request { caller, deadline, operation: WriterSearch { mut revisions, mut from } } = request;
         self.context.authorize_export(&caller, deadline).await?;
         let view = self.context.node.read(Freshness::default().options(deadline)).await?.view;
         let since = |revision: &Revision| view.time_of(*revision).earliest.map(|at| at.get().saturating_sub(SLACK_MS));
         let until = |revision: &Revision| view.time_of(*revision).latest.map(|at| at.get().saturating_add(SLACK_MS));
         let (mut found, halfway) = (Vec::new(), deadline - deadline.saturating_duration_since(clock::now()) / 2);
+        let mut silent = Vec::new();
         for _ in 0..STEPS_MAX {
             // The window shrinks with each step, so members do not send the records between two distant revisions.
             let (since_ms, until_ms) = (revisions.iter().min().and_then(since), revisions.iter().max().and_then(until));
@@ -57,11 +63,11 @@ impl AuditService {
             }
             let has_more = !page.rest.positions.is_empty();
             revisions.retain(|revision| has_more && (reached.is_none() || since(revision) <= reached));
-            from = Some(page.rest);
+            (from, silent) = (Some(page.rest), page.silent);
             if revisions.is_empty() || clock::now() >= halfway {
                 break;
             }
         }
-        Ok((found, WriterSearch { revisions, from }))
+        Ok(WriterMatches { records: found, silent, rest: WriterSearch { revisions, from } })
     }
 }

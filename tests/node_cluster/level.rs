@@ -170,14 +170,11 @@ async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
         start_wrapped(config(dir.path(), "n2", &first), sockets.remove(0), older),
     );
     let (n1, n2) = (n1.unwrap(), n2.unwrap());
-    // Each election is an event. A second probe shows that the first exchange has ended.
-    let deadline = Node::deadline_in(PATIENCE);
-    while received.queries.load(Ordering::Relaxed) == 0 && received.probes.load(Ordering::Relaxed) < 2 {
-        assert!(quorate::clock::now() < deadline, "n1 did not try to pass on its events");
-        let follower = if n1.node.status().role == Role::Leader { &n2 } else { &n1 };
-        let _ = n1.node.transfer_leadership(follower.node.status().id, deadline).await;
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    // The first election is an event. n2 must not lead: it only pretends to be older, and would raise the level.
+    let has_tried = || received.queries.load(Ordering::Relaxed) + received.probes.load(Ordering::Relaxed) > 0;
+    until("n1 tries to pass on its events", has_tried).await;
+    // This takes further round trips to n2, so a query that followed the probe has arrived.
+    assert!(refusal(&n1).await.contains("n2 runs a version"));
     assert_eq!(received.queries.load(Ordering::Relaxed), 0, "the first version can't read a query");
     for node in [n1, n2] {
         node.stop().await;

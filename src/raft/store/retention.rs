@@ -77,7 +77,7 @@ const RETAINED_DIVISORS: (u64, u64) = (4, 64);
 /// bytes for each byte updated.
 const GARBAGE_PERCENT: u64 = 75;
 
-/// The same for a sole voter, which stores its garbage twice. Uniform updates then move 2.2 bytes for each byte.
+/// The same for a sole voter, which stores its garbage twice. Uniform updates then move 3.1 bytes for each byte.
 const COPIED_GARBAGE_PERCENT: u64 = 14;
 
 /// A sole voter's snapshot may keep the live values divided by this, beside one copy of the state's files.

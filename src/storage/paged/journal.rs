@@ -5,6 +5,9 @@
 
 use std::collections::HashMap;
 use std::ops::Bound::Included;
+use std::ops::Range;
+use std::sync::mpsc;
+use std::thread;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
@@ -31,6 +34,13 @@ const OBSOLETE_BYTES_MIN: usize = if cfg!(test) { 2048 } else { 32 * 1024 };
 
 /// A flush renews as many bytes as it has appended, and at least this many.
 const RENEWAL_STEP_BYTES_MIN: usize = if cfg!(test) { 64 } else { 64 * 1024 };
+
+/// A journal of this many pieces is read by [`READER_THREADS`], because sled waits for the disk at each piece.
+const PARALLEL_PIECES_MIN: u64 = if cfg!(test) { 8 } else { 256 };
+const READER_THREADS: usize = 8;
+
+/// The most pieces that one of those threads reads ahead.
+const READ_AHEAD_PIECES: usize = 16;
 
 /// A change of the index.
 #[derive(Serialize, Deserialize)]
@@ -99,6 +109,31 @@ fn corrupt(reason: impl std::fmt::Display) -> Error {
     Error::Damaged(format!("the journal of the store: {reason}"))
 }
 
+/// Visits pieces in order.
+fn read_pieces(store: &PieceStore, numbers: Range<u64>, mut visit: impl FnMut(&[u8])) -> Result<(), Error> {
+    let piece =
+        |number| store.get(PieceKey::Journal(number))?.ok_or_else(|| corrupt(format!("piece {number} is missing")));
+    if numbers.end.saturating_sub(numbers.start) < PARALLEL_PIECES_MIN {
+        return numbers.map(piece).try_for_each(|piece| piece.map(|piece| visit(&piece)));
+    }
+    thread::scope(|scope| {
+        let mut queues = Vec::new();
+        for first in 0..READER_THREADS {
+            let (sender, queue) = mpsc::sync_channel(READ_AHEAD_PIECES);
+            let mut own = numbers.clone().skip(first).step_by(READER_THREADS);
+            thread::Builder::new()
+                .name("journal-read".into())
+                .spawn_scoped(scope, move || own.all(|number| sender.send(piece(number)).is_ok()))
+                .map_err(|source| Error::Io { action: "start a thread that reads the journal".into(), source })?;
+            queues.push(queue);
+        }
+        for (_, queue) in numbers.zip(queues.iter().cycle()) {
+            visit(&queue.recv().map_err(|_| corrupt("reading it panicked"))??);
+        }
+        Ok(())
+    })
+}
+
 /// Visits the stored pieces in order, then verifies their checksum. Returns `None` for a new store.
 fn read(store: &PieceStore, mut visit: impl FnMut(&[u8])) -> Result<Option<JournalHead>, Error> {
     let Some(frame) = store.get(PieceKey::JournalHead)? else {
@@ -107,12 +142,10 @@ fn read(store: &PieceStore, mut visit: impl FnMut(&[u8])) -> Result<Option<Journ
     let (_, body) = framed::open(MAGIC, VERSION, &frame).map_err(corrupt)?;
     let head: JournalHead = postcard::from_bytes(body).map_err(corrupt)?;
     let mut found = JournalHead { next: head.first, ..JournalHead::default() };
-    for number in head.first..head.next {
-        let piece =
-            store.get(PieceKey::Journal(number))?.ok_or_else(|| corrupt(format!("piece {number} is missing")))?;
-        found.push(&piece);
-        visit(&piece);
-    }
+    read_pieces(store, head.first..head.next, |piece| {
+        found.push(piece);
+        visit(piece);
+    })?;
     if found.checksum == head.checksum { Ok(Some(head)) } else { Err(corrupt("its checksum does not match")) }
 }
 

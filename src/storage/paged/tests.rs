@@ -238,6 +238,29 @@ fn a_missing_swapped_or_earlier_entry_of_sled_is_corruption() {
 }
 
 #[test]
+fn a_long_journal_is_read_in_order_and_any_missing_piece_is_corruption() {
+    let directory = Directory::new();
+    let engine = directory.open().unwrap();
+    fill(&engine, 0..10_000, "value");
+    for round in 0..400 {
+        engine.commit(vec![Write::Put(key(round % 200 * 50), round.to_string().repeat(20).into())]).unwrap();
+    }
+    let rows = engine.scan(ALL).unwrap();
+    drop(engine);
+    let engine = directory.open().unwrap();
+    assert_eq!(engine.scan(ALL).unwrap(), rows);
+    let pieces: Vec<_> = sled_entries(&engine).into_iter().filter(|(key, _)| key[0] == b'j').collect();
+    assert!(pieces.len() > 16, "{}", pieces.len());
+    let store = &engine.pages.store;
+    for (key, piece) in pieces {
+        store.sled.short_call("change", |db| db.remove(&key)).unwrap();
+        assert!(matches!(Journal::verify(store), Err(Error::Damaged(text)) if text.ends_with("is missing")));
+        store.sled.short_call("change", |db| db.insert(&key, piece)).unwrap();
+    }
+    Journal::verify(store).unwrap();
+}
+
+#[test]
 fn a_commit_that_fails_halfway_is_never_flushed() {
     let directory = Directory::new();
     let engine = directory.open().unwrap();

@@ -6,11 +6,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use futures::future::join3;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{Inner, RaftNode};
+use crate::clock;
 use crate::host;
 use crate::raft::batching::ServingRuntime;
 use crate::raft::collector::RaftCollector;
@@ -211,17 +213,23 @@ async fn open_stores(
     metrics: &Metrics,
     fatal: &Fatal,
 ) -> Result<(LogStore, (StateStore, StateAccess)), OpenError> {
-    let (generations, log_dir) = (generations(config), config.data_dir.join("log"));
-    let early = UncheckedState::open_early(&generations, &log_dir, &config.state);
-    // Both are awaited even if the log fails, because the caller may move the state's directory next.
-    let (log, early) = futures::future::join(open_log(config), early).await;
-    let mut log = log?;
-    let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?;
-    let snapshots = Arc::new(snapshots.with_sharing(config.snapshot_log_bytes));
+    let (generations, opened_at) = (generations(config), clock::now());
+    let (dir, log_bytes) = (config.data_dir.join("snapshots"), config.snapshot_log_bytes);
+    let open_snapshots = move || SnapshotStore::open(&dir, cluster).map(|store| store.with_sharing(log_bytes));
+    let (mut log, early, snapshots) = if UncheckedState::opens_early(&generations, &config.data_dir.join("log")) {
+        let state = UncheckedState::open(&generations, &config.state);
+        // All are awaited even if the log fails, because the caller may move their directories next.
+        let (log, state, snapshots) = join3(open_log(config), state, host::blocking(open_snapshots)).await;
+        (log?, Some(state), snapshots.map_err(io::Error::other)?)
+    } else {
+        (open_log(config).await?, None, open_snapshots())
+    };
+    let snapshots = Arc::new(snapshots?);
     // Remove leftover temporary states first, because loading a snapshot may need their disk space.
     generations.remove_temporary();
     generations.upgrade().await;
     let started = open_machine(early, generations.clone(), &snapshots, &mut log, config.state.clone()).await?;
+    tracing::debug!(seconds = opened_at.elapsed().as_secs_f64(), "opened the log, the snapshots and the state");
     let state_metrics = metrics.register(StateMetrics::register);
     let state = StateStore::new(
         started,

@@ -27,8 +27,8 @@ use crate::state::{self, Applied, LoadError, StateConfig, StateMachine};
 use crate::storage::{self, Engine as _};
 use crate::types::LogPosition;
 
-/// The state is opened while a log of this size is read. With a shorter log that saves little, and a start that fails on
-/// its log leaves the state's files untouched.
+/// The state and the snapshots are opened while a log of this size is read. With a shorter log that saves little, and a
+/// start that fails on its log leaves their files untouched.
 const LONG_LOG_BYTES: u64 = if cfg!(test) { 256 * 1024 } else { 128 * 1024 * 1024 };
 
 /// Why there is no state to start from.
@@ -81,22 +81,15 @@ pub(in crate::raft) struct UncheckedState(Result<Result<StartedMachine, storage:
 
 impl UncheckedState {
     /// Has no time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
-    async fn open(generations: &Generations, config: &StateConfig) -> Self {
+    pub(in crate::raft) async fn open(generations: &Generations, config: &StateConfig) -> Self {
         let (generations, config) = (generations.clone(), config.clone());
         Self(host::blocking(move || open_newest(&generations, config)).await)
     }
 
-    /// Opens the state without waiting for the log in `log_dir`, if that is worth it. Each can take seconds.
-    pub(in crate::raft) async fn open_early(
-        generations: &Generations,
-        log_dir: &Path,
-        config: &StateConfig,
-    ) -> Option<Self> {
+    /// Whether to open the state without waiting for the log in `log_dir`. Each can take seconds.
+    pub(in crate::raft) fn opens_early(generations: &Generations, log_dir: &Path) -> bool {
         let is_log_long = || storage::allocated_bytes(log_dir).is_ok_and(|bytes| bytes >= LONG_LOG_BYTES);
-        if !(generations.is_on_disk() && is_log_long() && generations.is_ready_to_open()) {
-            return None;
-        }
-        Some(Self::open(generations, config).await)
+        generations.is_on_disk() && is_log_long() && generations.is_ready_to_open()
     }
 }
 

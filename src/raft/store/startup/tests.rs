@@ -211,7 +211,7 @@ async fn a_state_that_is_opened_while_a_long_log_is_read_is_still_checked_agains
     let dir = tempfile::tempdir().unwrap();
     let (config, log_dir) = (RaftConfig::small(dir.path()), dir.path().join("log"));
     let generations = Generations::new(&dir.path().join("state"), config.engine_cache_bytes);
-    let is_early = async || UncheckedState::open_early(&generations, &log_dir, &config.state).await.is_some();
+    let is_early = || UncheckedState::opens_early(&generations, &log_dir);
     let write = async |indexes: std::ops::Range<u64>| {
         let (mut stores, last) = (Stores::open(dir.path()).await.unwrap(), indexes.end - 1);
         stores.write(indexes.map(|index| entry_to(1, index, &"k".repeat(4_000))), last).await;
@@ -220,12 +220,12 @@ async fn a_state_that_is_opened_while_a_long_log_is_read_is_still_checked_agains
         stores.close().await;
     };
     write(0..1).await;
-    assert!(!is_early().await, "the log is short");
+    assert!(!is_early(), "the log is short");
     write(1..100).await;
     let old_log = keep(dir.path(), "log");
     write(100..110).await;
     put_back(dir.path(), "log", &old_log);
-    assert!(is_early().await);
+    assert!(is_early());
     assert_eq!(open_node(dir.path()).await, (Some(99), Revision::new(100), Some(99)));
 }
 

@@ -298,8 +298,21 @@ impl LogKeeper {
         let by_members = retention::needed(followers.into_iter(), purged);
         let needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
         let bytes = self.log.size_on_disk();
-        LogView { purged, snapshots: &snapshots, needed, bytes, due_bytes, usual_due_bytes, idle_bytes_max, pressure }
-            .removable()
+        let members = self.raft.metrics().borrow_watched().membership_config.membership().nodes().count();
+        let is_large_and_alone = members == 1 && self.state.snapshots.is_sharing();
+        let snapshots = &snapshots;
+        LogView {
+            purged,
+            snapshots,
+            needed,
+            bytes,
+            due_bytes,
+            usual_due_bytes,
+            idle_bytes_max,
+            is_large_and_alone,
+            pressure,
+        }
+        .removable()
     }
 }
 

@@ -110,6 +110,9 @@ pub(in crate::raft) struct LogView<'a> {
     pub(in crate::raft) usual_due_bytes: u64,
     /// The log's size limit, if the node is idle.
     pub(in crate::raft) idle_bytes_max: Option<u64>,
+    /// Whether this is the only member, and its snapshots are shared. Nobody can then use the entries before the oldest
+    /// snapshot, but a restart would read them.
+    pub(in crate::raft) is_large_and_alone: bool,
     pub(in crate::raft) pressure: Pressure,
 }
 
@@ -125,7 +128,9 @@ impl LogView<'_> {
         let older = self.snapshots.iter().copied().find(|covered| *covered > purged).unwrap_or(0);
         let is_large = over(LOG_SIZES_KEPT, self.due_bytes) || self.idle_bytes_max.is_some_and(|max| self.bytes > max);
         let by_size = if is_large { older } else { 0 };
-        let mut upto = if self.pressure == Pressure::None { by_count.max(by_size) } else { newest };
+        // A complete log can still replace a corrupt snapshot.
+        let unused = if self.is_large_and_alone && purged > 0 { self.snapshots[0] } else { 0 };
+        let mut upto = if self.pressure == Pressure::None { by_count.max(by_size).max(unused) } else { newest };
         if !over(LOG_SIZES_HELD, self.usual_due_bytes) && self.pressure < Pressure::Overdue {
             upto = upto.min(self.needed.unwrap_or(u64::MAX));
         }
@@ -247,8 +252,19 @@ mod tests {
         due_bytes: 256 * MIB,
         usual_due_bytes: 256 * MIB,
         idle_bytes_max: None,
+        is_large_and_alone: false,
         pressure: Pressure::None,
     };
+
+    #[test]
+    fn the_only_member_of_a_large_store_keeps_no_log_before_its_oldest_snapshot() {
+        let alone = LogView { is_large_and_alone: true, snapshots: &[1_000_100, 1_000_200], ..VIEW };
+        assert_eq!(LogView { is_large_and_alone: false, ..alone }.removable(), None);
+        assert_eq!(alone.removable(), Some(1_000_100));
+        assert_eq!(LogView { purged: Some(1_000_100), ..alone }.removable(), None);
+        assert_eq!(LogView { needed: Some(1_000_050), ..alone }.removable(), Some(1_000_050), "an archive needs it");
+        assert_eq!(LogView { purged: None, snapshots: &[100], ..alone }.removable(), None);
+    }
 
     #[test]
     fn low_disk_space_purges_unneeded_log_entries_first_and_needed_entries_if_it_persists() {

@@ -182,7 +182,7 @@ impl Checkpointer {
             let usage = self.store.compaction.lock().files.with(&added)?;
             let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, usage.rows())?;
             bytes = written + internal_bytes + marker;
-            self.store.compaction.lock().files.note(usage);
+            self.store.compaction.lock().files.note_written(usage, added.added());
             let revisions = applied.revision.get().saturating_sub(durable.revision.get());
             // Deletes alone do not make the files grow.
             self.store.compaction.lock().note_replaced(replaced.min(added.added()), revisions);

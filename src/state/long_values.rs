@@ -61,6 +61,12 @@ const OVERRUN_BYTES_MIN: u64 = if cfg!(test) { 1024 * 1024 } else { 96 * 1024 * 
 const DEBT_DIVISOR: u64 = 8;
 const DEBT_BYTES_MIN: u64 = if cfg!(test) { 1024 * 1024 } else { 256 * 1024 * 1024 };
 
+/// What writes of this many bytes add to the overrun or the compaction debt. The surcharge repays a backlog that these
+/// counts lack, as after a restart. Under full load, it would otherwise stay for good.
+pub(super) fn with_surcharge(bytes: u64) -> u64 {
+    bytes + bytes / 2
+}
+
 /// The usage of one value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileUsage {
@@ -198,6 +204,12 @@ impl FileTable {
         }
         self.overrun_bytes =
             self.budget_percent.map_or(0, |percent| self.excess_bytes(percent).min(self.overrun_bytes));
+    }
+
+    /// Like [`Self::note`], for a checkpoint that has added `bytes` of values.
+    pub(super) fn note_written(&mut self, usage: UpdatedUsage, bytes: u64) {
+        self.overrun_bytes += with_surcharge(bytes) - bytes;
+        self.note(usage);
     }
 
     /// By how many percent the files have outgrown their allowed overrun. Above zero, writes should slow down.
@@ -393,6 +405,23 @@ mod tests {
             table.garbage_lag_percent()
         });
         assert_eq!(lags, [0, 0, 0, 200, 0]);
+    }
+
+    #[test]
+    fn garbage_from_before_a_restart_slows_writes_down_unless_collection_outpaces_them() {
+        let lag_if_collection_frees = |freed: u64| {
+            let usage = |live: u64, bytes: u64| FileUsage { live: live << 20, bytes: bytes << 20 };
+            let files = (0..20).map(|file| (file, usage(0, freed))).chain([(20, usage(10, 200))]);
+            let (mut old, mut table) = (files.collect::<BTreeMap<_, _>>(), FileTable::default());
+            (table.files, table.budget_percent) = (old.split_off(&20), Some(25));
+            for (file, emptied) in old {
+                table.note_written(UpdatedUsage([(21 + file, usage(2, 2))].into()), 2 << 20);
+                table.files.insert(file, emptied);
+                table.take_empty();
+            }
+            table.garbage_lag_percent()
+        };
+        assert_eq!([2, 3].map(lag_if_collection_frees), [1_900, 0]);
     }
 
     #[test]

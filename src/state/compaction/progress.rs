@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::RECORD_BYTES_MAX;
-use crate::state::long_values::FileTable;
+use crate::state::long_values::{FileTable, with_surcharge};
 use crate::state::record::RemovedRecords;
 use crate::state::schema::{Applied, StorageKey};
 use crate::state::space::RecordSpace;
@@ -206,7 +206,7 @@ impl CompactionState {
         let Some(to) = self.removals[0].due(Revision::new(u64::MAX)) else { return };
         let pending = to.next().get().saturating_sub(self.removals[0].progress.removed.next.revision.get());
         let debt_max = bytes.saturating_mul(pending) / revisions.max(1);
-        self.files.compaction_debt += bytes.min(debt_max.saturating_sub(self.files.compaction_debt));
+        self.files.compaction_debt += with_surcharge(bytes).min(debt_max.saturating_sub(self.files.compaction_debt));
     }
 
     /// Records that the engine is about to commit a batch that removes these `versions`.

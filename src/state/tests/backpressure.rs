@@ -133,11 +133,35 @@ fn overwritten_long_values_slow_writes_down_while_a_snapshot_holds_compaction_ba
     harness.done(operation(Operation::Compact(Revision::new(23))));
     harness.checkpoint().unwrap();
     // New keys add no lag. Neither does more history than the compaction can remove.
-    assert_eq!(["b"; 4].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 100, 400, 400]);
+    assert_eq!(["b"; 4].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 250, 400, 400]);
     assert!(harness.machine.checkpointer().has_urgent_garbage());
     drop(snapshot);
     harness.compact().unwrap();
     assert_eq!(reader.write_backlog().garbage_lag_percent, 0);
+}
+
+#[test]
+fn history_from_before_a_restart_stays_urgent_while_compaction_only_keeps_pace_with_writes() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::NEWEST)));
+    let overwrite = |harness: &mut Harness, times: usize| {
+        (0..times).for_each(|_| harness.done(put("a", vec![0; 128 * 1024])));
+        harness.checkpoint().unwrap();
+    };
+    overwrite(&mut harness, 60);
+    harness.done(operation(Operation::Compact(Revision::new(60))));
+    harness.checkpoint().unwrap();
+    harness.machine.checkpointer().compact().unwrap();
+    harness.machine.checkpointer().flush().unwrap();
+    harness.crash_and_replay(0);
+    harness.machine.reader().set_garbage_budget(Some(1_000));
+    let checkpointer = harness.machine.checkpointer();
+    let is_urgent = [(); 3].map(|()| {
+        overwrite(&mut harness, 3);
+        assert_eq!(checkpointer.compact().unwrap().versions, 3);
+        checkpointer.has_urgent_garbage()
+    });
+    assert_eq!(is_urgent, [false, false, true]);
 }
 
 #[test]

@@ -128,7 +128,9 @@ fn read_pieces(store: &PieceStore, numbers: Range<u64>, mut visit: impl FnMut(&[
             queues.push(queue);
         }
         for (_, queue) in numbers.zip(queues.iter().cycle()) {
-            visit(&queue.recv().map_err(|_| corrupt("reading it panicked"))??);
+            // Only a panic ends a reader early, and the scope propagates it.
+            let Ok(piece) = queue.recv() else { break };
+            visit(&piece?);
         }
         Ok(())
     })

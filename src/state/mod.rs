@@ -49,6 +49,7 @@ mod reader;
 mod recent_times;
 mod record;
 mod rejection;
+mod replay;
 mod replica_fault;
 mod reply_size;
 mod responses;

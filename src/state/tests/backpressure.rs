@@ -156,6 +156,7 @@ fn history_from_before_a_restart_stays_urgent_while_compaction_only_keeps_pace_w
     harness.crash_and_replay(0);
     harness.machine.reader().set_garbage_budget(Some(1_000));
     let checkpointer = harness.machine.checkpointer();
+    assert_eq!(checkpointer.compact().unwrap().versions, 0, "the first step looks for deletes that were kept");
     let is_urgent = [(); 3].map(|()| {
         overwrite(&mut harness, 3);
         assert_eq!(checkpointer.compact().unwrap().versions, 3);

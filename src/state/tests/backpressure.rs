@@ -156,10 +156,11 @@ fn history_from_before_a_restart_stays_urgent_while_compaction_only_keeps_pace_w
     harness.crash_and_replay(0);
     harness.machine.reader().set_garbage_budget(Some(1_000));
     let checkpointer = harness.machine.checkpointer();
+    let compact_one_record = || checkpointer.compact_within(1, u64::MAX).unwrap().unwrap().0.versions;
     assert_eq!(checkpointer.compact().unwrap().versions, 0, "the first step looks for deletes that were kept");
     let is_urgent = [(); 3].map(|()| {
         overwrite(&mut harness, 3);
-        assert_eq!(checkpointer.compact().unwrap().versions, 3);
+        assert_eq!([(); 3].map(|()| compact_one_record()), [1, 1, 1]);
         checkpointer.has_urgent_garbage()
     });
     assert_eq!(is_urgent, [false, false, true]);

@@ -110,8 +110,8 @@ pub(in crate::raft) struct LogView<'a> {
     pub(in crate::raft) usual_due_bytes: u64,
     /// The log's size limit, if the node is idle.
     pub(in crate::raft) idle_bytes_max: Option<u64>,
-    /// Whether this is the only member, and its snapshots are shared. Nobody can then use the entries before the oldest
-    /// snapshot, but a restart would read them.
+    /// Whether this is the only member, and its snapshots are shared. No follower then needs the entries before the
+    /// oldest snapshot, but a restart would read them.
     pub(in crate::raft) is_large_and_alone: bool,
     pub(in crate::raft) pressure: Pressure,
 }

@@ -64,7 +64,7 @@ impl PagedEngine {
         // Pages are cached here and not in sled, which loses its cache each time it is reopened.
         let sled = SledStore::open(path, &SledConfig { cache_bytes: 0, ..config.clone() })?;
         let encrypted_values = keyring.clone().map(|keyring| EncryptedValues::new(Arc::clone(&sled.values), keyring));
-        let store = PieceStore { sled, keyring };
+        let store = PieceStore::new(sled, keyring);
         let (journal, index) = Journal::open(&store)?;
         let pending_bytes_max = config.cache_bytes / PENDING_DIVISOR;
         let pages = PageReader { store, index: RwLock::new(index), cache: EngineCache::new(cache) };
@@ -82,8 +82,7 @@ impl PagedEngine {
             .map_err(|error| sled.mark_broken(error))
     }
 
-    /// Flushes, and reopens sled if it keeps `pinned_bytes_max` or more of written leaves in memory. Cached pages can
-    /// be read meanwhile.
+    /// Flushes, and reopens sled if it keeps `pinned_bytes_max` or more of written leaves in memory.
     fn flush_within(&self, writer: &mut PageWriter, pinned_bytes_max: u64) -> Result<(), Error> {
         let PageReader { store, index, cache } = &self.pages;
         writer.journal.write(store, &index.read())?;
@@ -100,7 +99,7 @@ impl PagedEngine {
         // Set before the flush, so that reads which have just started end in time.
         self.is_reopening.store(true, Ordering::Relaxed);
         store.sled.flush_checked()?;
-        store.sled.reopen()?;
+        store.with_direct_reads(|| store.sled.reopen())?;
         self.is_reopening.store(false, Ordering::Relaxed);
         (writer.removed_pieces, writer.journal.pinned_bytes) = (0, 0);
         let unpinned = index.write().unpin();
@@ -168,7 +167,7 @@ impl Engine for PagedEngine {
     }
 
     fn spill(&self, bytes: u64) -> Option<Spill> {
-        let PieceStore { sled, keyring } = &self.pages.store;
+        let PieceStore { sled, keyring, .. } = &self.pages.store;
         if keyring.is_some() { None } else { Spill::new(&sled.path, bytes) }
     }
 }

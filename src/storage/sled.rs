@@ -17,7 +17,8 @@
 //!   stays atomic, because sled makes everything between two flushes durable as one unit.
 //! - A written leaf is never evicted, whatever the cache capacity (`max_unflushed_epoch` is never reset). With a 16 MiB
 //!   cache, 247 MB of sequential writes with flushes held 385 MB; reading the same store held 51 MB. So the engine
-//!   estimates the pinned memory, and a flush above `pinned_bytes` reopens the store while reads wait.
+//!   estimates the pinned memory, and a flush above `pinned_bytes` reopens the store. Calls wait meanwhile, but
+//!   `direct` can read its files.
 //! - A leaf that an iterator loaded shortly before it was dropped is not evicted either. `scan` reports those to the
 //!   cache.
 //! - A bounded forward iterator walks to the end of the tree once its range is exhausted. So forward scans have no
@@ -35,6 +36,7 @@
 //! - Each opening runs the `sync` program twice, and so waits for every file system of the host. `opening` prevents
 //!   that, and syncs only the store's files.
 
+mod direct;
 mod opening;
 mod rows;
 mod scan;
@@ -52,6 +54,7 @@ use ::sled::Db;
 use parking_lot::{Mutex, RwLock};
 use thread_local::ThreadLocal;
 
+pub(super) use self::direct::DirectReader;
 use self::opening::Failure;
 pub(super) use self::rows::RowEngine;
 pub(crate) use self::rows::has_row_layout;

@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use ::sled::InlineArray;
 use bytes::Bytes;
+use parking_lot::RwLock;
+use xxhash_rust::xxh3::xxh3_64;
 
+use super::index::PageMeta;
 use crate::encryption::Keyring;
 use crate::storage::engine::Error;
-use crate::storage::sled::SledStore;
+use crate::storage::sled::{DirectReader, SledStore};
 
 /// sled's smallest fan-out. A leaf splits at this many entries, so ascending keys leave one entry in each leaf.
 const LEAF_FANOUT: usize = 3;
@@ -37,19 +40,67 @@ impl PieceKey {
 pub(super) struct PieceStore {
     pub(super) sled: SledStore<LEAF_FANOUT>,
     pub(super) keyring: Option<Arc<Keyring>>,
+    /// Set while sled is reopened. It stays locked while a page is read, so that reopening does not begin meanwhile.
+    direct: RwLock<Option<DirectReader>>,
+}
+
+/// Joins the pieces of a page, and verifies its checksum.
+fn assemble(meta: PageMeta, get: impl Fn(PieceKey) -> Result<Option<Bytes>, Error>) -> Result<Bytes, Error> {
+    let PageMeta { number, bytes, checksum, .. } = meta;
+    let piece = |piece| get(PieceKey::Page { number, piece }).map(Option::unwrap_or_default);
+    let stored = match bytes.div_ceil(PIECE_BYTES_MAX) {
+        1 => piece(0)?,
+        pieces => (0..pieces).map(piece).collect::<Result<Vec<_>, _>>()?.concat().into(),
+    };
+    if xxh3_64(&stored) != checksum {
+        return Err(Error::Damaged(format!("page {number} of the store does not match its checksum")));
+    }
+    Ok(stored)
 }
 
 impl PieceStore {
+    pub(super) fn new(sled: SledStore<LEAF_FANOUT>, keyring: Option<Arc<Keyring>>) -> Self {
+        Self { sled, keyring, direct: RwLock::default() }
+    }
+
+    /// Runs `work` while pages are read directly from the files of sled, which must be flushed.
+    pub(super) fn with_direct_reads<T>(&self, work: impl FnOnce() -> T) -> T {
+        let direct = DirectReader::open(&self.sled.path).inspect_err(
+            |error| tracing::debug!(%error, "can't read sled's metadata; reads wait while it is reopened"),
+        );
+        *self.direct.write() = direct.ok();
+        let result = work();
+        // Freed after the lock is released.
+        let _direct = self.direct.write().take();
+        result
+    }
+
+    /// Reads a page, and verifies its checksum.
+    pub(super) fn get_page(&self, meta: PageMeta) -> Result<Bytes, Error> {
+        let direct = self.direct.read();
+        let get_directly = |direct: &DirectReader, key: PieceKey| {
+            let encoded = key.encode();
+            direct.get(&encoded).map(|stored| self.decrypt(&encoded, stored.into())).transpose()
+        };
+        let page = direct.as_ref().and_then(|direct| assemble(meta, |key| get_directly(direct, key)).ok());
+        // Only a result of sled may be reported as corruption.
+        page.map_or_else(|| assemble(meta, |key| self.get(key)), Ok)
+    }
+
     pub(super) fn is_empty(&self) -> Result<bool, Error> {
         self.sled.short_call("scan", |db| Ok(db.iter().next().transpose()?.is_none()))
     }
 
     pub(super) fn get(&self, key: PieceKey) -> Result<Option<Bytes>, Error> {
         let encoded = key.encode();
-        let Some(stored) = self.sled.short_call("read a page of", |db| db.get(&encoded))? else { return Ok(None) };
-        let Some(keyring) = &self.keyring else { return Ok(Some(Bytes::from_owner(stored))) };
-        let corrupt = |error| Error::Damaged(format!("entry {} of the store: {error}", hex::encode(&encoded)));
-        Ok(Some(keyring.decrypt(&encoded, &stored).map_err(corrupt)?.into()))
+        let stored = self.sled.short_call("read a page of", |db| db.get(&encoded))?;
+        stored.map(|stored| self.decrypt(&encoded, Bytes::from_owner(stored))).transpose()
+    }
+
+    fn decrypt(&self, key: &[u8], stored: Bytes) -> Result<Bytes, Error> {
+        let Some(keyring) = &self.keyring else { return Ok(stored) };
+        let corrupt = |error| Error::Damaged(format!("entry {} of the store: {error}", hex::encode(key)));
+        Ok(keyring.decrypt(key, &stored).map_err(corrupt)?.into())
     }
 
     /// Without encryption, sled shares the memory of `piece`.

@@ -7,12 +7,11 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::cache::EngineCache;
-use super::index::{PageIndex, PageMeta, PageRef};
+use super::index::{PageIndex, PageRef};
 use super::page::Page;
-use super::pieces::{PIECE_BYTES_MAX, PieceKey, PieceStore};
+use super::pieces::PieceStore;
 use crate::host::page_cache;
 use crate::storage::engine::{self, Error, Order, Scan};
 
@@ -29,17 +28,9 @@ impl PageReader {
         if let Some(page) = page.pinned.clone().or_else(|| self.cache.get(page.id())) {
             return Ok(page);
         }
-        // sled can't report whether it would read the disk, and it may be reopening.
+        // sled can't report whether it would read the disk.
         page_cache::check_may_wait().map_err(|source| Error::Io { action: "load a page".into(), source })?;
-        let PageMeta { number, bytes, checksum, .. } = page.meta;
-        let piece = |piece| self.store.get(PieceKey::Page { number, piece }).map(Option::unwrap_or_default);
-        let stored = match bytes.div_ceil(PIECE_BYTES_MAX) {
-            1 => piece(0)?,
-            pieces => (0..pieces).map(piece).collect::<Result<Vec<_>, _>>()?.concat().into(),
-        };
-        if xxh3_64(&stored) != checksum {
-            return Err(Error::Damaged(format!("page {number} of the store does not match its checksum")));
-        }
+        let stored = self.store.get_page(page.meta)?;
         self.cache.insert(page.id(), Page(stored.clone()));
         Ok(Page(stored))
     }

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use super::pieces::PieceKey;
 use super::*;
 use crate::storage::conformance::{self, Medium};
+use crate::storage::sled::DirectReader;
 use crate::storage::{Order, Write};
 
 struct Directory(TempDir, SledConfig, Option<Arc<Keyring>>);
@@ -289,6 +290,82 @@ fn reopening_is_announced_and_cached_rows_stay_readable_meanwhile() {
         assert_eq!(read.unwrap(), (true, 100));
     });
     assert!(!engine.may_stall());
+}
+
+#[test]
+fn direct_reads_need_no_call_to_sled() {
+    for directory in [Directory::new(), Directory::new().encrypted()] {
+        let engine = directory.open().unwrap();
+        fill(&engine, 0..2_000, "value");
+        engine.commit(vec![Write::Put(key(1), vec![7; 10_000].into())]).unwrap();
+        let (rows, store) = (engine.scan(ALL).unwrap(), &engine.pages.store);
+        engine.drop_caches().unwrap();
+        store.sled.mark_broken(Error::Damaged("for the test".into()));
+        assert_eq!(store.with_direct_reads(|| engine.pages.scan(ALL)).unwrap(), rows);
+        engine.pages.cache.clear();
+        assert!(engine.pages.scan(ALL).is_err());
+    }
+}
+
+#[test]
+fn direct_reads_agree_with_sled_after_each_flush() {
+    let (directory, mut random) = (Directory::new(), StdRng::seed_from_u64(1));
+    let (engine, mut keys) = (directory.open().unwrap(), std::collections::BTreeSet::new());
+    for round in 0..30 {
+        let first = random.random_range(0..3_000);
+        let rows = (first..first + 2_000).map(key);
+        let value = Bytes::from(vec![round; random.random_range(0..40)]);
+        commit_all(
+            &engine,
+            rows.map(|key| if round % 3 == 2 { Write::Delete(key) } else { Write::Put(key, value.clone()) }),
+        );
+        if round % 7 == 6 { engine.drop_caches() } else { engine.flush() }.unwrap();
+        let (direct, entries) = (DirectReader::open(directory.0.path()).unwrap(), sled_entries(&engine));
+        keys.extend(entries.keys().cloned());
+        for key in &keys {
+            assert_eq!(direct.get(key).as_ref(), entries.get(key), "round {round}, {key:?}");
+        }
+    }
+}
+
+#[test]
+fn a_page_that_has_changed_or_moved_since_direct_reads_began_is_read_through_sled() {
+    for directory in [Directory::new(), Directory::new().encrypted()] {
+        let engine = directory.open().unwrap();
+        fill(&engine, 0..500, "old");
+        engine.flush().unwrap();
+        engine.pages.store.with_direct_reads(|| {
+            for value in ["new", "newer", "newest"] {
+                fill(&engine, 0..1_000, value);
+                engine.flush().unwrap();
+                drop(engine.pages.index.write().unpin());
+                assert_eq!(engine.scan(ALL).unwrap().iter().filter(|row| row.1 == value).count(), 1_000);
+            }
+        });
+    }
+}
+
+#[test]
+fn corrupt_metadata_never_makes_a_direct_read_return_a_wrong_row() {
+    let directory = Directory::new();
+    let engine = directory.open().unwrap();
+    fill(&engine, 0..300, "value");
+    let rows = engine.scan(ALL).unwrap();
+    engine.drop_caches().unwrap();
+    for file in std::fs::read_dir(directory.0.path().join("metadata")).unwrap() {
+        let path = file.unwrap().path();
+        let intact = std::fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut flipped = intact.clone();
+            flipped[at] ^= 1 << (at % 8);
+            for corrupt in [&flipped[..], &intact[..at]] {
+                std::fs::write(&path, corrupt).unwrap();
+                engine.pages.cache.clear();
+                assert_eq!(engine.pages.store.with_direct_reads(|| engine.scan(ALL)).unwrap(), rows);
+            }
+        }
+        std::fs::write(&path, intact).unwrap();
+    }
 }
 
 #[test]

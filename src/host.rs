@@ -8,6 +8,7 @@ pub mod files;
 pub(crate) mod memory;
 pub(crate) mod page_cache;
 pub(crate) mod reload;
+pub(crate) mod removal;
 pub(crate) mod runtime_thread;
 
 use std::any::Any;

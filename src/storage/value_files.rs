@@ -31,7 +31,7 @@ pub(super) use self::shared::write_value_file;
 pub(crate) use self::verified::VerifiedValues;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
-use crate::host::page_cache;
+use crate::host::{page_cache, removal};
 
 /// The name of the subdirectory in the store's directory.
 const NAME: &str = "values";
@@ -323,7 +323,10 @@ impl Values for ValueFiles {
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
-        read_value(&self.directory, owner, at, |into| file.read(into, at.offset)).map(Some)
+        match read_value(&self.directory, owner, at, |into| file.read(into, at.offset)) {
+            Err(_) if removal::is_removed(&file.file) => Ok(None),
+            read => read.map(Some),
+        }
     }
 
     fn read_ahead(&self, at: Location) -> bool {
@@ -392,9 +395,8 @@ impl Values for ValueFiles {
     fn remove(&self, file: u64) -> Result<(), Error> {
         self.writing.lock().close(file);
         let paths = [self.path(file), linked::heads_of(&self.path(file))];
-        let removed = paths.iter().try_for_each(|path| none_if_missing(fs::remove_file(path)).map(drop));
-        // Close the cached handle of the removed file only after the lock is released, because freeing its space is
-        // slow.
+        let removed = paths.iter().try_for_each(|path| none_if_missing(removal::remove_file(path)).map(drop));
+        // Close the cached handle of the removed file only after the lock is released, because that may free its space.
         let _open = self.open.write().remove(&file);
         removed.map_err(|source| self.error("remove", file, source))
     }
@@ -417,6 +419,18 @@ mod tests {
         assert_eq!(open(), [1, 3]);
         files.remove(3).unwrap();
         assert_eq!((files.read(&[0; 12], locations[2]).unwrap(), open()), (None, vec![1]));
+    }
+
+    #[test]
+    fn an_open_file_that_was_truncated_counts_as_missing_only_if_it_was_removed() {
+        let store = tempfile::tempdir().unwrap();
+        let files = ValueFiles::open(store.path()).unwrap();
+        let at = files.append(&[([0; 12], "value".into())]).unwrap()[0];
+        assert_eq!(files.read(&[0; 12], at).unwrap().unwrap(), "value");
+        File::create(files.path(at.file)).unwrap();
+        assert!(matches!(files.read(&[0; 12], at), Err(Error::Damaged(_))));
+        fs::remove_file(files.path(at.file)).unwrap();
+        assert_eq!(files.read(&[0; 12], at).unwrap(), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! (see [`LogMarks::last`]), this module corrects it. Locking and waiting are in `wal`.
 
 use std::io;
+use std::path::PathBuf;
 
 use raft_log::api::raft_log_writer::RaftLogWriter as _;
 use raft_log::{RaftLog, Segment};
@@ -128,10 +129,18 @@ impl Journal {
         }
     }
 
-    pub(super) fn purge(&mut self, upto: LogPosition) -> io::Result<()> {
+    /// Returns the chunks that the writer will remove after the next flush with an fsync.
+    pub(super) fn purge(&mut self, upto: LogPosition) -> io::Result<Vec<PathBuf>> {
         match self {
-            Self::Disk(log) => log.purge(upto).map(drop),
-            Self::Memory(log) => log.purge(upto),
+            Self::Disk(log) => {
+                let before = log.stat().closed_chunks;
+                log.purge(upto)?;
+                let after = log.stat();
+                let first = after.closed_chunks.first().unwrap_or(&after.open_chunk).chunk_id;
+                let purged = before.iter().map(|chunk| chunk.chunk_id).take_while(|id| *id < first);
+                Ok(purged.map(|id| log.config().wal.chunk_path(id).into()).collect())
+            }
+            Self::Memory(log) => log.purge(upto).map(|()| Vec::new()),
         }
     }
 

@@ -439,7 +439,7 @@ impl LogStore {
         {
             return Err(LogError::NotBehind { last, position });
         }
-        let reset = self.inner.write(wal::PURGE_BYTES, move |wal| wal.log.purge(position)).await;
+        let reset = self.inner.purge(position).await;
         reset.map_err(LogError::io("reset the log in", &self.inner.dir))?;
         self.sync().await
     }

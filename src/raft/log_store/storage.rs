@@ -14,7 +14,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
 use super::flush::Waiter;
-use super::wal::{self, next_index};
+use super::wal::next_index;
 use super::{LogStore, READ_BYTES_MAX};
 use crate::raft::types::{Entry, LogId, LogState, TypeConfig, Vote};
 use crate::types::LogPosition;
@@ -158,14 +158,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         self.enabling.purge(log_id.index);
-        let flush_callback = self.inner.flush_callback(Waiter::Nobody);
-        self.inner
-            .write(wal::PURGE_BYTES, move |wal| {
-                wal.log.purge(log_id.into())?;
-                // Only a sync lets raft-log remove the chunks. No caller waits for it.
-                wal.flush(true, Some(flush_callback))
-            })
-            .await
+        self.inner.purge(log_id.into()).await
     }
 }
 

@@ -172,6 +172,44 @@ async fn purged_chunks_are_deleted() {
 }
 
 #[tokio::test]
+async fn purged_chunks_are_freed_in_steps_unless_the_state_links_them() {
+    let (dir, state) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut store = open(dir.path());
+    append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
+    let (chunks, link) = (chunk_files(dir.path()), state.path().join("link"));
+    std::fs::hard_link(&chunks[0], &link).unwrap();
+    let (linked_bytes, freed) = (std::fs::read(&link).unwrap(), std::fs::File::open(&chunks[1]).unwrap());
+    let is_supported = crate::host::removal::HeldFile::open(&chunks[1]).is_some();
+    let len = freed.metadata().unwrap().len();
+    store.purge(id(1, 150)).await.unwrap();
+    let shrinking = async {
+        while chunks[1].exists() || is_supported && freed.metadata().unwrap().len() == len {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), shrinking).await.unwrap();
+    assert_eq!(std::fs::read(&link).unwrap(), linked_bytes);
+    assert_eq!(all(&mut store).await, (151..200).map(|index| entry(1, index)).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn a_scrub_reports_a_chunk_that_shrinks_under_it_unless_the_chunk_was_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
+    let large =
+        |index| Entry { log_id: id(1, index), payload: Payload::Normal(Bytes::from(vec![7; 900 * 1024]).into()) };
+    append(&mut store, (0..15).map(large)).await.unwrap();
+    let (mut first, mut second) = (store.scrub().unwrap(), store.scrub().unwrap());
+    assert!(first.step().unwrap().is_some() && second.step().unwrap().is_some());
+    let chunk = &chunk_files(dir.path())[0];
+    std::fs::File::create(chunk).unwrap();
+    assert!(matches!(first.step(), Err(LogError::Damaged { .. })));
+    std::fs::remove_file(chunk).unwrap();
+    assert!(second.step().unwrap().is_some());
+    assert_eq!(second.step().unwrap(), None);
+}
+
+#[tokio::test]
 async fn a_read_stops_at_its_byte_limit_but_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();

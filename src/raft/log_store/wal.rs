@@ -22,11 +22,13 @@ use super::origins::Origins;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
 use crate::encryption::Keyring;
 use crate::host;
+use crate::host::files::ReservedFiles;
+use crate::host::removal::HeldFile;
 use crate::raft::types::Entry;
 use crate::types::LogPosition;
 
 /// An upper bound for a purge record, in bytes.
-pub(super) const PURGE_BYTES: u64 = RECORD_OVERHEAD_BYTES;
+const PURGE_BYTES: u64 = RECORD_OVERHEAD_BYTES;
 
 /// A chunk begins with a checkpoint of at most this many bytes.
 const CHECKPOINT_BYTES: u64 = 256;
@@ -229,6 +231,34 @@ impl Inner {
         })
         .await?;
         rx.await.map_err(|_gone| io::Error::other("the log writer has stopped"))?
+    }
+
+    /// Purges the entries up to `upto`, without waiting for the disk.
+    pub(super) async fn purge(self: &Arc<Self>, upto: LogPosition) -> io::Result<()> {
+        let (tx, removed) = oneshot::channel();
+        let (synced, context) = (self.flush_callback(Waiter::Nobody), Arc::clone(&self.context));
+        let purge = move |wal: &mut Wal| {
+            // Otherwise the writer would free their space itself, and no append would be flushed meanwhile.
+            let chunks: Vec<_> = wal.log.purge(upto)?.iter().filter_map(|chunk| HeldFile::open(chunk)).collect();
+            // Only a sync lets raft-log remove the chunks.
+            wal.flush(true, Some(synced))?;
+            if !chunks.is_empty() {
+                wal.flush(false, Some(FlushCallback::new(Waiter::Task(tx), context)))?;
+            }
+            Ok(chunks)
+        };
+        let chunks = self.write(PURGE_BYTES, purge).await?;
+        if !chunks.is_empty() {
+            let mut reserved = ReservedFiles::default();
+            reserved.set(chunks.len(), 0);
+            drop(host::blocking(move || {
+                // After a failure of the writer, the chunks still have their links, and stay whole.
+                let _ = removed.blocking_recv();
+                chunks.into_iter().for_each(HeldFile::free);
+                drop(reserved);
+            }));
+        }
+        Ok(())
     }
 
     /// Writes a record that no caller waits for. It is flushed with the next append, or by itself shortly after.

@@ -284,7 +284,7 @@ fn remove(path: &Path, engines: &Engines) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     };
-    let removed = unless_missing(std::fs::remove_dir_all(path))
+    let removed = unless_missing(host::removal::remove_dir_all(path))
         .and_then(|()| unless_missing(std::fs::remove_file(corruption_marker(path))));
     if let Err(error) = removed {
         tracing::warn!(path = %path.display(), %error, "can't remove an old state generation");

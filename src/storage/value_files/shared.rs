@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::linked::{heads_of, slot};
 use super::{HEAD, OpenFile, PREAMBLE, SYNC_EVERY_BYTES, head, none_if_missing, open_value_files_max, read_value};
 use crate::encryption::{self, Keyring};
+use crate::host::removal;
 use crate::storage::engine::Error;
 use crate::storage::values::{HEAD_BYTES, Location, ValueOwner, value_context};
 
@@ -121,7 +122,9 @@ fn detach(
 ) -> Result<bool, Error> {
     let error = |source| Error::Io { action: format!("copy {}", path.display()), source };
     let source = File::open(path).map_err(error)?;
-    fs::remove_file(path).map_err(error)?;
+    // Without a link of ours, the store's removal of the file would truncate it.
+    let source_link = path.with_extension("source");
+    fs::rename(path, &source_link).map_err(error)?;
     let is_reused =
         old.is_some_and(|old| begins_with(&source, old).unwrap_or(false) && fs::hard_link(old, path).is_ok());
     let copy = File::options().write(true).create_new(!is_reused).open(path).map_err(error)?;
@@ -136,6 +139,7 @@ fn detach(
             copy.sync_data().map_err(error)?;
         }
     }
+    removal::remove_file(&source_link).map_err(error)?;
     Ok(is_reused)
 }
 
@@ -192,5 +196,25 @@ impl CachedFile {
             block.truncate(len);
         }
         block.get(within..).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_complete_although_the_store_removes_the_file_meanwhile() {
+        let (store, folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (original, copy, bytes) = (store.path().join("1"), folder.path().join("1"), vec![7; 10_000]);
+        fs::write(&original, &bytes).unwrap();
+        link(&original, &copy).unwrap();
+        let mut remove = |_| {
+            removal::remove_file(&original).unwrap();
+            Ok(())
+        };
+        SharedValues::new(folder.path().into()).detach(1, None, &mut remove).unwrap();
+        assert!(fs::read(copy).unwrap() == bytes && !original.exists());
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 }

@@ -11,26 +11,17 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
-use crate::clock;
-use crate::host;
+use crate::host::{self, removal};
 use crate::raft::store::membership::decode_membership;
 use crate::raft::store::retention::{self, Pressure};
 use crate::raft::store::space::DiskUsage;
 use crate::state::snapshot::{SharedWriter, SnapshotMeta, ValueFolder, folder_index};
 use crate::state::{Applied, PinnedState, StateReader};
 use crate::types::LogIndex;
-
-/// The shortest and the longest pause after the removal of a value file.
-const REMOVAL_PAUSE_MIN: Duration = Duration::from_millis(5);
-const REMOVAL_PAUSE_MAX: Duration = Duration::from_millis(50);
-
-/// A removal stops pausing after this long, because disk measurements and purges of the log may wait for it.
-const GRADUAL_REMOVAL_MAX: Duration = Duration::from_secs(3);
 
 /// Whether a store's snapshots are shared, and what they retain.
 #[derive(Debug, Default)]
@@ -95,23 +86,10 @@ impl Drop for LinkedFolder {
         }
         // Sync first, or a power cut could bring the snapshot back without its values.
         let synced = self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all());
-        if let Err(error) = synced.and_then(|()| remove_gradually(&self.path)) {
+        if let Err(error) = synced.and_then(|()| removal::remove_dir_all(&self.path)) {
             tracing::warn!(folder = %self.path.display(), %error, "can't remove the folder of an old snapshot");
         }
     }
-}
-
-/// Removes a folder, and pauses after each file for as long as its removal took. The log's fsyncs wait while the disk
-/// discards a file, and a write that needs several would otherwise wait for a file at each.
-fn remove_gradually(folder: &Path) -> io::Result<()> {
-    let deadline = clock::now() + GRADUAL_REMOVAL_MAX;
-    for entry in fs::read_dir(folder)?.take_while(|_| clock::now() < deadline) {
-        let started = clock::now();
-        if fs::remove_file(entry?.path()).is_ok() && started.elapsed() >= REMOVAL_PAUSE_MIN {
-            std::thread::sleep(started.elapsed().min(REMOVAL_PAUSE_MAX));
-        }
-    }
-    fs::remove_dir_all(folder)
 }
 
 impl SnapshotHandle {

@@ -1,9 +1,10 @@
-//! Removes large files in steps. A file system that is mounted with `discard` trims the blocks of a removed file, and
-//! the log's fsyncs wait for that: about a millisecond for each MiB on a virtual disk, and far more on some.
+//! Removes large files in steps. On ext4 with `discard` and without a journal, a removal trims the file's blocks at
+//! once, and the log's fsyncs wait for that: about a millisecond for each MiB on a virtual disk. With a journal, the
+//! steps may be trimmed together.
 //!
 //! A file is truncated only after its last link is gone. Unlike with a plain removal, a reader that still has it open
-//! then sees it shrink. So each reader must either keep a link, or check [`is_removed`] after an error. Files that other
-//! programs may read, such as snapshot files, must not be removed this way.
+//! then sees it shrink. So each reader must either keep a link, or check [`is_removed`] after an error. A
+//! self-contained snapshot must not be removed this way, because another program may be copying it.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,7 +29,7 @@ impl HeldFile {
         fs::symlink_metadata(path)
             .ok()
             .filter(|file| file.is_file() && file.nlink() == 1 && file.len() > STEP_BYTES)?;
-        File::options().write(true).open(path).ok().filter(has_exact_link_count).map(Self)
+        File::options().write(true).open(path).ok().filter(may_shrink).map(Self)
     }
 
     /// Frees the file's space in steps, unless it still has a link. Blocks on the disk.
@@ -46,6 +47,10 @@ impl HeldFile {
     }
 }
 
+fn may_shrink(file: &File) -> bool {
+    cfg!(test) || has_exact_link_count(file)
+}
+
 /// Whether the file is on ext4 or XFS. Network and FUSE file systems may report no link for a file that has one.
 #[cfg(target_os = "linux")]
 fn has_exact_link_count(file: &File) -> bool {
@@ -59,7 +64,7 @@ fn has_exact_link_count(_: &File) -> bool {
 
 /// Whether an open file has lost its last link, so that it may have been truncated.
 pub(crate) fn is_removed(file: &File) -> bool {
-    file.metadata().is_ok_and(|file| file.nlink() == 0)
+    may_shrink(file) && file.metadata().is_ok_and(|file| file.nlink() == 0)
 }
 
 /// Like [`fs::remove_file`], in steps.
@@ -117,8 +122,13 @@ mod tests {
 
         fs::rename(&second, &third).unwrap();
         remove_dir_all(dir.path()).unwrap();
-        assert_eq!((len(&file) < LEN, is_removed(&file)), (has_exact_link_count(&file), true));
+        assert!(len(&file) < LEN && is_removed(&file));
         assert_eq!(remove_dir_all(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn the_link_counts_of_other_file_systems_are_not_trusted() {
+        assert!(!has_exact_link_count(&File::open("/dev/null").unwrap()));
     }
 
     #[test]

@@ -89,6 +89,11 @@ impl OpenFile {
         Ok(none_if_missing(File::open(path))?.map(|file| Self { file, heads }))
     }
 
+    /// Whether it was removed after it was opened, and so may have been truncated.
+    fn is_removed(&self) -> bool {
+        removal::is_removed(&self.file) || self.heads.as_ref().is_some_and(removal::is_removed)
+    }
+
     /// Reads a value together with its header.
     fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         page_cache::read_exact_at(&self.file, into, offset)?;
@@ -324,7 +329,7 @@ impl Values for ValueFiles {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
         match read_value(&self.directory, owner, at, |into| file.read(into, at.offset)) {
-            Err(_) if removal::is_removed(&file.file) => Ok(None),
+            Err(_) if file.is_removed() => Ok(None),
             read => read.map(Some),
         }
     }

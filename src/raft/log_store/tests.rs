@@ -179,11 +179,10 @@ async fn purged_chunks_are_freed_in_steps_unless_the_state_links_them() {
     let (chunks, link) = (chunk_files(dir.path()), state.path().join("link"));
     std::fs::hard_link(&chunks[0], &link).unwrap();
     let (linked_bytes, freed) = (std::fs::read(&link).unwrap(), std::fs::File::open(&chunks[1]).unwrap());
-    let is_supported = crate::host::removal::HeldFile::open(&chunks[1]).is_some();
     let len = freed.metadata().unwrap().len();
     store.purge(id(1, 150)).await.unwrap();
     let shrinking = async {
-        while chunks[1].exists() || is_supported && freed.metadata().unwrap().len() == len {
+        while freed.metadata().unwrap().len() == len {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

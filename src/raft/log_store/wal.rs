@@ -4,6 +4,7 @@
 //! is served from memory. Two calls do block: a write that fills a chunk, which creates the next file and syncs the
 //! directory, and a read of old entries. These run on Tokio's blocking pool, as does any call that finds the lock held.
 //! The serving thread therefore waits for the disk only when the writer's queue is full ([`super::QUEUE_BYTES_MAX`]).
+//! A purge opens the chunks that raft-log has just closed, but their inodes are cached.
 //!
 //! Writes reach the disk in the order of the calls.
 
@@ -22,9 +23,9 @@ use super::origins::Origins;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
 use crate::encryption::Keyring;
 use crate::host;
-use crate::host::files::ReservedFiles;
 use crate::host::removal::HeldFile;
 use crate::raft::types::Entry;
+use crate::storage::open_value_files_max;
 use crate::types::LogPosition;
 
 /// An upper bound for a purge record, in bytes.
@@ -32,6 +33,11 @@ const PURGE_BYTES: u64 = RECORD_OVERHEAD_BYTES;
 
 /// A chunk begins with a checkpoint of at most this many bytes.
 const CHECKPOINT_BYTES: u64 = 256;
+
+/// The most purged chunks that are kept open. The file descriptors that are reserved for a second state cover them.
+fn held_chunks_max() -> usize {
+    open_value_files_max().max(64)
+}
 
 /// The state that all handles of a log share.
 pub(super) struct Inner {
@@ -239,7 +245,9 @@ impl Inner {
         let (synced, context) = (self.flush_callback(Waiter::Nobody), Arc::clone(&self.context));
         let purge = move |wal: &mut Wal| {
             // Otherwise the writer would free their space itself, and no append would be flushed meanwhile.
-            let chunks: Vec<_> = wal.log.purge(upto)?.iter().filter_map(|chunk| HeldFile::open(chunk)).collect();
+            let purged = wal.log.purge(upto)?;
+            let chunks: Vec<_> =
+                purged.iter().filter_map(|chunk| HeldFile::open(chunk)).take(held_chunks_max()).collect();
             // Only a sync lets raft-log remove the chunks.
             wal.flush(true, Some(synced))?;
             if !chunks.is_empty() {
@@ -249,13 +257,10 @@ impl Inner {
         };
         let chunks = self.write(PURGE_BYTES, purge).await?;
         if !chunks.is_empty() {
-            let mut reserved = ReservedFiles::default();
-            reserved.set(chunks.len(), 0);
             drop(host::blocking(move || {
                 // After a failure of the writer, the chunks still have their links, and stay whole.
                 let _ = removed.blocking_recv();
                 chunks.into_iter().for_each(HeldFile::free);
-                drop(reserved);
             }));
         }
         Ok(())

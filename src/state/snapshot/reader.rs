@@ -432,7 +432,14 @@ impl<R> fmt::Debug for SnapshotReader<R> {
 /// # Errors
 /// [`SnapshotError`] saying what is wrong and where.
 pub fn verify(path: &Path) -> Result<SnapshotSummary, SnapshotError> {
-    SnapshotReader::open(path)?.finish()
+    SnapshotReader::open(path).and_then(SnapshotReader::finish).map_err(|error| match path.try_exists() {
+        // A running node removes an old snapshot, and then its value files.
+        Ok(false) if error.is_damage() => SnapshotError::Io {
+            action: format!("read {}", path.display()),
+            source: io::Error::new(io::ErrorKind::NotFound, "it was removed meanwhile; verify a newer snapshot"),
+        },
+        _ => error,
+    })
 }
 
 /// Like [`verify`], for a buffered stream.
@@ -630,5 +637,28 @@ mod tests {
                 SnapshotReader::from_stream(&file[..]).is_ok() | records.is_at_end()
             },
         );
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_snapshot_that_is_removed_during_its_verification_is_not_reported_as_corrupt() {
+        for is_removed in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("pipe");
+            rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+            std::thread::scope(|scope| {
+                let verifying = scope.spawn(|| verify(&path));
+                let writer = std::fs::File::options().write(true).open(&path).unwrap();
+                if is_removed {
+                    std::fs::remove_file(&path).unwrap();
+                }
+                drop(writer);
+                let error = verifying.join().unwrap().unwrap_err();
+                assert_eq!(
+                    (error.is_damage(), error.to_string().contains("removed meanwhile")),
+                    (!is_removed, is_removed)
+                );
+            });
+        }
     }
 }

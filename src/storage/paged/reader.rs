@@ -1,7 +1,8 @@
 //! Reads rows from pages and their pending writes.
 //!
-//! No lock is held while a page is loaded, so the writer may replace it meanwhile. The writer changes the index before
-//! it changes sled. A page that does not match its checksum is therefore either no longer in the index, or corrupt.
+//! The index is not locked while a page is loaded, so the writer may replace it meanwhile. The writer changes the index
+//! before it changes sled. A page that does not match its checksum is therefore either no longer in the index, or
+//! corrupt.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 

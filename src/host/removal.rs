@@ -3,8 +3,8 @@
 //! steps may be trimmed together.
 //!
 //! A file is truncated only after its last link is gone. Unlike with a plain removal, a reader that still has it open
-//! then sees it shrink. So each reader must either keep a link, or check [`is_removed`] after an error. A
-//! self-contained snapshot must not be removed this way, because another program may be copying it.
+//! then sees it shrink. So each reader must either keep a link, or check [`is_removed`] after an error. A snapshot
+//! file in `snapshots/` must not be removed this way, because another program may be copying it.
 
 use std::fs::{self, File};
 use std::io;
@@ -47,6 +47,11 @@ impl HeldFile {
     }
 }
 
+/// Whether the files of this folder are removed in steps.
+pub(crate) fn has_steps(folder: &Path) -> bool {
+    File::open(folder).is_ok_and(|folder| may_shrink(&folder))
+}
+
 fn may_shrink(file: &File) -> bool {
     cfg!(test) || has_exact_link_count(file)
 }
@@ -64,7 +69,7 @@ fn has_exact_link_count(_: &File) -> bool {
 
 /// Whether an open file has lost its last link, so that it may have been truncated.
 pub(crate) fn is_removed(file: &File) -> bool {
-    may_shrink(file) && file.metadata().is_ok_and(|file| file.nlink() == 0)
+    file.metadata().is_ok_and(|file| file.nlink() == 0) && may_shrink(file)
 }
 
 /// Like [`fs::remove_file`], in steps.
@@ -126,9 +131,17 @@ mod tests {
         assert_eq!(remove_dir_all(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
-    fn the_link_counts_of_other_file_systems_are_not_trusted() {
-        assert!(!has_exact_link_count(&File::open("/dev/null").unwrap()));
+    fn link_counts_are_trusted_only_on_ext4_and_xfs() {
+        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        for file in [File::open(std::env::temp_dir()).unwrap(), File::open("/proc").unwrap()] {
+            let device = file.metadata().unwrap().dev();
+            let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+            let mount = mounts.lines().find(|mount| mount.split(' ').nth(2) == Some(&device)).unwrap_or_default();
+            let is_trusted = [" - ext2 ", " - ext3 ", " - ext4 ", " - xfs "].iter().any(|kind| mount.contains(kind));
+            assert_eq!(has_exact_link_count(&file), is_trusted, "{mount}");
+        }
     }
 
     #[test]

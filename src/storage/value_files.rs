@@ -329,7 +329,7 @@ impl Values for ValueFiles {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
         match read_value(&self.directory, owner, at, |into| file.read(into, at.offset)) {
-            Err(_) if file.is_removed() => Ok(None),
+            Err(Error::Damaged(_)) if file.is_removed() => Ok(None),
             read => read.map(Some),
         }
     }

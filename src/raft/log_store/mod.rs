@@ -324,6 +324,7 @@ impl LogStore {
             wal: RwLock::new(wal),
             context: Arc::new(context),
             archived: Mutex::new(Some(0)),
+            held_chunks: wal::held_chunk_permits(dir),
         };
         Ok((Self { inner: Arc::new(inner), enabling: AuthEntries::default(), hides_committed: false }, lost))
     }

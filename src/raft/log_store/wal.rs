@@ -4,7 +4,7 @@
 //! is served from memory. Two calls do block: a write that fills a chunk, which creates the next file and syncs the
 //! directory, and a read of old entries. These run on Tokio's blocking pool, as does any call that finds the lock held.
 //! The serving thread therefore waits for the disk only when the writer's queue is full ([`super::QUEUE_BYTES_MAX`]).
-//! A purge opens the chunks that raft-log has just closed, but their inodes are cached.
+//! On a local file system, a purge opens the chunks that raft-log has just closed, but their inodes are cached.
 //!
 //! Writes reach the disk in the order of the calls.
 
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
 use super::flush::{FlushCallback, FlushContext, Waiter};
@@ -23,7 +23,7 @@ use super::origins::Origins;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
 use crate::encryption::Keyring;
 use crate::host;
-use crate::host::removal::HeldFile;
+use crate::host::removal::{self, HeldFile};
 use crate::raft::types::Entry;
 use crate::storage::open_value_files_max;
 use crate::types::LogPosition;
@@ -34,9 +34,14 @@ const PURGE_BYTES: u64 = RECORD_OVERHEAD_BYTES;
 /// A chunk begins with a checkpoint of at most this many bytes.
 const CHECKPOINT_BYTES: u64 = 256;
 
-/// The most purged chunks that are kept open. The file descriptors that are reserved for a second state cover them.
-fn held_chunks_max() -> usize {
-    open_value_files_max().max(64)
+/// The file descriptors that are still reserved for a log after a purge, and that it does not use then.
+const SPARE_DESCRIPTORS: usize = 16;
+
+/// A permit for each purged chunk that may be kept open. Most use the descriptors that are reserved for the value files
+/// of a second state, which opens few of them while it is loaded.
+pub(super) fn held_chunk_permits(dir: &Path) -> Arc<Semaphore> {
+    let permits = if removal::has_steps(dir) { SPARE_DESCRIPTORS + open_value_files_max() } else { 0 };
+    Arc::new(Semaphore::new(permits))
 }
 
 /// The state that all handles of a log share.
@@ -52,6 +57,7 @@ pub(super) struct Inner {
     pub(super) context: Arc<FlushContext>,
     /// Entries after this index are retained for the archive; `None` if none are.
     pub(super) archived: Mutex<Option<u64>>,
+    pub(super) held_chunks: Arc<Semaphore>,
 }
 
 /// The log's backend, with cached positions in it.
@@ -243,11 +249,14 @@ impl Inner {
     pub(super) async fn purge(self: &Arc<Self>, upto: LogPosition) -> io::Result<()> {
         let (tx, removed) = oneshot::channel();
         let (synced, context) = (self.flush_callback(Waiter::Nobody), Arc::clone(&self.context));
+        let permits = Arc::clone(&self.held_chunks);
+        let hold = move |chunk: &PathBuf| {
+            let permit = Arc::clone(&permits).try_acquire_owned().ok()?;
+            Some((HeldFile::open(chunk)?, permit))
+        };
         let purge = move |wal: &mut Wal| {
             // Otherwise the writer would free their space itself, and no append would be flushed meanwhile.
-            let purged = wal.log.purge(upto)?;
-            let chunks: Vec<_> =
-                purged.iter().filter_map(|chunk| HeldFile::open(chunk)).take(held_chunks_max()).collect();
+            let chunks: Vec<_> = wal.log.purge(upto)?.iter().filter_map(hold).collect();
             // Only a sync lets raft-log remove the chunks.
             wal.flush(true, Some(synced))?;
             if !chunks.is_empty() {
@@ -258,9 +267,10 @@ impl Inner {
         let chunks = self.write(PURGE_BYTES, purge).await?;
         if !chunks.is_empty() {
             drop(host::blocking(move || {
-                // After a failure of the writer, the chunks still have their links, and stay whole.
-                let _ = removed.blocking_recv();
-                chunks.into_iter().for_each(HeldFile::free);
+                // After a failure of the writer, their removal may not be durable.
+                if matches!(removed.blocking_recv(), Ok(Ok(()))) {
+                    chunks.into_iter().for_each(|(chunk, _permit)| chunk.free());
+                }
             }));
         }
         Ok(())

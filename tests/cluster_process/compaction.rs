@@ -3,6 +3,7 @@
 
 use quorate::api::model::{CompactReply, Listing, Problem};
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::process::{Cluster, Member, PATIENCE, Settings, address, http};
 
@@ -65,9 +66,16 @@ async fn put_hundred(client: &reqwest::Client, node: &Member, prefix: u64, value
         .zip(values.iter().cycle())
         .map(|(key, value)| format!(r#"{{"put":{{"key":"{prefix}/{key}","value":"{value}"}}}}"#));
     let body = format!(r#"{{"success":[{}]}}"#, puts.collect::<Vec<_>>().join(","));
-    let write = client.post(node.url("/v1/txn")).header("quorate-timeout", "60s").body(body);
-    let answer = write.timeout(PATIENCE).send().await.unwrap();
-    assert_eq!(answer.status(), 200, "{}", answer.text().await.unwrap());
+    let started = Instant::now();
+    loop {
+        let write = client.post(node.url("/v1/txn")).header("quorate-timeout", "60s").body(body.clone());
+        let answer = write.timeout(PATIENCE).send().await.unwrap();
+        // With a full write buffer, the node holds a write for a while and then rejects it without a change.
+        if answer.status() != 429 || started.elapsed() > PATIENCE {
+            assert_eq!(answer.status(), 200, "{}", answer.text().await.unwrap());
+            return;
+        }
+    }
 }
 
 #[apply(concurrent_test!)]

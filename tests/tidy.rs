@@ -62,7 +62,7 @@ const MODULES: &[Module] = &[
     Module { name: "encryption", may_use: &["codec", "host"], crates: &[] },
     Module {
         name: "storage",
-        may_use: &["types", "codec", "host::page_cache", "clock", "encryption"],
+        may_use: &["types", "codec", "host::page_cache", "host::removal", "clock", "encryption"],
         crates: &["sled"],
     },
     Module {

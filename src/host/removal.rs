@@ -10,9 +10,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::Duration;
-
-use crate::clock;
+use std::time::{Duration, Instant};
 
 /// Small in tests, so that they run into readers that are not prepared.
 const STEP_BYTES: u64 = if cfg!(test) { 1024 } else { 4 * 1024 * 1024 };
@@ -38,7 +36,8 @@ impl HeldFile {
             return;
         };
         while len > STEP_BYTES {
-            let started = clock::now();
+            #[expect(clippy::disallowed_methods, reason = "times the real disk, which no simulation replaces")]
+            let started = Instant::now();
             len -= STEP_BYTES;
             if self.0.set_len(len).is_err() || started.elapsed() > STEP_TIME_MAX {
                 return;

@@ -17,7 +17,6 @@ use super::format::put_shallow;
 use super::references::{ValueFolder, resolve};
 use super::writer::{RecordEncoder, failed, write_verified};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
-use crate::host::removal;
 use crate::state::rows::{ExternalValue, ShallowRecord};
 use crate::state::store::Store;
 use crate::state::{Level, PinnedState, StateReader, history};
@@ -176,7 +175,7 @@ impl Drop for SharedWriter<'_> {
     fn drop(&mut self) {
         if !self.is_written {
             // Best effort: startup removes a folder without a snapshot.
-            let _ = removal::remove_dir_all(self.linked_values.folder());
+            let _ = fs::remove_dir_all(self.linked_values.folder());
         }
     }
 }

@@ -54,7 +54,7 @@ pub(super) enum Waiter {
     /// A task, waiting for an fsync.
     Task(oneshot::Sender<io::Result<()>>),
     /// No receiver, unless the flush fails.
-    Nobody,
+    Detached,
 }
 
 /// Called by raft-log's writer when everything up to here is on disk, or the write has failed.
@@ -119,7 +119,7 @@ impl FlushCallback {
             }
             // The task may have stopped waiting.
             Waiter::Task(task) => drop(task.send(result)),
-            Waiter::Nobody => {}
+            Waiter::Detached => {}
         }
     }
 }

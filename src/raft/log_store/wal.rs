@@ -248,7 +248,7 @@ impl Inner {
     /// Purges the entries up to `upto`, without waiting for the disk.
     pub(super) async fn purge(self: &Arc<Self>, upto: LogPosition) -> io::Result<()> {
         let (tx, removed) = oneshot::channel();
-        let (synced, context) = (self.flush_callback(Waiter::Nobody), Arc::clone(&self.context));
+        let (synced, context) = (self.flush_callback(Waiter::Detached), Arc::clone(&self.context));
         let permits = Arc::clone(&self.held_chunks);
         let hold = move |chunk: &PathBuf| {
             let permit = Arc::clone(&permits).try_acquire_owned().ok()?;
@@ -322,7 +322,7 @@ impl Inner {
         let (made, waiting) = (marks.made, marks.written < marks.made);
         let quiet = COMMITTED_TICK.saturating_mul(quiet_ticks) >= COMMITTED_QUIET;
         if made == seen && (waiting || quiet) {
-            let flush_callback = self.flush_callback(Waiter::Nobody);
+            let flush_callback = self.flush_callback(Waiter::Detached);
             wal.flush(quiet, Some(flush_callback))?;
         }
         Ok(Some(made))

@@ -1,4 +1,4 @@
-//! Page cache hints, and reads that must not wait for the disk. Only Linux has them.
+//! Page cache hints, and reads that must not wait. Only Linux has the hints, and reports what is cached.
 //!
 //! A hint changes neither what is read nor what is durable, so errors are ignored.
 

@@ -1,5 +1,5 @@
 //! Reads of a few keys. They run on the serving thread, and are repeated on a blocking thread if they would wait for
-//! the disk.
+//! the disk or for a checkpoint.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ impl PointReads {
         Self(Arc::new(Semaphore::new(COLD_READS_MAX)))
     }
 
-    /// Runs `read` once if all its data is cached, and otherwise twice.
+    /// Runs `read` once if it need not wait, and otherwise twice.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         deadline: Instant,

@@ -7,7 +7,7 @@
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::cache::EngineCache;
 use super::index::{PageIndex, PageRef};
@@ -24,6 +24,16 @@ pub(super) struct PageReader {
 }
 
 impl PageReader {
+    /// Locks the index. During [`page_cache::without_waiting`], fails if the writer holds the lock or waits for it.
+    /// The writer has a low priority, so on busy cores each wait can take tens of milliseconds.
+    fn lock_index(&self) -> Result<RwLockReadGuard<'_, PageIndex>, Error> {
+        if let Some(index) = self.index.try_read() {
+            return Ok(index);
+        }
+        page_cache::check_may_wait().map_err(|source| Error::Io { action: "lock the page index".into(), source })?;
+        Ok(self.index.read())
+    }
+
     /// Loads a page that can't be replaced meanwhile.
     pub(super) fn load(&self, page: &PageRef) -> Result<Page, Error> {
         if let Some(page) = page.pinned.clone().or_else(|| self.cache.get(page.id())) {
@@ -47,7 +57,7 @@ impl PageReader {
     /// Values are copied, because a caller that keeps one would otherwise keep its whole page.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         loop {
-            let index = self.index.read();
+            let index = self.lock_index()?;
             let (_, entry) = index.last_within(Included(key));
             if let Some((_, value)) = entry.pending.last_of(key) {
                 return Ok(value.map(Bytes::copy_from_slice));
@@ -74,7 +84,7 @@ impl PageReader {
             if scan.limit == 0 || engine::is_empty_range(start, end) {
                 return Ok(pairs);
             }
-            let index = self.index.read();
+            let index = self.lock_index()?;
             let (fence, entry) = index.last_within(match (scan.order, start) {
                 (Order::Ascending, Included(key) | Excluded(key)) => Included(key),
                 _ => end,

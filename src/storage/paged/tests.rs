@@ -77,6 +77,24 @@ fn a_read_that_must_not_wait_uses_only_cached_pages_and_leaves_the_engine_usable
 }
 
 #[test]
+fn a_read_that_must_not_wait_does_not_wait_for_the_writer_of_the_index() {
+    use crate::host::page_cache::without_waiting;
+    let directory = Directory::new();
+    let engine = directory.open().unwrap();
+    fill(&engine, 0..500, "value");
+    let get = || without_waiting(|| engine.get(&key(7)).ok().flatten());
+    let count = || without_waiting(|| engine.scan(ALL).ok().map(|rows| rows.len()));
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let while_locked = std::thread::scope(|scope| {
+        let _writer = engine.pages.index.write();
+        scope.spawn(|| sender.send((get(), count())).unwrap());
+        receiver.recv_timeout(std::time::Duration::from_secs(60))
+    });
+    assert_eq!(while_locked, Ok((None, None)));
+    assert_eq!((get(), count()), (Some(Some("value".into())), Some(Some(500))));
+}
+
+#[test]
 fn random_writes_flushes_and_restarts_match_a_sorted_map() {
     for (seed, directory) in (0..).zip([Directory::new(), Directory::new().encrypted(), Directory::new().starved()]) {
         let (mut random, mut model) = (StdRng::seed_from_u64(seed), BTreeMap::new());

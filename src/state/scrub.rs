@@ -72,6 +72,10 @@ pub(crate) struct RecordScrub {
     unread: Arc<Mutex<UnreadRecords>>,
     cursor: Cursor,
     checks_index: bool,
+    /// The number of live keys, if it was known without reading them.
+    keys: Option<u64>,
+    /// The user records read so far.
+    user_records: u64,
     /// The sum of the hashes of the removed records, and of those read so far.
     hash: u128,
     /// The hash of each live internal record, by the hash of its key; `None` once there are too many.
@@ -88,7 +92,10 @@ impl StateReader {
         let applied = self.applied();
         let unread = hold.track_unread(applied.revision);
         hold.release_before(USERS, Revision::new(u64::MAX));
+        let keys = store.users.layers().total.known();
         RecordScrub {
+            keys,
+            user_records: 0,
             applied,
             unread,
             store,
@@ -113,12 +120,16 @@ impl StateReader {
 }
 
 impl RecordScrub {
-    /// The number of revisions scrubbed so far, and the total. Both count from the compaction revision.
+    /// Estimates of the records scrubbed so far, and of the total. Most records of a compacted store precede the
+    /// compaction revision, so the revision reached is not enough.
     pub(crate) fn progress(&self) -> (u64, u64) {
         let oldest = self.applied.compacted.get();
         let reached = if let Cursor::UserRecords(next) = self.cursor { next.get() } else { 0 };
-        let total = self.applied.revision.get().saturating_sub(oldest);
-        (reached.saturating_sub(oldest).min(total), total)
+        let revisions = self.applied.revision.get().saturating_sub(oldest);
+        let total = revisions + self.keys.unwrap_or(0);
+        let by_revision = u128::from(reached.saturating_sub(oldest)) * u128::from(total) / u128::from(revisions.max(1));
+        let by_count = self.keys.map_or(0, |keys| self.user_records.min(keys));
+        (u64::try_from(by_revision).unwrap_or(total).max(by_count).min(total), total)
     }
 
     /// Whether internal records can't be compacted before further steps.
@@ -148,6 +159,7 @@ impl RecordScrub {
             Cursor::UserRecords(from) => {
                 let _hold = CompactionHold::begin_brief(&self.store);
                 let next = self.read_records(USERS, *from, &mut step, verified)?;
+                self.user_records += step.records;
                 // Unlocked before the hold ends, which takes the lock of compaction.
                 let mut unread = self.unread.lock();
                 match next {

@@ -60,7 +60,7 @@ pub enum ReplicaState {
 pub struct VerifyProgressInfo {
     /// `records`, `keys`, `snapshots`, `log`, `narrowing` or `refilling`.
     pub phase: String,
-    /// The revisions, keys or bytes that are done in this phase.
+    /// The records (by estimate), keys or bytes that are done in this phase.
     pub done: u64,
     /// Their total; 0 if unknown.
     pub total: u64,

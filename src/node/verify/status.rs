@@ -38,7 +38,7 @@ pub enum ReplicaState {
 /// A step of a scrub or of a repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VerifyPhase {
-    /// Reading the records; counts revisions.
+    /// Reading the records; estimates their number.
     Records,
     /// Comparing the index with other members; counts keys.
     Keys,

@@ -28,10 +28,14 @@ impl KeyTotal {
         }
     }
 
+    pub(in crate::state) fn known(&self) -> Option<u64> {
+        self.base.get().map(|base| base.wrapping_add_signed(self.change))
+    }
+
     /// Calls `count` if the total is not known yet.
     pub(in crate::state) fn get_or_count(&self, count: impl FnOnce() -> Result<u64, Error>) -> Result<u64, Error> {
-        if let Some(base) = self.base.get() {
-            return Ok(base.wrapping_add_signed(self.change));
+        if let Some(keys) = self.known() {
+            return Ok(keys);
         }
         let keys = count()?;
         self.base.get_or_init(|| keys.wrapping_add_signed(-self.change));

@@ -40,6 +40,21 @@ fn scrub(harness: &mut Harness, mut between: impl FnMut(&mut Harness)) -> Result
     Ok(())
 }
 
+#[test]
+fn progress_grows_while_records_from_before_the_compaction_revision_are_read() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::NEWEST)));
+    (0..12).for_each(|key| harness.done(put(format!("key/{key}"), "value")));
+    compact(&mut harness, 12);
+    assert_eq!(harness.machine.pin().keys().unwrap(), 12);
+    let (mut scrub, mut progress) = (harness.machine.reader().scrub(false), Vec::new());
+    while !scrub.step(&mut Default::default()).unwrap().is_last {
+        progress.push(scrub.progress());
+    }
+    progress.dedup();
+    assert_eq!(progress, [(0, 12), (3, 12), (6, 12), (9, 12)]);
+}
+
 /// Changes the last byte of the stored row that ends with `value`.
 fn change_row(harness: &Harness, value: &str) {
     let all =

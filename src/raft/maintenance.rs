@@ -5,7 +5,7 @@
 //!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
 //!   and when an idle node has a log that is several times as large as that snapshot.
 //! - Values that a snapshot shares with the state do not count as its size. Such a snapshot is also replaced when it
-//!   keeps many files that the state has removed.
+//!   keeps many files that the state has removed. A sole voter's garbage collection is limited until then.
 //! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
 //! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is
 //!   kept, and the log is purged up to it.
@@ -171,8 +171,12 @@ impl LogKeeper {
                     || self.state.snapshots.corrupt_shared().is_some()
                     || is_short && self.has_compacted_since(is_current);
             let is_check_due = clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL;
-            if (is_check_due || is_short) && self.review_snapshots(pressure).await && !is_postponed {
-                due = due || self.state.snapshots.newest().is_some_and(|newest| newest.mark_outgrown());
+            let is_limited = || self.state.reader().is_garbage_collection_limited();
+            if (is_check_due || is_short || is_limited()) && self.review_snapshots(pressure).await && !is_postponed {
+                // Garbage collection must not wait for a backup that holds the newest snapshot.
+                due = due
+                    || !is_current && is_limited()
+                    || self.state.snapshots.newest().is_some_and(|newest| newest.mark_outgrown());
             }
             if is_check_due {
                 self.state.reader().check_for_purged_chunks();

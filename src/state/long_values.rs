@@ -155,6 +155,8 @@ pub(super) struct FileTable {
     /// The garbage that all files together may hold, in percent of the live bytes. Without a budget, each file is
     /// collected once it is less than half live.
     budget_percent: Option<u64>,
+    /// The bytes of files that may still be removed before collection is limited; `None` for any number.
+    removable_bytes: Option<u64>,
     /// How much the files have grown while they exceeded that budget. Deletes add garbage but no overrun.
     overrun_bytes: u64,
     /// The bytes of values that were replaced since compaction last had no work, less those that it has freed. It also
@@ -250,7 +252,9 @@ impl FileTable {
     fn take_empty(&mut self) -> Vec<u64> {
         let empty: BTreeMap<_, _>;
         (empty, self.files) = std::mem::take(&mut self.files).into_iter().partition(|(_, used)| used.live == 0);
-        self.overrun_bytes = self.overrun_bytes.saturating_sub(empty.values().map(|used| used.bytes).sum());
+        let freed = empty.values().map(|used| used.bytes).sum();
+        self.overrun_bytes = self.overrun_bytes.saturating_sub(freed);
+        self.removable_bytes = self.removable_bytes.map(|bytes| bytes.saturating_sub(freed));
         empty.into_keys().collect()
     }
 
@@ -278,7 +282,13 @@ impl FileTable {
             Some(percent) if self.excess_bytes(percent) > 0 => percent,
             Some(_) => CHEAP_GARBAGE_PERCENT,
         };
+        // Collecting a file that is less than half live saves space even before its old copy is gone.
+        let percent = if self.is_limited() { percent.max(100) } else { percent };
         self.with_garbage().filter(move |(_, live, waste)| waste * 100 > live * percent)
+    }
+
+    fn is_limited(&self) -> bool {
+        self.removable_bytes == Some(0)
     }
 
     /// Whether collection is urgent, and its next file has at most `bytes_max` to move.

@@ -83,6 +83,12 @@ const COPIED_GARBAGE_PERCENT: u64 = 14;
 /// A sole voter's snapshot may keep the live values divided by this, beside one copy of the state's files.
 const SURPLUS_COPIES_DIVISOR: u64 = 32;
 
+/// A sole voter's stale copies, whose files the state has removed, may take the live values divided by this.
+const STALE_COPIES_DIVISOR: u64 = 5;
+
+/// They may always take this multiple of the snapshot threshold, so that the log causes most snapshots.
+const STALE_COPIES_LOG_SIZES: u64 = 4;
+
 /// How urgently a node needs disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::raft) enum Pressure {
@@ -200,6 +206,12 @@ pub(in crate::raft) fn retained_bytes_max(configured: u64, value_bytes: u64, pre
 /// Like [`retained_bytes_max`], for what a sole voter's snapshot keeps beside one copy of the state's files.
 pub(in crate::raft) fn surplus_copy_bytes_max(configured: u64, value_bytes: u64, pressure: Pressure) -> u64 {
     (value_bytes / SURPLUS_COPIES_DIVISOR).max(configured).min(retained_bytes_max(configured, value_bytes, pressure))
+}
+
+/// How many bytes of stale copies a sole voter's newest snapshot may hold, given the size of the snapshot's own file.
+/// They stay until the next snapshot is complete, which copies the moved values again.
+pub(in crate::raft) fn stale_copy_bytes_max(configured: u64, newest_bytes: u64, value_bytes: u64) -> u64 {
+    (value_bytes / STALE_COPIES_DIVISOR).max(configured.max(newest_bytes).saturating_mul(STALE_COPIES_LOG_SIZES))
 }
 
 /// The garbage budget of value files that snapshots link or copy, in percent of their live `value_bytes`.
@@ -374,6 +386,12 @@ mod tests {
         assert_eq!(due(8 * MIB), 128 * MIB);
         assert_eq!([16 * MIB, 100 * MIB, 256 * MIB].map(due), [256 * MIB; 3]);
         assert_eq!(due(1_024 * MIB), 1_024 * MIB);
+    }
+
+    #[test]
+    fn stale_copies_may_take_a_fifth_of_the_values_unless_that_would_cause_many_more_snapshots() {
+        let bytes_max = |newest: u64, values: u64| stale_copy_bytes_max(256 * MIB, newest * MIB, values * MIB) / MIB;
+        assert_eq!([bytes_max(200, 10_000), bytes_max(20, 1_000), bytes_max(900, 10_000)], [2_000, 1_024, 3_600]);
     }
 
     #[test]

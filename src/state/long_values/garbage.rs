@@ -22,6 +22,17 @@ impl StateReader {
         self.store.compaction.lock().files.budget_percent = percent;
         self.store.wake();
     }
+
+    /// Once files of this many bytes have been removed, only files that are less than half live are collected.
+    pub(crate) fn limit_garbage_collection(&self, removable_bytes: Option<u64>) {
+        self.store.compaction.lock().files.removable_bytes = removable_bytes;
+        self.store.wake();
+    }
+
+    /// Whether the bytes of [`Self::limit_garbage_collection`] are used up.
+    pub(crate) fn is_garbage_collection_limited(&self) -> bool {
+        self.store.compaction.lock().files.is_limited()
+    }
 }
 
 impl Store {

@@ -27,9 +27,9 @@ fn shareable_bytes(store: &Store, level: Level) -> u64 {
 }
 
 impl StateReader {
-    /// The total length of the value files, garbage included. Blocks on the disk.
-    pub(crate) fn value_file_bytes(&self) -> Result<u64, Error> {
-        self.store.engine.values().map_or(Ok(0), |values| Ok(values.files()?.values().sum()))
+    /// The length of each value file by its number, garbage included. Blocks on the disk.
+    pub(crate) fn value_files(&self) -> Result<BTreeMap<u64, u64>, Error> {
+        self.store.engine.values().map_or(Ok(BTreeMap::new()), Values::files)
     }
 
     /// The bytes of values that a snapshot could refer to. May wait for a step of compaction.

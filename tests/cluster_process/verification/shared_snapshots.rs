@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::FileExt as _;
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::*;
 use crate::returning::returned;
 
@@ -79,6 +81,32 @@ async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_a_sole_voter_with_a
     fs::remove_dir_all(node.dir.join("state")).unwrap();
     node.start();
     serves(node, KEY, &value()).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_sole_voters_garbage_collection_does_not_wait_for_a_download_of_its_snapshot() {
+    const MIB: u64 = 1024 * 1024;
+    // Stale copies may then take 64 MiB.
+    let mut cluster = cluster_of(1, &["--snapshot-log-bytes", "16MiB"]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    until("the newest level", async || (quorate(node, "", "level raise").await.0 == 0).then_some(())).await;
+    for number in 0..700 {
+        let value = (0..32 * 1024).flat_map(|word| xxh3_64(&u64::to_le_bytes(number << 20 | word)).to_le_bytes());
+        put(node, &format!("{}/{number}", if number % 5 < 2 { "old" } else { "kept" }), value.collect()).await;
+    }
+    let download = http().get(node.url("/v1/snapshot")).timeout(10 * PATIENCE).send().await.unwrap();
+    let sized = |file: std::path::PathBuf| Some((file.metadata().ok()?.len(), file));
+    let before: Vec<_> = files(&node.dir.join("state/1/values")).into_iter().filter_map(sized).collect();
+    assert_eq!(quorate(node, "", "del --prefix old/").await.0, 0);
+    assert_eq!(quorate(node, "", "compact 701").await.0, 0);
+    until("collection beyond the limit", async || {
+        let removed: u64 = before.iter().filter(|(_, file)| !file.exists()).map(|(bytes, _)| bytes).sum();
+        put(node, "small", "write".into()).await;
+        (removed > 80 * MIB).then_some(())
+    })
+    .await;
+    assert_eq!(download.status(), 200);
 }
 
 #[apply(concurrent_test!)]

@@ -15,6 +15,7 @@ struct Attempts {
     running: u32,
     succeeded: u64,
     failed: u64,
+    has_last_failed: bool,
 }
 
 impl BuildProgress {
@@ -27,6 +28,11 @@ impl BuildProgress {
         attempts.running -= 1;
         attempts.succeeded += u64::from(has_succeeded);
         attempts.failed += u64::from(!has_succeeded);
+        attempts.has_last_failed = !has_succeeded;
+    }
+
+    pub(super) fn has_last_failed(&self) -> bool {
+        self.0.lock().has_last_failed
     }
 
     /// Returns after an interval without a new snapshot, in which an attempt has failed or none has run.

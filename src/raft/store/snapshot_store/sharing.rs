@@ -145,6 +145,14 @@ pub(super) fn remove_orphaned_folders(dir: &Path, files: &[SnapshotHandle], skip
     Ok(())
 }
 
+/// The size of the files in a snapshot's folder that the state has removed.
+fn stale_bytes(folder: &Path, state_files: &BTreeMap<u64, u64>) -> u64 {
+    let number = |file: &fs::DirEntry| file.file_name().to_str()?.parse().ok();
+    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let stale = files.filter(|file| number(file).is_some_and(|number| !state_files.contains_key(&number)));
+    stale.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+}
+
 fn has_one_voter(applied: &Applied) -> bool {
     decode_membership(&applied.membership).is_ok_and(|stored| crate::raft::quorum::voters(&stored).len() == 1)
 }
@@ -281,7 +289,7 @@ impl SnapshotStore {
 
     /// Measures what the snapshots take beside the state's files, and removes older ones that take too much. Returns
     /// whether the newest does, or is of the wrong kind for a sole voter, so that it should be replaced. Also sets the
-    /// state's garbage budget. Blocks on the disk.
+    /// state's garbage budget, and limits its collection while too many copies are stale. Blocks on the disk.
     pub(in crate::raft) fn review(&self, state: &StateReader, pressure: Pressure) -> bool {
         let Some(configured) = self.sharing.snapshot_log_bytes else { return false };
         let value_bytes = state.shareable_bytes();
@@ -297,7 +305,7 @@ impl SnapshotStore {
         let has_budget = self.is_sharing() && (is_copying || pressure == Pressure::None);
         let log_bytes = if pressure == Pressure::None { configured } else { 0 };
         state.set_garbage_budget(has_budget.then(|| retention::garbage_percent(log_bytes, value_bytes, is_copying)));
-        let copied = if is_copying { state.value_file_bytes().unwrap_or(u64::MAX) } else { 0 };
+        let copied = if is_copying { state.value_files().map_or(u64::MAX, |files| files.values().sum()) } else { 0 };
         let retained = self.measure_retained();
         let is_wasteful = |file: &SnapshotHandle, is_older: bool| {
             let bytes_max = retention::retained_bytes_max(configured, value_bytes, pressure);
@@ -317,11 +325,23 @@ impl SnapshotStore {
         if self.remove_unused(is_unwanted) {
             self.measure_retained();
         }
+        // Collection must not wait for a snapshot that may fail, because that may need the space.
+        let can_wait = is_copying && pressure == Pressure::None && !self.progress.has_last_failed();
+        let removable_bytes = if can_wait { self.removable_bytes(state, configured) } else { None };
+        state.limit_garbage_collection(removable_bytes);
         self.newest().is_some_and(|newest| match (is_copying, newest.has_copies()) {
             (true, false) => newest.is_shared(),
             (true, true) if !self.has_space_for_copies(Some(&newest), value_bytes) => true,
-            _ => is_wasteful(&newest, false),
+            _ => removable_bytes == Some(0) || is_wasteful(&newest, false),
         })
+    }
+
+    /// The bytes of files that the state may still remove before the newest snapshot has too many stale copies. `None`
+    /// if it has no copies.
+    fn removable_bytes(&self, state: &StateReader, configured: u64) -> Option<u64> {
+        let newest = self.newest().filter(SnapshotHandle::has_copies)?;
+        let bytes_max = retention::stale_copy_bytes_max(configured, newest.file_bytes(), state.shareable_bytes());
+        Some(bytes_max.saturating_sub(stale_bytes(newest.folder()?, &state.value_files().ok()?)))
     }
 
     /// The size of the retained value files in each folder. Also records their total.

@@ -1,6 +1,7 @@
 //! Tests of shared snapshots, with a state store on disk.
 
 mod scrub;
+mod stale_copies;
 
 use std::io::Read as _;
 use std::ops::Bound::Unbounded;

@@ -173,7 +173,7 @@ impl LogKeeper {
             let is_check_due = clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL;
             let is_limited = || self.state.reader().is_garbage_collection_limited();
             if (is_check_due || is_short || is_limited()) && self.review_snapshots(pressure).await && !is_postponed {
-                // Garbage collection must not wait for a backup that holds the newest snapshot.
+                // Under writes, garbage collection must not wait for a backup that holds the newest snapshot.
                 due = due
                     || !is_current && is_limited()
                     || self.state.snapshots.newest().is_some_and(|newest| newest.mark_outgrown());

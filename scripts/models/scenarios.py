@@ -25,7 +25,7 @@ def bounds(old: str, new: str, **others: int | str) -> dict[str, int]:
 
 
 def witness(old: str, new: str = "", **others: int | str) -> dict[str, int]:
-    return {"LEASES": 0, "AWAY": 0, "R_SITE": 0, "R_ANY": 0, "EARLY_VOTE": 0} | bounds(old, new, **others)
+    return {"LEASES": 0, "AWAY": 0, "R_SITE": 0, "R_ANY": 0, "EARLY_VOTE": 0, "FLOORS": 0, "FENCE": 0} | bounds(old, new, **others)
 
 
 def reads(old: str, new: str = "", **others: int | str) -> dict[str, int]:
@@ -78,6 +78,19 @@ SCENARIOS = [
         goals="replacement release_after_replacement",
         mutants="no_floor",
     ),
+    Scenario(
+        "witness", "1+1-fence", witness("01W", ballots=3, writes=1, early_vote=1, fence="1"),
+        goals="commit_before_fence_is_read fence_deposes_leader",
+        mutants="fence_keeps_vote fence_only_votes",
+    ),
+    Scenario("witness", "2+2-fence", witness("0123W", ballots=2, writes=0, twins="3", early_vote=1, fence="23")),
+    Scenario(
+        "witness", "1+1-floors", witness("01W", ballots=3, writes=1, floors=1),
+        goals="floor_raised_while_engaged",
+        mutants="floor_beyond_r",
+    ),
+    Scenario("witness", "2+2-floors", witness("0123W", ballots=2, writes=1, twins="23", r_site=1, floors=1)),
+    Scenario("witness", "1+1-replace-floors", witness("01W", "02W", ballots=2, writes=0, floors=1)),
     Scenario(
         "local_reads", "3", reads("012", ballots=2, writes=1, readers="2"),
         goals="""local_read read_of_early_commit read_after_failover read_after_transfer ack_withheld

@@ -1,5 +1,5 @@
 /*
- * A bucket as the witness. W1 to W9 are the rules in README.md.
+ * A bucket as the witness. W1 to W11 are the rules in README.md.
  *
  * Bounds, in addition to those of raft.pml:
  *   LEASES   1 adds a read lease
@@ -7,6 +7,8 @@
  *   R_SITE   1 makes R the leader's site; the sites are members 0 and 1, 2 and 3, 4 and 5
  *   R_ANY    1 also allows an R that lacks the leader, or is no quorum with the witness
  *   EARLY_VOTE  1 also lets a member write its vote before it campaigns
+ *   FLOORS   1 lets a leader raise the floor outside a release
+ *   FENCE    members that a recovery takes away before it fences the witness, as a bit set
  */
 #define ACKNOWLEDGED(b, n) B(b).flushed[n]
 #include "raft.pml"
@@ -18,12 +20,13 @@ mtype = {
     engages_before_flush, counts_while_changing_r, acks_without_all_of_r, acks_before_own_flush,
     confirms_without_r, promises_without_r, votes_outside_r, vote_clears_r, reuses_witness_vote,
     rejoined_member_in_r, asks_during_promise, no_floor, counts_while_releasing, releases_at_old_entry,
-    releases_during_promise, changes_r_during_promise
+    releases_during_promise, changes_r_during_promise, fence_keeps_vote, fence_only_votes, floor_beyond_r
 };
 /* Goals. */
 mtype = {
     witness_commit, failover, two_leaders_in_a_term, late_engagement, release_by_successor, change_of_r,
-    replacement, release_after_replacement, crash_loses_entries, witness_lease, early_vote
+    replacement, release_after_replacement, crash_loses_entries, witness_lease, early_vote,
+    commit_before_fence_is_read, fence_deposes_leader, floor_raised_while_engaged
 };
 
 typedef Record { int floor_log; byte ballot; byte r };  /* r is 0 if the witness is not engaged */
@@ -50,12 +53,22 @@ byte stopped_at[BALLOTS + 1];  /* its own entries when it last stopped doing so 
 byte lease_ballot, promisers;
 #define WITNESS_PROMISED(b) (lease_ballot == b && HAS(promisers, WITNESS))
 
+/*
+ * W10. The fence's vote is just below ballot `fence_ballot`. `unaware` has the ballots that counted the witness when it
+ * was fenced, and have not stopped since. The members have no rule for a fence, so this covers older versions too.
+ */
+#define NO_MEMBER 128
+#define NO_LOG (1 << 30)
+byte fence_ballot, unaware;
+int committed_at_fence;
+#define IS_GONE(n) (fence_ballot && HAS(FENCE, n))
+
 /* Only mutants use these. */
 int abandoned_floor;
 byte once_granted;
 
 hidden int b_, n_;
-hidden byte stale_read;
+hidden byte stale_read, fence_broken, false_rollback;
 
 /* Ballots stand for any leader ids. Where terms matter, all but the first are in term 2, and ordered by member. */
 #define ONE_TERM (MUTATED(compares_terms) || GOAL == two_leaders_in_a_term)
@@ -119,6 +132,19 @@ inline check_next_election(n) {
     fi
 }
 
+/* W10: no leader begins to count a fenced witness. */
+inline check_fence(b) {
+    unaware = (counted_r[b] -> unaware : unaware & ~BIT(b));
+    fence_broken = fence_ballot && counted_r[b] && !HAS(unaware, b);
+    assert(!fence_broken)
+}
+
+/* W11: a member of R whose log ends below the floor has lost flushed entries. */
+inline check_floor(n) {
+    false_rollback = FLOORS && HAS(newest.r, n) && disk[n] < newest.floor_log;
+    assert(!false_rollback)
+}
+
 /* Ends each step: the leaders act on the responses, and the properties are checked. */
 inline settle() {
     for (b_ : 1 .. BALLOTS) {
@@ -136,8 +162,8 @@ inline settle() {
             fi
         }
     }
-    for (b_ : 1 .. BALLOTS) { check_later_leaders(b_); check_reads(b_) }
-    for (n_ : 0 .. MEMBERS - 1) { check_next_election(n_) }
+    for (b_ : 1 .. BALLOTS) { check_later_leaders(b_); check_reads(b_); check_fence(b_) }
+    for (n_ : 0 .. MEMBERS - 1) { check_next_election(n_); check_floor(n_) }
 
     /* `set` becomes the members that have seen nothing since the start. */
     MEMBERS_WHERE(set, GOAL && vote[i] == 1 && disk[i] == 1);
@@ -149,6 +175,7 @@ inline settle() {
 #if BALLOTS > 2
     REACH(two_leaders_in_a_term, LEADS(2) && LEADS(3));
 #endif
+    REACH(commit_before_fence_is_read, unaware && committed != committed_at_fence);
     REACH(witness_lease, HAS(promisers, WITNESS))
 }
 
@@ -165,6 +192,8 @@ inline engage(b) {
         printf("ballot %d sends an engagement of the set %d\n", b, chosen);
         send(b, ENGAGE);
         pending.r = chosen;
+        prefix = BEFORE(b, B(b).entries) | ENTRIES(b, stopped_at[b] | 1);
+        pending.floor_log = (FLOORS && prefix > pending.floor_log -> prefix : pending.floor_log);
         counted_r[b] = (MUTATED(counts_before_response) -> chosen : counted_r[b])
     :: else
     fi;
@@ -178,6 +207,33 @@ inline release(b) {
     /* The lowest floor that W8 allows. */
     prefix = BEFORE(b, B(b).entries) | ENTRIES(b, (MUTATED(releases_at_old_entry) -> 1 : 2 * stopped_at[b] + 1));
     pending.floor_log = (MUTATED(no_floor) || prefix < newest.floor_log -> newest.floor_log : prefix)
+}
+
+/* W11 */
+inline raise_floor(b) {
+    printf("ballot %d sends a higher floor\n", b);
+    send(b, VOTE);
+    prefix = (MUTATED(floor_beyond_r) -> OWN(b, B(b).entries) : B(b).commit);
+    for (i : 0 .. MEMBERS - 1) {
+        prefix = (HAS(counted_r[b], i) && !MUTATED(floor_beyond_r) -> prefix & B(b).flushed[i] : prefix)
+    }
+    prefix = BEFORE(b, B(b).entries) | ENTRIES(b, prefix);
+    REACH(floor_raised_while_engaged, counted_r[b] && prefix > pending.floor_log);
+    pending.floor_log = (prefix > pending.floor_log -> prefix : pending.floor_log)
+}
+
+/* W10. The fence takes the next number, so the write in flight fails. */
+inline fence() {
+    printf("a recovery fences the witness\n");
+    for (i : 1 .. BALLOTS) {
+        fence_ballot = (B(i).status != UNUSED || ahead_by[i] -> i + 1 : fence_ballot);
+        unaware = unaware | (counted_r[i] -> BIT(i) : 0)
+    }
+    committed_at_fence = (GOAL -> committed : 0);
+    newest.ballot = (MUTATED(fence_keeps_vote) -> newest.ballot : fence_ballot);
+    newest.r = (MUTATED(fence_only_votes) -> newest.r : NO_MEMBER);
+    newest.floor_log = (MUTATED(fence_only_votes) -> newest.floor_log : NO_LOG);
+    pending_kind = 0; pending.floor_log = 0; pending.ballot = 0; pending.r = 0
 }
 
 inline take_lease(b) {
@@ -219,6 +275,7 @@ proctype member(byte b, n) {
     :: atomic {
         if
         :: d_step {
+            !IS_GONE(n) &&
             CAN_CAMPAIGN(b, n) && !HAS(promisers, n) && FITS_TERM(b, n) && SUBSET(ahead_by[b], BIT(n)) ->
             campaign(b, n);
             if
@@ -236,8 +293,8 @@ proctype member(byte b, n) {
             ahead_by[b] = BIT(n);
             send(b, VOTE_AHEAD)
         }
-        :: d_step { CAN_VOTE(b, n) && !HAS(promisers, n) -> grant_vote(b, n) }
-        :: d_step { CAN_REPLICATE(b, n) -> replicate(b, n) }
+        :: d_step { !IS_GONE(n) && CAN_VOTE(b, n) && !HAS(promisers, n) -> grant_vote(b, n) }
+        :: d_step { !IS_GONE(n) && CAN_REPLICATE(b, n) -> replicate(b, n) }
         fi;
         d_step { settle() }
     }
@@ -263,6 +320,13 @@ proctype leader(byte b) {
             printf("ballot %d sends its vote\n", b);
             send(b, VOTE)
         }
+        :: d_step { FLOORS && LEADS(b) && CAN_SEND(b) && B(b).commit && newest.r == counted_r[b] -> raise_floor(b) }
+        :: d_step {  /* A leader that reads a later vote steps down. It can't write again (W2). */
+            fence_ballot && counted_r[b] && newest.ballot > b ->
+            printf("ballot %d reads the fence\n", b);
+            REACH(fence_deposes_leader, true);
+            counted_r[b] = 0; stopped_at[b] = OWN(b, B(b).entries)
+        }
         :: d_step {  /* The first step of W4 and W8. */
             counted_r[b] ->
             printf("ballot %d stops counting the witness\n", b);
@@ -273,6 +337,7 @@ proctype leader(byte b) {
             (!counted_r[b] || MUTATED(counts_while_changing_r)) &&
             (!WITNESS_PROMISED(b) || MUTATED(changes_r_during_promise)) ->
             prefix = (counted_r[b] -> OWN(b, B(b).entries) : stopped_at[b] | 1);
+            prefix = prefix | (FLOORS -> OWN(b, newest.floor_log) : 0);  /* W11 */
             MEMBERS_WHERE(choices, B(b).flushed[i] >= prefix || MUTATED(engages_before_flush));
             choices = choices & VOTERS(B(b).entries) & (R_SITE -> 3 << (B(b).owner & 6) : DATA)
         };
@@ -330,6 +395,7 @@ proctype bucket() {
         if
         :: d_step { pending_kind -> create_object(true) }
         :: d_step { pending_kind -> create_object(false) }
+        :: d_step { FENCE && !fence_ballot -> fence() }
         :: d_step {
             MUTATED(empty_series_votes) && !pending_kind ->
             printf("the series is lost, and starts again\n");

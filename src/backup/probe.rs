@@ -1,8 +1,10 @@
 //! Checks that a store can hold an archive, before the first upload.
 //!
 //! A store that ignores create-only writes is rejected, because two writers could overwrite each other's manifests. A
-//! missing permission is named in the error. The probe leaves only the repository marker behind, and is harmless on a
-//! store that misbehaves.
+//! missing permission is named in the error. If it may delete, the probe leaves only the repository marker behind. It
+//! is harmless on a store that misbehaves.
+
+pub(crate) mod race;
 
 use bytes::Bytes;
 
@@ -14,6 +16,9 @@ use crate::types::ClusterId;
 
 /// The name of a nonexistent object, which the probe deletes to test the delete permission.
 const ABSENT_OBJECT: &str = "quorate-probe-of-delete";
+
+/// The start of the names for which writers race.
+const RACE_PREFIX: &str = "quorate-probe-of-create-";
 
 /// Clock skew between this machine and a store is reported above this many milliseconds.
 pub const SKEW_MILLIS_MAX: u64 = 60_000;
@@ -83,13 +88,32 @@ pub async fn probe(repository: &Repository) -> Result<ProbeResult, ProbeError> {
         error => ProbeError::Marker(error),
     })?;
     try_to_replace(repository, &found.unwrap_or_else(marker::content)).await?;
+    let clusters: Vec<_> = folders.iter().filter_map(|folder| layout::cluster_of(folder)).collect();
+    // An existing archive is continued: a race needs two archiving nodes, but a refusal would end all backups.
+    if clusters.is_empty() {
+        check_atomic(repository).await?;
+    }
     Ok(ProbeResult {
         made,
         // Test deletes only in a new repository: in a versioned bucket, every delete leaves a delete marker.
         can_delete: if made { Some(try_to_delete(repository).await?) } else { None },
         skew_millis: if made { skew(repository).await } else { None },
-        clusters: folders.iter().filter_map(|folder| layout::cluster_of(folder)).collect(),
+        clusters,
     })
+}
+
+/// Checks that only one of several concurrent create-only writes succeeds. Only S3 has many implementations, so other
+/// stores are not tested.
+pub(crate) async fn check_atomic(repository: &Repository) -> Result<(), ProbeError> {
+    if !repository.url().starts_with("s3") {
+        return Ok(());
+    }
+    let error = match race::run(repository, RACE_PREFIX, true).await {
+        Ok(report) if report.is_atomic => return Ok(()),
+        Ok(_) => StoreError::Failed { why: race::NOT_ATOMIC.to_owned() },
+        Err(error) => error,
+    };
+    Err(probe_error(repository, "put", error))
 }
 
 /// Checks that a create-only write over the marker is rejected. The new content is equivalent, so an overwrite is
@@ -161,6 +185,29 @@ mod tests {
         }
         faults.clear();
         probe(&repository).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_store_that_accepts_concurrent_creates_gets_no_new_archive_but_keeps_an_existing_one() {
+        let (_, faults) = Faults::repository();
+        let repository = Repository::new(faults.clone(), "prefix".into(), "s3://bucket/prefix");
+        probe(&repository).await.unwrap();
+        faults.set(Fault::RacyCreate);
+        let error = probe(&repository).await.unwrap_err();
+        assert!(error.to_string().contains("two concurrent create-only writes"), "{error}");
+        assert_eq!(repository.top().await.unwrap(), (vec![], vec![REPOSITORY.to_owned()]));
+        repository.create(&layout::Layout::new(ClusterId::new(7)).manifest(1), "x".into()).await.unwrap();
+        probe(&repository).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_race_needs_the_permission_to_put_but_not_to_delete() {
+        let (repository, faults) = Faults::repository();
+        faults.set(Fault::Forbid("put"));
+        assert!(matches!(race::run(&repository, "p", false).await, Err(StoreError::Forbidden { .. })));
+        faults.set(Fault::Forbid("delete"));
+        let report = race::run(&repository, "p", false).await.unwrap();
+        assert_eq!(report, race::RaceReport { is_atomic: true, is_cleaned_up: false });
     }
 
     #[tokio::test]

@@ -34,6 +34,8 @@ pub(crate) enum Fault {
     Forbid(&'static str),
     /// Create-only writes overwrite existing objects.
     IgnoreCreate,
+    /// Create-only writes check for the object, and then store it without a lock.
+    RacyCreate,
     /// Reads of objects with this name suffix return one changed byte.
     Flip(&'static str),
     /// Reads of objects with this name suffix fail halfway.
@@ -197,6 +199,10 @@ impl ObjectStore for Faults {
     async fn put_opts(&self, location: &Path, payload: PutPayload, mut opts: PutOptions) -> Result<PutResult> {
         self.intercept("put", location).await?;
         if self.current_fault() == Some(Fault::IgnoreCreate) {
+            opts.mode = PutMode::Overwrite;
+        }
+        if self.current_fault() == Some(Fault::RacyCreate) && self.inner.head(location).await.is_err() {
+            tokio::task::yield_now().await;
             opts.mode = PutMode::Overwrite;
         }
         let done = self.inner.put_opts(location, payload, opts).await?;

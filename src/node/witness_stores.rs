@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::archiving::{ArchiveConfig, DeclarationParser};
+use crate::backup::probe::race::{self, NOT_ATOMIC, RaceReport};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::target::StoreProvider;
 use crate::host;
-use crate::raft::{WitnessLocation, WitnessStore, WitnessStores};
+use crate::raft::{RaceOutcome, WitnessLocation, WitnessStore, WitnessStores};
 use crate::transport::BoxFuture;
 
 const OBJECT_BYTES_MAX: usize = 16 * 1024;
@@ -90,6 +91,19 @@ impl WitnessStore for SharedDirectory {
         let (store, name) = (Arc::clone(&self.store), name.to_owned());
         Box::pin(blocking(&self.permits, move || run_to_end(store.create(&name, content))))
     }
+
+    fn list<'a>(&'a self, folder: &'a str, after: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>> {
+        let store = Arc::clone(&self.store);
+        let folder = folder.to_owned();
+        let after = after.to_owned();
+        Box::pin(blocking(&self.permits, move || run_to_end(store.list(&folder, &after))))
+    }
+
+    fn race<'a>(&'a self, prefix: &'a str, is_thorough: bool) -> BoxFuture<'a, Result<RaceOutcome, String>> {
+        let store = Arc::clone(&self.store);
+        let prefix = prefix.to_owned();
+        Box::pin(blocking(&self.permits, move || run_to_end(store.race(&prefix, is_thorough))))
+    }
 }
 
 impl WitnessStore for Repository {
@@ -106,9 +120,34 @@ impl WitnessStore for Repository {
         Box::pin(async move {
             match Self::create(self, name, content).await {
                 Err(StoreError::Exists { .. }) => Ok(false),
-                result => result.map(|()| true).map_err(|error| error.to_string()),
+                result => result.map(|()| true).map_err(describe),
             }
         })
+    }
+
+    fn list<'a>(&'a self, folder: &'a str, after: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>> {
+        Box::pin(async move {
+            let objects = Self::list(self, folder, Some(after)).await.map_err(|error| error.to_string())?;
+            Ok(objects.into_iter().map(|object| object.name).collect())
+        })
+    }
+
+    fn race<'a>(&'a self, prefix: &'a str, is_thorough: bool) -> BoxFuture<'a, Result<RaceOutcome, String>> {
+        Box::pin(async move {
+            Ok(match race::run(self, prefix, is_thorough).await.map_err(describe)? {
+                RaceReport { is_atomic: true, is_cleaned_up } => RaceOutcome::Passed { is_cleaned_up },
+                RaceReport { is_atomic: false, .. } => RaceOutcome::NotAtomic(NOT_ATOMIC.to_owned()),
+            })
+        })
+    }
+}
+
+/// The message for a failed write, without the advice that applies only to an archive.
+fn describe(error: StoreError) -> String {
+    match error {
+        StoreError::NoRoom { why } => format!("the store is full ({why})"),
+        StoreError::Forbidden { why } => format!("the store denies it ({why})"),
+        error => error.to_string(),
     }
 }
 

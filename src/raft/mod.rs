@@ -66,8 +66,8 @@ pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 pub(crate) use store::throttle::bulk_pause;
+pub(crate) use witness::objects::{RaceOutcome, WitnessStore, WitnessStores};
 pub(crate) use witness::record::{WitnessLocation, WitnessReport};
-pub(crate) use witness::series::{WitnessStore, WitnessStores};
 
 #[doc(hidden)]
 pub use crate::compat::names::raft::*;

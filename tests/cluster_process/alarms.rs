@@ -17,7 +17,7 @@ fn alarms(node: &Member, flags: &[&str]) -> String {
 }
 
 /// Waits until the output of `quorate alarms` contains all of these strings.
-async fn await_alarm_output(node: &Member, what: &[&str]) {
+pub(crate) async fn await_alarm_output(node: &Member, what: &[&str]) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let output = alarms(node, &[]);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use tokio::time::{Instant, sleep};
 
-use crate::alarms::reaches;
+use crate::alarms::{await_alarm_output, reaches};
 use crate::load::Load;
 use crate::membership::{await_members, votes};
 use crate::operator::quorate;
@@ -112,6 +112,73 @@ async fn a_site_that_lacks_writes_stays_down_and_is_recovered_without_the_witnes
     node.start();
     node.ready().await;
     assert!(!quorate(node, "", "member list --output json").unwrap().contains("witness"));
+}
+
+/// Copies the data directory of a running node, as a snapshot of its disk would.
+fn snapshot_disk(node: &mut Member) -> PathBuf {
+    let copy = node.dir.with_extension("copy");
+    node.signal("STOP");
+    assert!(std::process::Command::new("cp").arg("-a").args([&node.dir, &copy]).status().unwrap().success());
+    node.signal("CONT");
+    copy
+}
+
+/// Kills both members, and starts the first from the copy.
+fn roll_back(cluster: &mut Cluster, copy: PathBuf) {
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    fs::rename(copy, &cluster.nodes[0].dir).unwrap();
+    cluster.nodes[0].start();
+}
+
+/// Waits until the floor in the witness's record is an entry of the current term.
+async fn floor_is_current(cluster: &Cluster) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let floor = format!("\"floor\":{{\"term\":{},", cluster.converged().await.term);
+        let has_floor = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(&floor));
+        if files(&folder(cluster, "witness")).iter().any(has_floor) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "no record has {floor}");
+        sleep(POLL).await;
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_that_was_rolled_back_past_an_election_waits_for_the_other_site() {
+    let mut cluster = with_witness().await;
+    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    let copy = snapshot_disk(&mut cluster.nodes[0]);
+    until(&cluster.nodes[0], "leader transfer n1", "n1").await;
+    until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
+    floor_is_current(&cluster).await;
+    roll_back(&mut cluster, copy);
+    // The first alarm takes longer than an election with the witness would.
+    await_alarm_output(&cluster.nodes[0], &["quorum_lost", "can't be elected with the witness"]).await;
+    cluster.nodes[1].start();
+    until(&cluster.nodes[0], "get kept", "yes").await;
+}
+
+#[apply(concurrent_test!)]
+async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record_does_not_show() {
+    let mut cluster = with_witness().await;
+    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    floor_is_current(&cluster).await;
+    let copy = snapshot_disk(&mut cluster.nodes[0]);
+    // The second write flushes the commit of the first.
+    for line in ["put kept yes --output json", "put later yes --output json"] {
+        until(&cluster.nodes[1], line, "\"mod_revision\"").await;
+    }
+    roll_back(&mut cluster, copy);
+    cluster.nodes[0].ready().await;
+    let intact = &mut cluster.nodes[1];
+    intact.start();
+    await_alarm_output(intact, &["n1 was elected although it lacks committed entry"]).await;
+    intact.terminate().await;
+    quorate(intact, "", "recover --data-dir n2 --as-new-cluster --yes").unwrap();
+    intact.start();
+    until(intact, "get kept", "yes").await;
 }
 
 #[apply(concurrent_test!)]

@@ -103,8 +103,8 @@ pub(crate) enum Fault {
     LateWrites { place: MachineIndex, delay: u64, steps: u64 },
     /// The witness is added or replaced (`true`), or removed.
     SetWitness(bool),
-    /// All objects of witnesses are deleted. Random plans never use this.
-    DeleteWitnessObjects,
+    /// The objects of witnesses with these numbers are deleted. Random plans never use this.
+    DeleteWitnessObjects(std::ops::Range<u64>),
     /// A machine with an empty disk joins.
     Join { place: MachineIndex },
     /// A member is removed, and its disk wiped.
@@ -148,7 +148,7 @@ impl Fault {
             | Self::ModelTcp { .. }
             | Self::ResetOldConnections
             | Self::SetWitness(_)
-            | Self::DeleteWitnessObjects
+            | Self::DeleteWitnessObjects(_)
             | Self::Storm { .. }
             | Self::Store { .. } => Vec::new(),
         }

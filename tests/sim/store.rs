@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,8 +139,11 @@ impl Store {
         self.inside.lock().engagements
     }
 
-    pub(crate) fn delete_witness_objects(&self) {
-        for location in self.inside.lock().stored.keys().filter(|location| witness_of(location).is_some()) {
+    pub(crate) fn delete_witness_objects(&self, numbers: &Range<u64>) {
+        let number_of =
+            |location: &Path| witness_of(location).and(location.filename()?.strip_suffix(".json")?.parse().ok());
+        let is_deleted = |location: &&Path| number_of(location).is_some_and(|number: u64| numbers.contains(&number));
+        for location in self.inside.lock().stored.keys().filter(is_deleted) {
             drop(self.objects.delete(location).now_or_never().expect("memory does not wait"));
         }
     }

@@ -1,4 +1,4 @@
-//! The alarms and metrics for a witness that is engaged, or whose store this node can't use.
+//! The alarms and metrics for a witness that is engaged, or whose store this node can't use, and for rollbacks.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 use super::cause::{Cause, Causes};
 use crate::clock::{self, Instant};
 use crate::raft::{RaftNode, WitnessReport};
+use crate::types::NodeId;
 
 /// How long the store may fail without an alarm.
 const FAILING_MAX: Duration = Duration::from_secs(10);
@@ -42,9 +43,47 @@ impl WitnessAlarms {
         let is_overdue = self.failing_since.is_some_and(|since| since.elapsed() >= FAILING_MAX);
         // A learner needs the store only once it is promoted.
         let error = report.error.as_ref().filter(|_| is_overdue && raft.roster().voters.contains(&raft.id()));
+        let error = error.filter(|error| *error != WitnessReport::ROLLED_BACK);
         let engaged = (!report.replicas.is_empty()).then(|| engaged(raft, &report, has_leader));
-        error.map(unreachable).into_iter().chain(engaged).map(|cause| ("witness".to_owned(), cause)).collect()
+        let causes = error.map(unreachable).into_iter().chain(engaged).map(|cause| ("witness".to_owned(), cause));
+        causes.chain(rolled_back(raft)).chain(forked_leader(raft)).collect()
     }
+}
+
+fn name_of(raft: &RaftNode, id: NodeId) -> String {
+    raft.roster().members.get(&id).map_or_else(|| format!("member {id}"), |member| member.name.clone())
+}
+
+fn rolled_back(raft: &RaftNode) -> Option<(String, Cause)> {
+    let evidence = raft.rollback_evidence()?;
+    let cause = Cause {
+        name: "member_forgot",
+        since: None,
+        detail: format!(
+            "this member's disk was rolled back to an earlier copy: {evidence}; it can't be elected with the witness \
+             until it has caught up"
+        ),
+        action: "start the other site; once the cluster is redundant, stop this node, empty its data directory and \
+                 start it again; if the other site is lost, run 'quorate recover'",
+    };
+    Some((name_of(raft, raft.id()), cause))
+}
+
+fn forked_leader(raft: &RaftNode) -> Option<(String, Cause)> {
+    let (leader, entry) = raft.forked_leader()?;
+    let name = name_of(raft, leader);
+    let cause = Cause {
+        name: "member_forgot",
+        since: None,
+        detail: format!(
+            "{name} was elected although it lacks committed entry {entry}, so a disk was rolled back and there are two \
+             histories; {} keeps its data, and rejects that leader",
+            name_of(raft, raft.id())
+        ),
+        action: "stop the clients, and copy both data directories; to keep the leader's history, empty the data \
+                 directory of the member that rejects it; to keep that member's history, run 'quorate recover' there",
+    };
+    Some((name, cause))
 }
 
 fn unreachable(error: impl fmt::Display) -> Cause {
@@ -52,15 +91,14 @@ fn unreachable(error: impl fmt::Display) -> Cause {
         name: "witness_unreachable",
         since: None,
         detail: format!("this member can't use the witness, so losing the other site may stop the cluster: {error}"),
-        action: "repair the store, the network or the credentials; if objects are missing or corrupt, replace the \
-                 witness ('quorate member add --witness URL --replaces witness')",
+        action: "repair the store, the network or the credentials; if objects are missing, corrupt or were \
+                 overwritten, replace the witness ('quorate member add --witness URL --replaces witness')",
     }
 }
 
 fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
     let members = raft.roster().members;
-    let name = |id| members.get(id).map_or_else(|| format!("member {id}"), |member| member.name.clone());
-    let names = report.replicas.iter().map(name).collect::<Vec<_>>().join(", ");
+    let names = report.replicas.iter().map(|id| name_of(raft, *id)).collect::<Vec<_>>().join(", ");
     let (detail, action) = if has_leader || report.replicas.contains(&raft.id()) {
         (
             format!("new writes may be stored only on {names}; if that site fails, there is no failover"),

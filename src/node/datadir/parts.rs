@@ -96,7 +96,9 @@ fn belongs_to(part: &Path, name: &str) -> bool {
     match part.file_name().and_then(|part| part.to_str()) {
         Some("log") => [LOG_LOCK, "end"].contains(&name) || has_extension(&[LOG_CHUNK_EXTENSION, "lost-end"]),
         Some("state") => name.trim_end_matches(".condemned").parse::<u64>().is_ok(),
-        Some("snapshots") => has_extension(&["snapshot", "values", "part", "damaged", "unconfirmed", "waiting"]),
+        Some("snapshots") => {
+            has_extension(&["snapshot", "values", "part", "damaged", "unconfirmed", "waiting", "witness"])
+        }
         _ => false,
     }
 }

@@ -168,6 +168,7 @@ impl RaftNode {
             refusals,
             votes,
             decompressor: MessageDecompressor::default(),
+            forked_leader: <_>::default(),
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
         tasks.spawn(proposer_loop.run());

@@ -11,11 +11,11 @@ use crate::clock;
 use crate::raft::membership_change::Roster;
 use crate::raft::replication::messages::{Request, Response};
 use crate::raft::replication::network::{Peers, unexpected};
+use crate::raft::witness::objects::WitnessStores;
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};
-use crate::raft::witness::series::WitnessStores;
 use crate::raft::witness::state::StopPhase;
 use crate::transport::Channel;
-use crate::types::NodeId;
+use crate::types::{LogPosition, NodeId};
 
 /// How long a member may take to check a store.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -70,6 +70,16 @@ impl RaftNode {
     /// What this node knows about the witness.
     pub(crate) fn witness_report(&self) -> Option<(NodeId, WitnessReport)> {
         self.witness().map(|(id, _)| (id, self.peers().witness.report(id)))
+    }
+
+    /// What in the witness's record shows that this member was rolled back.
+    pub(crate) fn rollback_evidence(&self) -> Option<String> {
+        self.peers().witness.rollback_evidence()
+    }
+
+    /// A leader that this node has rejected, and the committed entry that it lacks.
+    pub(crate) fn forked_leader(&self) -> Option<(NodeId, LogPosition)> {
+        self.0.server.forked_leader.get()
     }
 
     /// The witness, if these members can count on it for a quorum.

@@ -132,6 +132,8 @@ pub(in crate::raft) enum Request {
     WitnessReport(NodeId),
     /// Notifies the leader of a cluster with a witness that the sender is about to stop.
     StopNotice,
+    /// Asks for the highest number that the series of this witness is known to have reached. Older versions refuse it.
+    WitnessHighest(NodeId),
 }
 
 impl Request {
@@ -226,6 +228,8 @@ pub(in crate::raft) enum Response {
     WitnessReport(WitnessReport),
     /// To [`Request::StopNotice`]: `false` if the sender should wait.
     MayStop(bool),
+    /// To [`Request::WitnessHighest`].
+    WitnessHighest(u64),
 }
 
 /// For `length_ms` on the leader's clock, no entry after `index` commits unless the reader has it.

@@ -5,6 +5,7 @@ pub(super) mod commit_notices;
 pub(super) mod compression;
 pub(super) mod contacts;
 mod disk_check;
+pub(super) mod forked_leader;
 pub(super) mod heartbeat;
 pub(super) mod lost_entries;
 pub(super) mod messages;

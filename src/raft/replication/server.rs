@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::compression::MessageDecompressor;
+use super::forked_leader::ForkedLeader;
 use super::heartbeat;
 use super::messages::{
     FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
@@ -66,6 +67,7 @@ pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) decompressor: MessageDecompressor,
+    pub(in crate::raft) forked_leader: ForkedLeader,
 }
 
 impl PeerHandler for PeerServer {
@@ -103,6 +105,7 @@ impl PeerServer {
                         | Request::ReadGrant
                         | Request::CheckWitness(_)
                         | Request::WitnessReport(_)
+                        | Request::WitnessHighest(_)
                         | Request::StopNotice
                         | Request::LeasePromise { .. }
                 );
@@ -115,6 +118,7 @@ impl PeerServer {
                 return Err(io::Error::other(identity_mismatch));
             }
             if decoded.forwarded_commands().is_none() {
+                self.forked_leader.check(&decoded, &self.raft, &self.state).await?;
                 return Ok((self.answer(envelope.from, channel, decoded).await?, None));
             }
             // Return this leader's stage times, for the follower's slow-request log.
@@ -186,6 +190,7 @@ impl PeerServer {
             Request::ReadGrant => Response::ReadGrant(Box::pin(self.read_index.grant(from, &self.state)).await),
             Request::CheckWitness(location) => Response::CheckWitness(Box::pin(witness.check(location)).await),
             Request::WitnessReport(id) => Response::WitnessReport(witness.report(id)),
+            Request::WitnessHighest(id) => Response::WitnessHighest(witness.highest(id)),
             Request::StopNotice => Response::MayStop(witness.note_stop(from)),
             Request::FlushNotice(notice) => self.receive_notice(from, notice, Vec::new()),
             Request::FlushNoticeWithReaders(notice, readers) => self.receive_notice(from, notice, readers),

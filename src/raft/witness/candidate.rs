@@ -8,10 +8,12 @@ use std::time::Duration;
 use openraft::raft::VoteRequest;
 
 use super::progress::{TICK, ask_after};
+use super::record::Record;
+use super::rollback::{LocalState, Rollback};
 use super::series::{Series, Version};
 use crate::raft::election::failover::Failover;
 use crate::raft::leadership::Leader;
-use crate::raft::quorum::is_voter;
+use crate::raft::quorum::{is_voter, voters};
 use crate::raft::types::{LeaderId, LogId, Vote};
 use crate::types::{NodeId, Term};
 
@@ -29,13 +31,33 @@ pub(super) async fn adopt_term(node: &Failover, term: Term) {
     let _ = node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer: true }).await;
 }
 
+/// Whether this record or an earlier one shows that this member has lost data, which it has not received again.
+pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
+    let local = LocalState {
+        me: node.peers.me,
+        term: node.log.voted_in().unwrap_or_default(),
+        last: node.last_log_id(),
+        is_in_every_quorum: voters(&node.leadership.membership()).len() <= 2,
+    };
+    // Certain evidence is kept, because a later term or a later record would hide it.
+    let mut known = node.peers.witness.rollback.lock();
+    known.take_if(|known| !known.is_certain);
+    if known.is_none() {
+        *known = Rollback::find(record, &local);
+    }
+    known.as_ref().is_some_and(|known| !known.is_repaired(&local))
+}
+
 impl Candidate<'_> {
     pub(super) async fn run(&self) {
         let mut waited = Duration::ZERO;
         loop {
             tokio::time::sleep(TICK).await;
             waited = if self.needs_leader() { waited + TICK } else { Duration::ZERO };
-            if self.series.cached().is_some_and(|newest| self.may_ask(&newest, waited)) {
+            let newest = self.series.cached().filter(|_| !waited.is_zero());
+            let is_barred = newest.as_ref().is_some_and(|newest| is_rolled_back(self.node, &newest.record));
+            self.node.peers.witness.is_barred.store(is_barred, Ordering::Relaxed);
+            if newest.is_some_and(|newest| self.may_ask(&newest, waited)) {
                 self.campaign(waited).await;
                 tokio::time::sleep(self.node.timers.election_min).await;
             }
@@ -63,6 +85,7 @@ impl Candidate<'_> {
             && is_settled
             && self.needs_leader()
             && record.accepts(me, self.node.last_log_id())
+            && !is_rolled_back(self.node, record)
     }
 
     async fn campaign(&self, waited: Duration) -> Option<()> {

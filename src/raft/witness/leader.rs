@@ -3,12 +3,13 @@
 //! The witness makes no promise for a read lease. So unlike in W4 and W8, there is no promise to outwait.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::candidate::adopt_term;
+use super::candidate::{adopt_term, is_rolled_back};
 use super::progress::{Decision, ProgressTracker, Sample, TICK, engage_after};
 use super::series::Series;
 use super::state::{Engagement, StopPhase, WitnessState};
@@ -19,6 +20,9 @@ use crate::raft::replication::messages::Request;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::transport::Channel;
 use crate::types::NodeId;
+
+/// How often the floor follows the log during an engagement. Each time adds an object.
+const FLOOR_INTERVAL: Duration = Duration::from_secs(600);
 
 pub(super) struct WitnessLeader<'a> {
     pub(super) node: &'a Failover,
@@ -119,6 +123,7 @@ impl WitnessLeader<'_> {
     async fn write(&self) {
         // An engagement without a response may still be stored, until a later write has taken its number.
         let (mut may_be_engaged, mut floor) = (false, None);
+        let mut floor_due = clock::now();
         loop {
             tokio::time::sleep(TICK).await;
             let (decision, report) = (self.decision.lock().clone(), self.series.report());
@@ -128,12 +133,17 @@ impl WitnessLeader<'_> {
                 Decision::Engage(_) if *self.state().stop.borrow() != StopPhase::Running => continue,
                 Decision::Engage(replicas) if counted.is_empty() || (counted != replicas && report.is_reachable()) => {
                     (may_be_engaged, floor) = (true, None);
+                    floor_due = clock::now();
                     self.engage(replicas).await
                 }
                 Decision::Release if may_be_engaged || !report.replicas.is_empty() => {
                     self.release(&mut floor).await.inspect(|()| may_be_engaged = false)
                 }
                 Decision::Release if report.is_reachable() => self.write_vote().await,
+                Decision::Wait if !counted.is_empty() && report.is_reachable() && clock::now() >= floor_due => {
+                    let Some(entry) = self.higher_floor(&counted) else { continue };
+                    self.write_floor(entry, &counted).await.inspect(|()| floor_due = clock::now() + FLOOR_INTERVAL)
+                }
                 _ => continue,
             };
             if result.is_none() {
@@ -145,14 +155,18 @@ impl WitnessLeader<'_> {
     /// W4
     async fn engage(&self, replicas: BTreeSet<NodeId>) -> Option<()> {
         let (raft, leader) = (&self.node.raft, self.vote.leader_id);
-        let newest = self.series.read().await.ok()?;
+        let newest = self.series.read().await.ok().filter(|newest| !is_rolled_back(self.node, &newest.record))?;
         // The store may have been slow.
         matches!(&*self.decision.lock(), Decision::Engage(wanted) if *wanted == replicas).then_some(())?;
         self.state().stop_counting();
         let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()??;
         let has_log = |metrics: &RaftMetrics<TypeConfig>| self.flushed_by_all(metrics, &replicas) >= Some(last);
         raft.wait(Some(engage_after(self.node.timers))).metrics(has_log, "the witness's replicas").await.ok()?;
-        self.series.write(newest, leader, |record| record.replicas.clone_from(&replicas)).await?;
+        let engagement = self.series.write(newest, leader, |record| {
+            record.replicas.clone_from(&replicas);
+            record.raise_floor(last);
+        });
+        engagement.await?;
         let members: Vec<u64> = replicas.iter().map(|id| id.get()).collect();
         tracing::warn!(?members, "engaged the witness; writes now need only these members");
         self.state().start_counting(Engagement { witness: self.witness, leader, replicas, flushed: Some(last) });
@@ -167,20 +181,39 @@ impl WitnessLeader<'_> {
             let commit = tokio::time::timeout(engage_after(self.node.timers), self.node.raft.write_blank());
             *floor = Some(commit.await.ok()?.ok()?.log_id).filter(|entry| entry.leader_id == leader);
         }
-        let (floor, newest) = ((*floor)?.into(), self.series.read().await.ok()?);
+        let floor = (*floor)?;
+        let newest = self.series.read().await.ok()?;
         let release = self.series.write(newest, leader, |record| {
             record.replicas.clear();
-            record.floor = record.floor.max(Some(floor));
+            record.raise_floor(floor);
         });
         release.await.map(|_| tracing::info!("released the witness; writes need a majority of the voters without it"))
     }
 
     /// W9: a late engagement of an earlier leader must fail, or it would block the next failover.
     async fn write_vote(&self) -> Option<()> {
-        if self.series.cached()?.record.vote() < self.vote.leader_id {
-            self.series.write(self.series.read().await.ok()?, self.vote.leader_id, |_| ()).await?;
+        let floor_leader = self.series.cached()?.record.floor.map(|floor| LogId::from(floor).leader_id);
+        if floor_leader < Some(self.vote.leader_id)
+            && let Some(entry) = self.higher_floor(&[self.node.peers.me].into())
+        {
+            self.write_floor(entry, &BTreeSet::new()).await?;
         }
         Some(())
+    }
+
+    /// This leader's last committed entry that these members have flushed, if it is above the floor.
+    fn higher_floor(&self, members: &BTreeSet<NodeId>) -> Option<LogId> {
+        let floor = self.series.cached()?.record.floor.map(LogId::from);
+        let metrics = self.node.raft.metrics().borrow_watched().clone();
+        let entry = self.flushed_by_all(&metrics, members).min(metrics.local_committed);
+        entry.filter(|entry| entry.leader_id == self.vote.leader_id && Some(*entry) > floor)
+    }
+
+    /// W11: a member that is rolled back to before `entry` gets no vote.
+    async fn write_floor(&self, entry: LogId, replicas: &BTreeSet<NodeId>) -> Option<()> {
+        // The replicas of an earlier leader's late engagement may lack the entry.
+        let newest = self.series.read().await.ok().filter(|newest| newest.record.replicas == *replicas)?;
+        self.series.write(newest, self.vote.leader_id, |record| record.raise_floor(entry)).await.map(drop)
     }
 
     /// Passes the replicas' progress to the adapter (W5).

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::quorum::is_voter;
 use crate::raft::types::{LeaderId, LogId, StoredMembership};
-use crate::types::{LogPosition, Member, NodeId, Term};
+use crate::types::{LogIndex, LogPosition, Member, NodeId, Term};
 
 /// Where a witness keeps its objects. It has no secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,23 @@ pub(super) struct Record {
     pub(super) replicas: BTreeSet<NodeId>,
 }
 
+/// No log reaches this floor, and no write lowers a floor.
+const FENCE_FLOOR: LogPosition = LogPosition { term: Term::new(u64::MAX), leader: NodeId::ZERO, index: LogIndex::ZERO };
+
 impl Record {
+    /// A record that accepts no candidate (W10). Its replica is no member, so older versions report that too.
+    pub(super) fn fence(term: Term) -> Self {
+        Self { vote: (term, NodeId::ZERO), floor: Some(FENCE_FLOOR), replicas: [NodeId::ZERO].into() }
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        self.floor == Some(FENCE_FLOOR)
+    }
+
+    pub(super) fn raise_floor(&mut self, entry: LogId) {
+        self.floor = self.floor.max(Some(entry.into()));
+    }
+
     pub(super) fn vote(&self) -> LeaderId {
         LeaderId { term: self.vote.0, node_id: self.vote.1 }
     }
@@ -78,6 +94,9 @@ pub(crate) struct WitnessReport {
 }
 
 impl WitnessReport {
+    /// The error of a member that gets no vote although the store works.
+    pub(crate) const ROLLED_BACK: &str = "the member was rolled back";
+
     pub(crate) fn is_reachable(&self) -> bool {
         self.number.is_some() && self.error.is_none()
     }

@@ -1,52 +1,27 @@
 //! The numbered objects of one witness. The newest is its record.
 //!
-//! ```text
-//! FOLDER/00000000000000000007.json   {"format": 1, "nonce": …, "record": {"vote": …, "floor": …, "replicas": …}}
-//! FOLDER/probe                       any content
-//! ```
-//!
 //! A write creates the next object only if that does not exist, and no object is deleted (W1). So a stale read can only
-//! make a write fail.
+//! make a write fail. A series that is found to break either rule is not continued.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
+use super::objects::{LONG_TIMEOUT, Objects, REQUEST_TIMEOUT, RaceOutcome, WitnessStore, WitnessStores, with_timeout};
 use super::record::{Record, WitnessLocation, WitnessReport};
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::raft::types::LeaderId;
-use crate::transport::BoxFuture;
 
-const FORMAT: u8 = 1;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the store is opened again, and the whole series is listed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How often the store is opened and probed again. Reads alone would not show that the permission to write is gone.
-const PROBE_INTERVAL: Duration = Duration::from_secs(300);
+/// How often writers race for a new object, and how often if that object can't be deleted.
+const RACE_INTERVAL: Duration = Duration::from_secs(60);
+const LONG_RACE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// An object store. Errors are messages for the operator.
-pub(crate) trait WitnessStore: Send + Sync {
-    /// `None` if there is no such object.
-    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, String>>;
-    /// `false` if the object exists. After an error, the object may still be created at any time.
-    fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<bool, String>>;
-}
-
-/// Opens stores with this node's current credentials.
-pub(crate) trait WitnessStores: Send + Sync {
-    fn open<'a>(&'a self, location: &'a WitnessLocation) -> BoxFuture<'a, Result<Arc<dyn WitnessStore>, String>>;
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredObject {
-    format: u8,
-    /// Makes each write unique, because a store client recognizes its own write by the content.
-    nonce: u64,
-    record: Record,
-}
+const FENCED: &str = "the witness was fenced by 'quorate recover --fence-witness', and grants no vote; stop this \
+                      member if the recovered cluster has replaced this one, and otherwise replace the witness";
 
 /// An object of the series, and when this node first saw it.
 #[derive(Debug, Clone)]
@@ -64,15 +39,33 @@ pub(in crate::raft) struct Series {
 
 #[derive(Default)]
 struct SeriesCache {
-    /// The store, and when it passed the probe.
+    /// The store, and when it was opened.
     store: Option<(Arc<dyn WitnessStore>, Instant)>,
     newest: Option<Version>,
-    error: Option<String>,
+    /// The highest number that any member is known to have seen.
+    highest: u64,
+    /// When the whole series was last listed.
+    listed_at: Option<Instant>,
+    /// `None` until the store has passed a race.
+    next_race: Option<Instant>,
+    /// Only a successful request of the same kind clears each of these three.
+    read_error: Option<String>,
+    list_error: Option<String>,
+    create_error: Option<String>,
+    gap: Option<String>,
+    /// Proof that the store has accepted two writes to one name. It stays, because a race can be passed by chance.
+    overwrite: Option<String>,
 }
 
-async fn with_timeout<T>(request: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-    result.map_err(|_| format!("the store did not respond within {} s", REQUEST_TIMEOUT.as_secs()))?
+impl SeriesCache {
+    fn is_fenced(&self) -> bool {
+        self.newest.as_ref().is_some_and(|newest| newest.record.is_fenced())
+    }
+
+    /// Why the series must not be continued.
+    fn refusal(&self) -> Option<&str> {
+        self.is_fenced().then_some(FENCED).or(self.overwrite.as_deref()).or(self.gap.as_deref())
+    }
 }
 
 impl Series {
@@ -82,13 +75,19 @@ impl Series {
 
     /// Creates object 0. A dry run only checks that the store can be read.
     pub(in crate::raft) async fn begin(&self, is_dry_run: bool) -> Result<(), String> {
-        let store = with_timeout(self.stores.open(&self.location)).await?;
-        self.get(&*store, 0).await?;
-        if !is_dry_run {
-            self.probe(&*store).await?;
-            if !self.create(&*store, 0, Record::default()).await? {
-                return Err(format!("{} exists already", self.name(0)));
-            }
+        let store = with_timeout(REQUEST_TIMEOUT, self.stores.open(&self.location)).await?;
+        let objects = self.objects(&*store);
+        objects.get(0).await?;
+        if is_dry_run {
+            return objects.list(0, REQUEST_TIMEOUT).await.map(drop);
+        }
+        objects.check_create_only().await?;
+        let (outcome, listed) = futures::join!(objects.race(true), objects.list(0, REQUEST_TIMEOUT));
+        if let RaceOutcome::NotAtomic(reason) = outcome? {
+            return Err(reason);
+        }
+        if !listed?.is_empty() || !objects.create(0, Record::default()).await? {
+            return Err(format!("{} exists already", objects.name(0)));
         }
         Ok(())
     }
@@ -103,21 +102,43 @@ impl Series {
         self.cache.lock().newest.clone()
     }
 
+    pub(super) fn highest(&self) -> u64 {
+        self.cache.lock().highest
+    }
+
+    /// Records that this object has existed. From now on, a series that ends below it can't be read.
+    pub(super) fn raise_highest(&self, number: u64) {
+        let mut cache = self.cache.lock();
+        cache.highest = cache.highest.max(number);
+    }
+
     pub(super) fn report(&self) -> WitnessReport {
         let cache = self.cache.lock();
-        let replicas = cache.newest.as_ref().map(|newest| newest.record.replicas.clone()).unwrap_or_default();
+        let unfenced = cache.newest.as_ref().filter(|_| !cache.is_fenced());
+        let failure = [&cache.read_error, &cache.list_error, &cache.create_error].into_iter().flatten().next();
         WitnessReport {
             number: cache.newest.as_ref().map(|newest| newest.number),
-            replicas,
+            replicas: unfenced.map(|newest| newest.record.replicas.clone()).unwrap_or_default(),
             is_counted: false,
-            error: cache.error.clone(),
+            error: cache.refusal().map(str::to_owned).or(failure.cloned()),
         }
     }
 
-    /// Reads the newest object.
-    pub(super) async fn read(&self) -> Result<Version, String> {
+    /// Updates [`Self::cached`] without a listing. It may stop at a gap, so a write must start with [`Self::read`].
+    pub(super) async fn refresh(&self) -> Result<Version, String> {
         let result = async { self.find_newest(&*self.store().await?).await }.await;
-        self.note_result(result)
+        self.note_result(result, |cache| &mut cache.read_error)
+    }
+
+    /// Reads the newest object. Fails if the series must not be continued.
+    pub(super) async fn read(&self) -> Result<Version, String> {
+        self.check_refusal()?;
+        let store = self.store().await.or_else(|error| self.note_result(Err(error), |cache| &mut cache.read_error))?;
+        let is_first = self.cache.lock().listed_at.is_none();
+        let (listed, newest) = futures::join!(self.look_for_gap(&*store, is_first), self.refresh());
+        let newest = newest?;
+        listed?;
+        self.check_refusal().map(|()| newest)
     }
 
     /// Creates the object after `base`, with `vote`. Returns its record, or `None` if that is not known to be stored.
@@ -126,60 +147,125 @@ impl Series {
         if base.record.vote() > vote {
             return None;
         }
-        let (number, mut record) = (base.number + 1, Record { vote: (vote.term, vote.node_id), ..base.record });
+        if base.number < self.highest() || self.check_refusal().is_err() {
+            return None;
+        }
+        let number = base.number + 1;
+        let mut record = Record { vote: (vote.term, vote.node_id), ..base.record };
         edit(&mut record);
-        let result = async { self.create(&*self.store().await?, number, record.clone()).await }.await;
-        self.note_result(result).ok()?.then(|| {
-            self.remember(number, record.clone());
-            record
-        })
+        let result = async { self.objects(&*self.store().await?).create(number, record.clone()).await }.await;
+        if result == Ok(false) {
+            return None;
+        }
+        self.note_create(result).ok()?;
+        self.remember(number, record.clone());
+        Some(record)
+    }
+
+    /// Runs the checks that are due or have failed, for faults that reads don't show. Returns whether all passed.
+    pub(super) async fn audit(&self) -> bool {
+        let (store, must_list, must_race) = {
+            let cache = self.cache.lock();
+            // While the store can't be read, that error is the one to report.
+            let Some((store, _)) = cache.store.clone().filter(|_| !cache.is_fenced() && cache.overwrite.is_none())
+            else {
+                return true;
+            };
+            let is_list_due = cache.listed_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
+            let must_list = is_list_due || cache.gap.is_some() || cache.list_error.is_some();
+            (store, must_list, cache.create_error.is_some() || cache.next_race.is_none_or(|at| clock::now() >= at))
+        };
+        let is_listed = !must_list || self.look_for_gap(&*store, true).await.is_ok();
+        let has_raced = !must_race || self.race(&*store).await.is_ok();
+        is_listed && has_raced && self.check_refusal().is_ok()
+    }
+
+    /// Lists the whole series, or only the objects above the highest known number.
+    async fn look_for_gap(&self, store: &dyn WitnessStore, is_whole: bool) -> Result<(), String> {
+        let (after, timeout) = if is_whole { (0, LONG_TIMEOUT) } else { (self.highest(), REQUEST_TIMEOUT) };
+        let result = self.objects(store).find_gap(after, timeout).await;
+        let result = result.map_err(|error| format!("listing the objects failed: {error}"));
+        let gap = self.note_result(result, |cache| &mut cache.list_error)?;
+        let mut cache = self.cache.lock();
+        if is_whole {
+            cache.listed_at = Some(clock::now());
+        }
+        if is_whole || gap.is_some() {
+            cache.gap.clone_from(&gap);
+        }
+        gap.map_or(Ok(()), Err)
+    }
+
+    async fn race(&self, store: &dyn WitnessStore) -> Result<(), String> {
+        let is_first = self.cache.lock().next_race.is_none();
+        match self.note_create(self.objects(store).race(is_first).await)? {
+            RaceOutcome::Passed { is_cleaned_up } => {
+                let interval = if is_cleaned_up { RACE_INTERVAL } else { LONG_RACE_INTERVAL };
+                self.cache.lock().next_race = Some(clock::now() + interval);
+            }
+            RaceOutcome::NotAtomic(reason) => self.cache.lock().overwrite = Some(reason),
+        }
+        Ok(())
+    }
+
+    fn check_refusal(&self) -> Result<(), String> {
+        self.cache.lock().refusal().map_or(Ok(()), |reason| Err(reason.to_owned()))
+    }
+
+    fn note_create<T>(&self, result: Result<T, String>) -> Result<T, String> {
+        let result = result.map_err(|error| format!("creating a new object failed: {error}"));
+        self.note_result(result, |cache| &mut cache.create_error)
     }
 
     /// After an error the store is opened again, in case its credentials have changed.
-    fn note_result<T>(&self, result: Result<T, String>) -> Result<T, String> {
+    fn note_result<T>(
+        &self,
+        result: Result<T, String>,
+        error: fn(&mut SeriesCache) -> &mut Option<String>,
+    ) -> Result<T, String> {
         let mut cache = self.cache.lock();
-        cache.error = result.as_ref().err().cloned();
+        *error(&mut cache) = result.as_ref().err().cloned();
         cache.store.take_if(|_| result.is_err());
         result
     }
 
     fn remember(&self, number: u64, record: Record) -> Version {
+        self.raise_highest(number);
         let newest = &mut self.cache.lock().newest;
         newest.take_if(|newest| newest.number < number);
         newest.get_or_insert(Version { number, record, seen_at: clock::now() }).clone()
     }
 
+    fn objects<'a>(&'a self, store: &'a dyn WitnessStore) -> Objects<'a> {
+        Objects { store, folder: &self.location.folder }
+    }
+
     async fn store(&self) -> Result<Arc<dyn WitnessStore>, String> {
         let cached = self.cache.lock().store.clone();
-        if let Some((store, _)) = cached.filter(|(_, probed_at)| probed_at.elapsed() < PROBE_INTERVAL) {
+        if let Some((store, _)) = cached.filter(|(_, opened_at)| opened_at.elapsed() < CHECK_INTERVAL) {
             return Ok(store);
         }
-        let store = with_timeout(self.stores.open(&self.location)).await?;
-        self.get(&*store, 0).await?.ok_or_else(|| self.missing(0))?;
-        self.probe(&*store).await?;
+        let store = with_timeout(REQUEST_TIMEOUT, self.stores.open(&self.location)).await?;
+        let objects = self.objects(&*store);
+        objects.get(0).await?.ok_or_else(|| objects.missing(0))?;
+        objects.check_create_only().await?;
         self.cache.lock().store = Some((store.clone(), clock::now()));
         Ok(store)
     }
 
-    /// Fails unless the store rejects a write to an existing name. The first attempt may create the object.
-    async fn probe(&self, store: &dyn WitnessStore) -> Result<(), String> {
-        let name = format!("{}/probe", self.location.folder);
-        for _ in 0..2 {
-            if !with_timeout(store.create(&name, host::random().to_string().into())).await? {
-                return Ok(());
-            }
-        }
-        Err("the store overwrites an object on a create-only write, so both sites could get its vote; use a store with \
-             conditional writes (for S3: If-None-Match on PutObject)"
-            .to_owned())
-    }
-
-    /// Searches with doubling steps, so that a long series needs few requests and no listing.
+    /// Searches with doubling steps, so that a long series needs few requests.
     async fn find_newest(&self, store: &dyn WitnessStore) -> Result<Version, String> {
-        let known = self.cached().map_or(0, |newest| newest.number);
+        let objects = self.objects(store);
+        let known = self.highest();
         // The known object is read again, because a series that was deleted must not be continued.
-        let (current, mut next) = futures::try_join!(self.get(store, known), self.get(store, known + 1))?;
-        let mut newest = current.ok_or_else(|| self.missing(known))?;
+        let (current, mut next) = futures::try_join!(objects.get(known), objects.get(known.saturating_add(1)))?;
+        let mut newest = current.ok_or_else(|| objects.missing(known))?;
+        if self.cached().is_some_and(|cached| cached.number == known && cached.record != newest) {
+            self.cache.lock().overwrite = Some(format!(
+                "{} has changed: it was deleted and written again, or the store's conditional writes are not atomic",
+                objects.name(known)
+            ));
+        }
         let (mut number, mut step, mut is_bounded) = (known, 1_u64, false);
         loop {
             is_bounded |= next.is_none();
@@ -190,35 +276,8 @@ impl Series {
             if step == 0 {
                 return Ok(self.remember(number, newest));
             }
-            next = self.get(store, number + step).await?;
+            next = objects.get(number + step).await?;
         }
-    }
-
-    fn name(&self, number: u64) -> String {
-        format!("{}/{number:020}.json", self.location.folder)
-    }
-
-    fn missing(&self, number: u64) -> String {
-        format!(
-            "{} is missing: either it was deleted, or the URL names another store on this member",
-            self.name(number)
-        )
-    }
-
-    async fn get(&self, store: &dyn WitnessStore, number: u64) -> Result<Option<Record>, String> {
-        let name = self.name(number);
-        let Some(content) = with_timeout(store.get(&name)).await? else { return Ok(None) };
-        match serde_json::from_slice(&content) {
-            Ok(StoredObject { format: FORMAT, record, .. }) => Ok(Some(record)),
-            Ok(StoredObject { format, .. }) => Err(format!("{name} has the unknown format {format}")),
-            Err(error) => Err(format!("{name} is corrupt: {error}")),
-        }
-    }
-
-    async fn create(&self, store: &dyn WitnessStore, number: u64, record: Record) -> Result<bool, String> {
-        let object = StoredObject { format: FORMAT, nonce: host::random(), record };
-        let content = serde_json::to_vec(&object).map_err(|error| error.to_string())?;
-        with_timeout(store.create(&self.name(number), content.into())).await
     }
 }
 

@@ -1,14 +1,16 @@
 //! What this node keeps in memory about the witness. None of it survives a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::objects::WitnessStores;
 use super::record::{Record, WitnessLocation, WitnessReport};
-use super::series::{Series, WitnessStores};
+use super::rollback::Rollback;
+use super::series::Series;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::types::{LeaderId, LogId};
@@ -51,6 +53,10 @@ pub(in crate::raft) struct WitnessState {
     engagements: AtomicU64,
     /// The witness that last voted for this node, and the record of that vote.
     pub(super) granted_vote: Mutex<Option<(NodeId, Record)>>,
+    /// The evidence that this member was rolled back. Certain evidence stays.
+    pub(super) rollback: Mutex<Option<Rollback>>,
+    /// Whether this member needs a leader, and that evidence keeps it from asking for the vote.
+    pub(super) is_barred: AtomicBool,
     /// The last notice of each member that is stopping, and whether it may stop.
     stop_notices: Mutex<BTreeMap<NodeId, (Instant, bool)>>,
 }
@@ -71,7 +77,23 @@ impl WitnessState {
 
     pub(in crate::raft) fn report(&self, witness: NodeId) -> WitnessReport {
         let report = self.series_of(witness).map(|series| series.report()).unwrap_or_default();
-        WitnessReport { is_counted: self.idle_period().is_none(), ..report }
+        let barred = self.is_barred.load(Ordering::Relaxed).then(|| WitnessReport::ROLLED_BACK.to_owned());
+        WitnessReport { is_counted: self.idle_period().is_none(), error: report.error.or(barred), ..report }
+    }
+
+    pub(in crate::raft) fn highest(&self, witness: NodeId) -> u64 {
+        self.series_of(witness).map_or(0, |series| series.highest())
+    }
+
+    /// What shows that this member was rolled back.
+    pub(in crate::raft) fn rollback_evidence(&self) -> Option<String> {
+        let Rollback { evidence, is_certain, .. } = self.rollback.lock().clone()?;
+        if is_certain {
+            return Some(evidence);
+        }
+        self.is_barred
+            .load(Ordering::Relaxed)
+            .then(|| format!("{evidence} (unless the voters were changed without it)"))
     }
 
     /// Whether the newest record that this node has seen is an engagement.
@@ -81,7 +103,7 @@ impl WitnessState {
             .1
             .upgrade()
             .and_then(|series| series.cached())
-            .is_some_and(|newest| newest.record.is_engaged())
+            .is_some_and(|newest| newest.record.is_engaged() && !newest.record.is_fenced())
     }
 
     pub(super) fn start_counting(&self, engagement: Engagement) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::candidate::Candidate;
+use super::highest;
 use super::leader::WitnessLeader;
 use super::progress::TICK;
 use super::record::WitnessLocation;
@@ -21,6 +22,9 @@ use crate::types::NodeId;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const SHORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest pause before a failed check of the store is repeated.
+const AUDIT_DELAY_MAX: Duration = Duration::from_secs(8);
+
 /// A node that still runs this long after it stepped down is not stopping.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
@@ -29,12 +33,20 @@ pub(in crate::raft) async fn run(node: Failover) {
     let Ok(Some(stores)) = state.stores.subscribe().wait_for(Option::is_some).await else { return };
     let current = || WitnessLocation::of(&node.leadership.membership());
     restart_on_change(&node.leadership, current, |(witness, location)| {
-        let series = Arc::new(Series::new(location, stores.clone()));
-        *state.series.lock() = (witness, Arc::downgrade(&series));
+        let series = Arc::new(Series::new(location.clone(), stores.clone()));
         async move {
+            let dir = node.state.snapshots.dir();
+            let saved = highest::load(dir, &location.folder).await;
+            series.raise_highest(saved);
+            *state.series.lock() = (witness, Arc::downgrade(&series));
+            let checks = futures::future::join3(
+                highest::keep_saved(dir, &location.folder, &series, saved),
+                highest::exchange(node, witness, &series),
+                audit(&series),
+            );
             let candidate = Candidate { node, witness, series: &series };
             let lead = lead(node, witness, &series);
-            futures::future::join4(poll(node, &series), candidate.run(), lead, announce_stops(node)).await;
+            futures::future::join5(poll(node, &series), candidate.run(), lead, announce_stops(node), checks).await;
         }
     })
     .await;
@@ -83,13 +95,26 @@ async fn lead(node: &Failover, witness: NodeId, series: &Series) {
 async fn poll(node: &Failover, series: &Series) {
     loop {
         // An engagement may soon follow a new record, or a time without a leader.
-        let is_settled = series.read().await.is_ok_and(|newest| newest.seen_at.elapsed() >= POLL_INTERVAL);
+        let is_settled = series.refresh().await.is_ok_and(|newest| newest.seen_at.elapsed() >= POLL_INTERVAL);
         let has_leader = || node.leadership.leader_heard(node.timers.failover_silence()) != Leader::None;
-        let is_standby = is_settled && has_leader();
+        let is_standby = is_settled && has_leader() && series.report().is_reachable();
         let next = clock::now() + POLL_INTERVAL;
         tokio::time::sleep(SHORT_POLL_INTERVAL).await;
         while is_standby && !node.peers.witness.is_known_engaged() && has_leader() && clock::now() < next {
             tokio::time::sleep(TICK).await;
+        }
+    }
+}
+
+async fn audit(series: &Series) {
+    let mut delay = TICK;
+    loop {
+        tokio::time::sleep(TICK).await;
+        if !series.audit().await {
+            delay = (delay * 2).min(AUDIT_DELAY_MAX);
+            tokio::time::sleep(delay).await;
+        } else if series.report().is_reachable() {
+            delay = TICK;
         }
     }
 }

@@ -17,6 +17,9 @@ use crate::witness::{ADDED, ARMED, site, site_loss};
 /// By this step, the leader has engaged the witness after a fault at [`ARMED`].
 const ENGAGED: u64 = ARMED + 4_000;
 
+/// The object of the first engagement. It follows object 0 and the leader's vote.
+const ENGAGEMENT: u64 = 2;
+
 /// A failover is over after this many steps.
 const FAILOVER: u64 = 8_000;
 
@@ -159,8 +162,34 @@ fn an_idle_engaged_site_resumes_after_a_cut_between_its_members() {
 fn a_deleted_series_gives_no_site_a_vote() {
     let end = ENGAGED + FAILOVER;
     let restart = Fault::Kill { place: 1, back_after: 10 };
-    let measures = run(2, end, vec![cut(ARMED, end), (ENGAGED, Fault::DeleteWitnessObjects), (ENGAGED, restart)]);
+    let measures =
+        run(2, end, vec![cut(ARMED, end), (ENGAGED, Fault::DeleteWitnessObjects(0..u64::MAX)), (ENGAGED, restart)]);
     assert_eq!(serving(&measures, ENGAGED..end), [0]);
+}
+
+/// Cuts the link, and deletes objects after the engagement.
+fn serving_after_deletion(voters: usize, numbers: Range<u64>, fault: (u64, Fault)) -> Vec<MachineIndex> {
+    let end = ENGAGED + FAILOVER;
+    let faults = vec![cut(ARMED, end), (ENGAGED + 1_000, Fault::DeleteWitnessObjects(numbers)), fault];
+    serving(&run(voters, end, faults), ENGAGED..end)
+}
+
+#[test]
+fn a_member_that_missed_the_engagement_does_not_take_a_gap_for_the_end() {
+    let unaware = (ARMED, Fault::StoreCut { place: 1, steps: 5_500 });
+    assert_eq!(serving_after_deletion(2, ENGAGEMENT..ENGAGEMENT + 1, unaware), [0]);
+}
+
+#[test]
+fn a_restarted_member_remembers_that_the_series_was_longer() {
+    let restart = (ENGAGED + 1_000, Fault::Kill { place: 1, back_after: 10 });
+    assert_eq!(serving_after_deletion(2, ENGAGEMENT..u64::MAX, restart), [0]);
+}
+
+#[test]
+fn a_member_learns_from_another_that_the_series_was_longer() {
+    let unaware = (ARMED, Fault::StoreCut { place: 1, steps: 6_500 });
+    assert_eq!(serving_after_deletion(4, ENGAGEMENT..u64::MAX, unaware), [0]);
 }
 
 #[test]
@@ -265,7 +294,7 @@ fn a_new_leader_does_not_count_the_engagement_of_its_predecessor() {
 #[test]
 fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
     let lost = ARMED + 2_500;
-    let replace = vec![(ARMED, Fault::DeleteWitnessObjects), (ARMED + 1, Fault::SetWitness(true))];
+    let replace = vec![(ARMED, Fault::DeleteWitnessObjects(0..u64::MAX)), (ARMED + 1, Fault::SetWitness(true))];
     let mut plan = plan(2, lost + FAILOVER, [replace, site_loss(lost, 0, 2, FAILOVER)].concat());
     plan.settings.archive = Some(archiving(&mut random_for(0, 0)));
     assert_eq!(serving(&measure(&plan), lost + 100..lost + FAILOVER), [1]);

@@ -413,6 +413,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         peer_listen: config.listen.peers,
         metrics_listen: config.listen.metrics,
         etcd: config.etcd,
+        cluster_token: config.initial_cluster_token,
         encryption_key: config.encryption_key,
         audit: Some(config.audit),
         client_rate_max: config.client_rate_max,

@@ -42,6 +42,7 @@ impl ResolvedConfig {
             ("advertise_peer_addr", text(&self.advertise_peer_addr)),
             ("zone", Some(&self.zone).filter(|zone| !zone.is_empty()).map(text).into()),
             ("initial_cluster", self.initial_cluster.as_ref().map(text).into()),
+            ("initial_cluster_token", self.initial_cluster_token.as_ref().map(|_| MASK).into()),
             ("join", self.join.as_ref().map(|join| join.all().iter().map(text).collect::<Value>()).into()),
             ("learner", self.learner.into()),
             ("replaces", self.replaces.as_ref().map(text).into()),

@@ -187,6 +187,8 @@ pub(crate) struct ResolvedConfig {
     pub zone: String,
     /// The initial members; this node is one of them if it bootstraps the cluster.
     pub initial_cluster: Option<InitialCluster>,
+    /// The text that distinguishes this cluster from others with the same member list.
+    pub initial_cluster_token: Option<String>,
     /// The members to contact for joining a cluster, if the data directory has no identity. Disables bootstrap.
     pub join: Option<Addresses>,
     /// Whether this node joins as a learner.
@@ -314,6 +316,7 @@ impl ResolvedConfig {
             replaces: settings.replaces,
             join: settings.join,
             initial_cluster: settings.initial_cluster,
+            initial_cluster_token: settings.initial_cluster_token,
         })
     }
 

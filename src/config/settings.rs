@@ -104,6 +104,12 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_INITIAL_CLUSTER", hide_env_values = true, value_name = "NAME=HOST:PORT,...")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub initial_cluster: Option<InitialCluster>,
+    /// Any text that distinguishes this cluster from others; it is recorded at the first start
+    ///
+    /// A node with an empty directory exits if the members of its --initial-cluster have another token
+    #[arg(long, env = "QUORATE_INITIAL_CLUSTER_TOKEN", hide_env_values = true, value_name = "TEXT")]
+    #[arg(help_heading = "Bootstrap and membership")]
+    pub initial_cluster_token: Option<String>,
     /// Peer addresses of an existing cluster to join. Not needed once the node is a member
     ///
     /// With this option the node never bootstraps a cluster, even if --initial-cluster is given

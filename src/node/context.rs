@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::alarms::no_space::NoSpaceAlarm;
+use super::cluster::split_guard::SplitGuard;
+use super::datadir::lineage::Phase;
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::Peers;
 use super::request::QUARANTINED;
@@ -55,6 +57,7 @@ pub(super) struct Context {
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
     pub(super) no_space: NoSpaceAlarm,
+    pub(super) split_guard: SplitGuard,
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
@@ -72,6 +75,7 @@ impl Context {
         Self {
             member,
             timers,
+            split_guard: SplitGuard::new(local.clone()),
             local,
             transport,
             fatal: Fatal::default(),
@@ -109,7 +113,19 @@ impl Context {
     /// Raft if this node can serve requests, or else the reason why it can't.
     pub(super) fn raft(&self) -> Result<&RaftNode, String> {
         let raft = self.member_raft()?;
+        self.check_not_held_back()?;
         self.check_not_quarantined().map(|()| raft)
+    }
+
+    /// Whether this node is past the point at which it may hold back.
+    pub(super) fn is_established(&self) -> bool {
+        self.started().is_some_and(|raft| self.split_guard.phase(raft) == Phase::Established)
+    }
+
+    /// Fails while this node's cluster seems to be a second one that was created by mistake.
+    pub(super) fn check_not_held_back(&self) -> Result<(), String> {
+        let hold = self.started().and_then(|raft| self.split_guard.hold(raft));
+        hold.map_or(Ok(()), |hold| Err(format!("{}; {}", hold.detail, hold.action)))
     }
 
     /// Fails while this replica must serve nothing from its state.

@@ -446,7 +446,13 @@ impl Node {
     /// Fails unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
     pub(crate) fn check_permissions_current(&self) -> Result<(), ReadError> {
         self.check_not_quarantined()?;
+        self.0.context.check_not_held_back().map_err(ReadError::NotReady)?;
         self.0.auth.check_permissions_current()
+    }
+
+    /// Whether a client has written to the cluster, or a member was added. Until then the node may hold back.
+    pub(crate) fn is_established(&self) -> bool {
+        self.0.context.is_established()
     }
 
     /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.

@@ -53,6 +53,7 @@ pub use cluster::format_level::FormatLevels;
 pub(crate) use cluster::leader_transfer::LAG_ENTRIES_MAX;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
+pub(crate) use cluster::security::SecuritySettings;
 pub(crate) use cluster::transfer_preview::TransferPreview;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, Identity};
@@ -171,7 +172,7 @@ impl Node {
         audit: Option<AuditLog>,
         options: NodeOptions,
     ) -> Self {
-        let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local.clone(), transport));
+        let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local, transport));
         let datadir = Arc::new(DataDir::new(open_error, config.raft.fitted_to_disk().log.chunk_bytes));
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
@@ -182,7 +183,7 @@ impl Node {
         let events = Arc::new(EventLog::new(config.member.name.clone()));
         let parts = Inner {
             peer_router: Arc::new(PeerRouter::new(
-                local,
+                context.clone(),
                 datadir.free_space().clone(),
                 compactions.clone(),
                 series.clone(),

@@ -2,7 +2,7 @@
 
 use tokio::runtime::Handle;
 
-use super::{Node, VerifyConfig};
+use super::{Node, SecuritySettings, VerifyConfig};
 use crate::audit::AuditLog;
 use crate::raft::RaftNode;
 use crate::tls::NodeTls;
@@ -20,6 +20,8 @@ pub(crate) struct NodeOptions {
     pub(crate) verify: Option<VerifyConfig>,
     pub(crate) read_leases: bool,
     pub(crate) local_reads: bool,
+    pub(crate) cluster_token: Option<String>,
+    pub(crate) security: SecuritySettings,
     /// The size of the cache of changes for watches; `None` for the default.
     pub(crate) watch_cache_bytes: Option<usize>,
     /// The memory for each upload or download of a backup; `None` for the default.

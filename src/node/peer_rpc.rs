@@ -15,10 +15,10 @@ use super::archiving::Archiving;
 use super::cluster::leader_transfer::Transfers;
 use super::cluster::probes;
 use super::cluster::view::ViewHandler;
+use super::context::Context;
 use super::datadir::free_space::FreeSpace;
 use super::kv::compaction::ManualCompaction;
 use super::kv::leases::LeaseManager;
-use super::lifecycle::bootstrap::LocalIdentity;
 use super::membership::{self, Membership};
 use super::peer_call::MessageType;
 use super::peer_query::PeerQueries;
@@ -40,7 +40,7 @@ pub(super) struct RunningHandlers {
 
 /// The handler of all peer RPCs.
 pub(super) struct PeerRouter {
-    bootstrap: Arc<LocalIdentity>,
+    context: Arc<Context>,
     free_space: FreeSpace,
     raft: OnceLock<RunningHandlers>,
     compactions: Arc<ManualCompaction>,
@@ -53,13 +53,13 @@ pub(super) struct PeerRouter {
 
 impl PeerRouter {
     pub(super) fn new(
-        bootstrap: Arc<LocalIdentity>,
+        context: Arc<Context>,
         free_space: FreeSpace,
         compactions: Arc<ManualCompaction>,
         series: Arc<SeriesExchange>,
     ) -> Self {
         Self {
-            bootstrap,
+            context,
             free_space,
             raft: OnceLock::new(),
             queries: OnceLock::new(),
@@ -117,12 +117,13 @@ impl PeerRouter {
         match (kind, running) {
             (Some(MessageType::Bootstrap), _) => {
                 // Adopting an identity writes and syncs a small file, once in the life of a node.
-                let answer = self.bootstrap.handle(&request);
+                let answer = self.context.local.handle(&request);
                 Box::pin(std::future::ready(answer))
             }
             (Some(MessageType::Probe), running) => {
                 let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
-                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth)))
+                let profile = self.context.local.profile();
+                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth, &profile)))
             }
             (Some(MessageType::View), Some(running)) => Box::pin(std::future::ready(running.view.handle(&request))),
             (Some(MessageType::Series), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
@@ -130,6 +131,9 @@ impl PeerRouter {
                 Box::pin(async move { running.transfers.handle(&request).await })
             }
             (Some(MessageType::Membership), Some(running)) => {
+                if let Err(why) = self.context.check_not_held_back() {
+                    return Box::pin(std::future::ready(Some(membership::not_ready(&why))));
+                }
                 let caller = caller.map(str::to_owned);
                 Box::pin(async move { running.membership.handle(caller.as_deref(), &request).await })
             }
@@ -150,7 +154,7 @@ impl PeerRouter {
             },
             // A joining node shows this reason to its operator.
             (Some(MessageType::Membership), None) => {
-                let why = if self.bootstrap.is_rejoining() {
+                let why = if self.context.local.is_rejoining() {
                     "its data is corrupt or missing as well"
                 } else {
                     "it is starting"

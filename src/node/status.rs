@@ -367,6 +367,7 @@ impl Node {
         if let Some(reason) = self.0.context.removal.get() {
             return Err(reason.clone());
         }
+        self.0.context.check_not_held_back()?;
         self.0.context.check_not_quarantined()?;
         if status.leader.is_none() && raft.role() == RaftRole::Leader {
             return Err("it can't reach a quorum and is no longer the leader".into());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::api::{ApiConfig, JwtKeys, ProbeFrontEnd, SetupSecret};
 use crate::encryption::KeySource;
 use crate::listener::ProbeListener;
-use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, VerifyConfig};
+use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, SecuritySettings, VerifyConfig};
 use crate::raft::RaftConfig;
 use crate::service::{EtcdConfig, SettingValues};
 use crate::state::Grant;
@@ -70,6 +70,8 @@ pub struct MemberConfig {
     pub(crate) watch_cache_bytes: Option<usize>,
     /// The memory for each upload or download of a backup; `None` for the default.
     pub(crate) backup_buffer_bytes: Option<usize>,
+    /// `--initial-cluster-token`.
+    pub(crate) cluster_token: Option<String>,
     pub(crate) probes: Option<ProbeFrontEnd>,
     /// The response to `GET /v1/settings`. It must have no secrets.
     pub(crate) settings: SettingValues,
@@ -128,9 +130,17 @@ impl MemberConfig {
             slow_request_threshold: None,
             watch_cache_bytes: None,
             backup_buffer_bytes: None,
+            cluster_token: None,
             probes: None,
             settings: SettingValues::new(),
         }
+    }
+
+    /// The settings that members compare. An embedded member has no configuration file, and reports only its key.
+    pub(super) fn security(&self) -> SecuritySettings {
+        let mut settings = self.settings.clone();
+        settings.insert("encryption_key_from".to_owned(), self.encryption_key.is_some().into());
+        SecuritySettings::of(&settings)
     }
 
     /// Makes a probe listener report on this member, once it is open.

@@ -268,6 +268,8 @@ impl Server {
             verify: config.verify,
             read_leases: config.read_leases,
             local_reads: config.local_reads,
+            cluster_token: config.cluster_token.clone(),
+            security: config.security(),
             watch_cache_bytes: config.watch_cache_bytes,
             backup_buffer_bytes: config.backup_buffer_bytes,
         };

@@ -68,10 +68,10 @@ impl StreamAccess {
     }
 
     /// The time until the next check, because a credential can expire and this node's permissions can become stale.
-    /// `None` while authentication is disabled.
+    /// `None` while authentication is disabled, unless the node may still hold back.
     fn recheck_after(&self) -> Option<Duration> {
         let users = self.node.users();
-        users.auth_enabled().then(|| {
+        (users.auth_enabled() || !self.node.is_established()).then(|| {
             let left = self.caller.expires(&users).map(|expiry| expiry.get().saturating_sub(clock::wall().get()));
             left.map_or(RECHECK_INTERVAL, |left| Duration::from_millis(left.max(1)).min(RECHECK_INTERVAL))
         })

@@ -49,8 +49,16 @@ pub(super) fn known(name: &str) -> Option<&'static str> {
 
 /// Whether an argument suits etcd, and not `quorate serve`.
 pub(crate) fn is_only_for_etcd(word: &str) -> bool {
-    let shared =
-        ["name", "data-dir", "initial-cluster", "log-format", "log-level", "tls-min-version", "tls-max-version"];
+    let shared = [
+        "name",
+        "data-dir",
+        "initial-cluster",
+        "initial-cluster-token",
+        "log-format",
+        "log-level",
+        "tls-min-version",
+        "tls-max-version",
+    ];
     let (name, value) = word.split_once('=').unwrap_or((word, ""));
     match name.strip_prefix("--") {
         Some("initial-cluster") | None => value.contains("://"),

@@ -12,6 +12,9 @@ use crate::types::ListenUrl;
 /// Longer than the interval of the probes between members.
 const BOOTSTRAP_DELAY: &str = "2500ms";
 
+/// etcd's default for `--initial-cluster-token`.
+const DEFAULT_TOKEN: &str = "etcd-cluster";
+
 /// What the translation of TLS needs to know about the member.
 pub(super) struct Member {
     pub(super) data_dir: PathBuf,
@@ -102,6 +105,10 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
         "existing" => ("join", members.into_iter().map(|member| member.1).filter(|address| *address != own).collect()),
         other => return Err(state.error(format!("'{other}' is neither new nor existing"))),
     };
+    // `etcdctl member add` prints no token, so a member that joins without one says nothing about its cluster's.
+    if key == "initial_cluster" || flags.get("initial-cluster-token").is_some() {
+        table.copy("initial_cluster_token", Some(flags.take_or("initial-cluster-token", DEFAULT_TOKEN)))?;
+    }
     // kubeadm's first member lists only itself forever. A cluster at etcd's default address has no other machines.
     if key == "initial_cluster" && entries.len() == 1 && !own.starts_with("localhost:") {
         table.set("bootstrap_delay", BOOTSTRAP_DELAY);

@@ -11,6 +11,7 @@ pub(super) mod cause;
 pub(super) mod certificates;
 mod clocks;
 mod disk;
+mod neighbours;
 pub(super) mod no_space;
 mod quorum;
 mod stall;
@@ -155,6 +156,7 @@ impl AlarmChecks {
                 found.extend(quotas.causes(&self.raft));
                 found.extend(self.mirrors.alarm_causes());
                 found.extend(open_files_low());
+                found.extend(neighbours::causes(&self.context, &self.prober, &self.raft));
                 found.extend(clocks::causes(&self.raft));
                 found.extend(open_access(&self.context, &self.auth));
                 found.extend(self.audit.as_ref().and_then(audit_failing));

@@ -3,7 +3,11 @@
 pub(super) mod format_level;
 pub(super) mod leader_transfer;
 pub(super) mod monitor;
+pub(super) mod neighbours;
 pub(super) mod probes;
+pub(super) mod profile;
+pub(super) mod security;
+pub(super) mod split_guard;
 mod step_down;
 pub(super) mod transfer_preview;
 pub(super) mod view;

@@ -8,8 +8,8 @@
 //! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's
 //!                                         newest format level (1), whether its disk is nearly full (1), whether the
 //!                                         cluster's data is most of it (1), its spare bytes (8), and if authentication
-//!                                         is enabled its cluster (8) and applied index (8), or else zeros; more may
-//!                                         follow
+//!                                         is enabled its cluster (8) and applied index (8), or else zeros; then
+//!                                         its `Profile`; more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
+use super::profile::Profile;
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
 use crate::node::peer_call::MessageType;
@@ -37,6 +38,9 @@ const HEADER: [u8; 2] = MessageType::Probe.header();
 
 /// The probe request.
 pub(in crate::node) const PROBE_REQUEST: &[u8] = &[HEADER[0], HEADER[1], 0, 0, 0, 0, 0, 0, 0, 0];
+
+/// Where the profile starts in a reply.
+const PROFILE_OFFSET: usize = 37;
 
 /// The longest message that is echoed, in bytes.
 const ECHO_BYTES_MAX: usize = 64;
@@ -159,12 +163,12 @@ impl ProbeReplies {
 }
 
 /// The reply to a probe or an echo request; `None` for any other message.
-pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark) -> Option<Bytes> {
+pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark, profile: &Profile) -> Option<Bytes> {
     if message == PROBE_REQUEST {
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
-        return Some([&HEADER[..], &time, &status, &spare, &auth.concat()].concat().into());
+        return Some(profile.append_to(&[&HEADER[..], &time, &status, &spare, &auth.concat()].concat()));
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
 }
@@ -180,6 +184,7 @@ pub(in crate::node) struct Prober {
     context: Arc<Context>,
     fsyncs: FsyncLatency,
     replies: ProbeReplies,
+    profiles: Mutex<BTreeMap<NodeId, Profile>>,
     /// The highest index of an [`AuthMark`] of this cluster. Every request reads it.
     auth_index: AtomicU64,
 }
@@ -190,6 +195,7 @@ impl Prober {
             context,
             fsyncs: FsyncLatency::default(),
             replies: ProbeReplies::default(),
+            profiles: Mutex::default(),
             auth_index: AtomicU64::new(0),
         }
     }
@@ -214,6 +220,11 @@ impl Prober {
         self.replies.recent(id, silence(self.context.timers))
     }
 
+    /// The profile in the last reply from each member's address. A node of another cluster may have sent it.
+    pub(in crate::node) fn profiles(&self) -> BTreeMap<NodeId, Profile> {
+        self.profiles.lock().clone()
+    }
+
     /// The disks of the other members, as of their last replies.
     pub(in crate::node) fn disk_reports(&self) -> Vec<DiskReport> {
         self.replies.disks()
@@ -236,12 +247,16 @@ impl Prober {
         let transport = &self.context.transport;
         let mut others = raft.roster().members;
         others.remove(&raft.id());
+        self.profiles.lock().retain(|id, _| others.contains_key(id));
         let asked = others.iter().map(|(id, member)| async move {
             let (asked, added) = (clock::now(), raft.added_bytes());
             let request = Bytes::from_static(PROBE_REQUEST);
             // The transport records the round-trip time of this call.
             let answer = transport.call(&member.peer_addr, Channel::Heartbeat, request, deadline).await.ok()?;
-            Some((*id, ProbeReply::read(&answer, added), asked, clock::now()))
+            let profile = Profile::read(answer.get(PROFILE_OFFSET..).unwrap_or_default());
+            let is_member = profile.cluster.is_none_or(|cluster| cluster == self.context.cluster_id());
+            self.profiles.lock().insert(*id, profile);
+            is_member.then(|| (*id, ProbeReply::read(&answer, added), asked, clock::now()))
         });
         let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();
@@ -309,7 +324,9 @@ mod tests {
 
     #[test]
     fn only_echo_requests_are_echoed() {
-        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default());
+        let back = |bytes: &'static [u8]| {
+            echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default(), &Profile::default())
+        };
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
         for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[0xF8; 65]] {
@@ -323,7 +340,9 @@ mod tests {
         let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
-            let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth).unwrap();
+            let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
+            let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile).unwrap();
+            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0]);
             let reported = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));

@@ -1,7 +1,7 @@
 //! The lock and the identity file of a data directory.
 //!
 //! ```text
-//! identity                         cluster, member id and name: framed (magic "QIDN"), checksummed, fsynced
+//! identity                         cluster, member id, name and `lineage`: framed (magic "QIDN"), checksummed, fsynced
 //! keyring                          only if encrypted; see `unlocking`
 //! members                          see `last_members`
 //! whereabouts                      see `advertised`
@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::DirectoryError;
 use super::files;
+use super::lineage::{Lineage, Phase};
 use super::{parts, quarantine, swap};
 use crate::codec::framed::{self, FrameError};
 use crate::encryption::{self, KEYRING};
@@ -65,8 +66,9 @@ pub struct Identity {
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
-    /// The format level recorded in the identity file.
+    /// The format level recorded in the identity file. Held while that file is written.
     level: Mutex<Level>,
+    lineage: Mutex<Lineage>,
     _lock: File,
 }
 
@@ -103,7 +105,9 @@ impl Directory {
         let backoff = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_RETRIES);
         let held = |error: &fs::TryLockError| matches!(error, fs::TryLockError::WouldBlock);
         match (|| lock.try_lock()).retry(backoff).sleep(std::thread::sleep).when(held).call() {
-            Ok(()) => Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: lock }),
+            Ok(()) => {
+                Ok(Self { path: path.to_owned(), level: Mutex::default(), lineage: Mutex::default(), _lock: lock })
+            }
             Err(fs::TryLockError::WouldBlock) => Err(DirectoryError::InUse(path.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(io("lock")(source)),
         }
@@ -112,7 +116,7 @@ impl Directory {
     /// Opens an existing directory without locking it, only to read its identity.
     pub(super) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
         let handle = File::open(path).map_err(files::failed("read", path))?;
-        Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: handle })
+        Ok(Self { path: path.to_owned(), level: Mutex::default(), lineage: Mutex::default(), _lock: handle })
     }
 
     /// The path of the directory.
@@ -155,6 +159,13 @@ impl Directory {
 
     /// Reads the identity without checking its name; `None` for an empty directory.
     pub(in crate::node) fn stored_identity(&self) -> Result<Option<Identity>, DirectoryError> {
+        let Some((identity, level, lineage)) = self.read_identity_file()? else { return Ok(None) };
+        *self.level.lock() = level;
+        *self.lineage.lock() = lineage;
+        Ok(Some(identity))
+    }
+
+    fn read_identity_file(&self) -> Result<Option<(Identity, Level, Lineage)>, DirectoryError> {
         let path = self.path.join("identity");
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
@@ -174,9 +185,10 @@ impl Directory {
         match (version & ENCRYPTED != 0, encryption::keyring_of(&self.path)) {
             (true, None) => return Err(DirectoryError::Encrypted(self.path.clone())),
             (false, Some(_)) => return Err(DirectoryError::NoKeyring(self.path.clone())),
-            (true, Some(_)) | (false, None) => *self.level.lock() = Level::new(level),
+            (true, Some(_)) | (false, None) => {}
         }
-        postcard::from_bytes(body).map(Some).map_err(|_| malformed(FrameError::Body))
+        let (identity, rest) = postcard::take_from_bytes(body).map_err(|_| malformed(FrameError::Body))?;
+        Ok(Some((identity, Level::new(level), postcard::from_bytes(rest).unwrap_or_default())))
     }
 
     /// Returns the identity, unless its log is gone.
@@ -200,10 +212,35 @@ impl Directory {
     /// # Errors
     /// [`DirectoryError::Io`].
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
-        write_identity(&self.path, identity, *self.level.lock())?;
+        let level = self.level.lock();
+        write_identity_file(&self.path, identity, *level, self.lineage())?;
         // Sync the parent again: an earlier process may have been killed right after creating the directory.
         let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
         sync_parent(&self.path).map_err(failed)
+    }
+
+    /// Writes the identity of a new member, which replaces the lineage of any earlier one.
+    pub(in crate::node) fn write_new_identity(
+        &self,
+        identity: &Identity,
+        lineage: Lineage,
+    ) -> Result<(), DirectoryError> {
+        *self.lineage.lock() = lineage;
+        self.write_identity(identity)
+    }
+
+    /// The lineage in the identity file. Never waits for the disk.
+    pub(in crate::node) fn lineage(&self) -> Lineage {
+        *self.lineage.lock()
+    }
+
+    /// Replaces the lineage in the identity file; on return it is on disk.
+    pub(in crate::node) fn save_lineage(&self, lineage: Lineage) -> Result<(), DirectoryError> {
+        let level = self.level.lock();
+        let (identity, ..) = self.read_identity_file()?.ok_or_else(|| DirectoryError::NoIdentity(self.path.clone()))?;
+        write_identity_file(&self.path, &identity, *level, lineage)?;
+        *self.lineage.lock() = lineage;
+        Ok(())
     }
 
     /// Records a format level in the identity file, so that releases without it refuse the directory. Writes nothing if
@@ -214,16 +251,40 @@ impl Directory {
     pub(in crate::node) fn mark_level(&self, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
         let mut marked = self.level.lock();
         if *marked < level {
-            write_identity(&self.path, identity, level)?;
+            write_identity_file(&self.path, identity, level, self.lineage())?;
             *marked = level;
         }
         Ok(())
     }
 }
 
+/// Writes the identity of a cluster that was built from the data of `parent` into a folder; on return it is on disk.
+pub(in crate::node) fn write_restored_identity(
+    folder: &Path,
+    identity: &Identity,
+    parent: ClusterId,
+) -> Result<(), DirectoryError> {
+    write_identity_file(
+        folder,
+        identity,
+        Level::FIRST,
+        Lineage { parent: Some(parent), token: None, phase: Phase::New },
+    )
+}
+
 /// Writes the identity into a folder, marked with a format level; on return it is on disk.
-pub(in crate::node) fn write_identity(folder: &Path, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
-    let body = postcard::to_stdvec(identity).expect("plain data into a growing vector can't fail");
+pub(in crate::node) fn write_identity_file(
+    folder: &Path,
+    identity: &Identity,
+    level: Level,
+    lineage: Lineage,
+) -> Result<(), DirectoryError> {
+    let body = if lineage == Lineage::default() {
+        postcard::to_stdvec(identity)
+    } else {
+        postcard::to_stdvec(&(identity, lineage))
+    };
+    let body = body.expect("plain data into a growing vector can't fail");
     let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
     files::write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
 }

@@ -10,6 +10,7 @@ pub(super) mod error;
 pub(super) mod files;
 pub(super) mod free_space;
 pub(super) mod last_members;
+pub(super) mod lineage;
 pub(super) mod open_files;
 mod parts;
 pub(super) mod preflight;

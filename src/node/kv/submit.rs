@@ -148,7 +148,12 @@ impl Submitter {
     /// Proposes a command without any check.
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        let outcome = raft.submit(command, deadline).await.map_err(|error| match error {
+        let is_from_client = command.principal != Principal::System;
+        let outcome = raft.submit(command, deadline).await;
+        if is_from_client && matches!(outcome, Ok(Ok(_)) | Err(ProposeError::Unknown(_))) {
+            self.context.split_guard.note_client_write().await;
+        }
+        let outcome = outcome.map_err(|error| match error {
             ProposeError::NoLeader | ProposeError::NotLeader(_) => WriteError::NoLeader,
             ProposeError::NoQuorum => WriteError::NoQuorum,
             ProposeError::Overloaded => WriteError::Overloaded { retry_after: RETRY_AFTER },

@@ -8,7 +8,7 @@
 //! must rejoin under a new id (`rejoin`). So one list can produce a second cluster only if every directory was emptied.
 //!
 //! ```text
-//! 0xF0 | version (1) | postcard of Request or Response
+//! 0xF0 | version (1) | postcard of Request or Response | after a response, the node's `Profile`
 //! ```
 //!
 //! Members can start in any order. After a crash, bootstrap continues at the next start. `membership` sends the same
@@ -24,16 +24,20 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::etcd_origin::EtcdOrigin;
+use super::token;
 use crate::clock;
 use crate::host;
 use crate::latest_value;
+use crate::node::cluster::profile::{ComparedSettings, Profile};
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
+use crate::node::datadir::lineage::{Lineage, Phase};
 use crate::node::datadir::{files, quarantine};
-use crate::node::peer_call::{DecodeError, MessageType, PeerRequest, call_any};
+use crate::node::peer_call::{DecodeError, MessageType, PeerRequest};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
+use crate::types::limits::FIRST_IDS;
 use crate::types::{ClusterId, Member, NodeId};
 
 /// The timeout of one request.
@@ -133,6 +137,7 @@ pub enum BootstrapError {
 pub(in crate::node) struct LocalIdentity {
     member: Member,
     first_members: Option<FirstMembers>,
+    settings: ComparedSettings,
     directory: Arc<Directory>,
     identity: Mutex<Option<Identity>>,
     /// Set while the node rejoins, to its former cluster if that is known. Its directory then counts as empty, and its
@@ -154,7 +159,17 @@ impl LocalIdentity {
         let has_log = identity.as_ref().is_some_and(|identity| identity.has_log);
         let initialized = latest_value::Sender::new(if has_log { None } else { Some(false) });
         let (identity, rejoining) = (Mutex::new(identity), Mutex::default());
-        Self { member, first_members, directory, identity, rejoining, identified, initialized }
+        let settings = ComparedSettings::default();
+        Self { member, first_members, settings, directory, identity, rejoining, identified, initialized }
+    }
+
+    pub(super) fn with_settings(self, settings: ComparedSettings) -> Self {
+        Self { settings, ..self }
+    }
+
+    /// What this node reports about itself.
+    pub(in crate::node) fn profile(&self) -> Profile {
+        Profile { cluster: self.identity_cluster(), lineage: self.directory.lineage(), settings: self.settings.clone() }
     }
 
     /// The name and addresses that this node was started with.
@@ -248,7 +263,12 @@ impl LocalIdentity {
         {
             tracing::warn!(folder = %folder.display(), "the previous data of this node was quarantined");
         }
-        self.directory.write_identity(&offered).map_err(|error| error.to_string())?;
+        let lineage = if self.first_members.is_some() && offered.id.get() <= FIRST_IDS {
+            Lineage { parent: None, token: self.settings.token, phase: Phase::New }
+        } else {
+            Lineage::default()
+        };
+        self.directory.write_new_identity(&offered, lineage).map_err(|error| error.to_string())?;
         *self.rejoining.lock() = None;
         *identity = Some(offered);
         self.identified.send_replace(true);
@@ -319,7 +339,7 @@ impl LocalIdentity {
             },
             Err(reason) => Response::Refused(reason),
         };
-        Some(Request::encode_response(&response))
+        Some(self.profile().append_to(&Request::encode_response(&response)))
     }
 
     fn probe_response(&self) -> Response {
@@ -391,11 +411,7 @@ async fn attempt_once(
 ) -> Result<Attempt, BootstrapError> {
     let me = &local.member.name;
     let others: Vec<(&String, &String)> = first_members.iter().filter(|(name, _)| *name != me).collect();
-    let answers = join_all(others.iter().map(|(_, address)| ask(&**transport, address, &Request::Probe))).await;
-
-    if local.identity().is_none() {
-        check_not_bootstrapped(me, others.iter().map(|(name, _)| *name).zip(&answers))?;
-    }
+    let answers = probe_initial_members(local, &**transport, &others).await?;
 
     let mut members = BTreeMap::from([(me.clone(), local.member.clone())]);
     let mut cluster = local.identity().map(|identity| identity.cluster);
@@ -434,6 +450,30 @@ async fn attempt_once(
         return Ok(Attempt::Waiting(format!("{coordinator} to assign member ids")));
     }
     assign_identities(local, transport, first_members, cluster, members).await
+}
+
+/// Asks the other initial members, given by name and address. Fails if this node must not bootstrap with them.
+async fn probe_initial_members(
+    local: &LocalIdentity,
+    transport: &dyn Transport,
+    others: &[(&String, &String)],
+) -> Result<Vec<Result<Response, String>>, BootstrapError> {
+    let replies =
+        join_all(others.iter().map(|(_, address)| ask_with_profile(transport, address, &Request::Probe))).await;
+    let mut profiles = Vec::new();
+    let mut answers = Vec::new();
+    for ((name, _), reply) in others.iter().zip(replies) {
+        answers.push(reply.map(|(response, profile)| {
+            profiles.push((name.as_str(), profile));
+            response
+        }));
+    }
+    if local.identity().is_none() {
+        let me = &local.member.name;
+        token::check(&local.profile(), &profiles).map_err(|why| BootstrapError::NotTaken { name: me.clone(), why })?;
+        check_not_bootstrapped(me, others.iter().map(|(name, _)| *name).zip(&answers))?;
+    }
+    Ok(answers)
 }
 
 /// Assigns the identities. The coordinator does this once all initial members have responded.
@@ -507,8 +547,19 @@ pub(in crate::node) async fn ask(
     address: &str,
     request: &Request,
 ) -> Result<Response, String> {
-    let response = call_any(transport, address, request, clock::now() + CALL_TIMEOUT).await;
-    response.map_err(|error| error.to_string())?.map_err(describe_decode_error)
+    ask_with_profile(transport, address, request).await.map(|(response, _)| response)
+}
+
+pub(in crate::node) async fn ask_with_profile(
+    transport: &dyn Transport,
+    address: &str,
+    request: &Request,
+) -> Result<(Response, Profile), String> {
+    let reply =
+        transport.ask_anybody(address, request.channel(), request.encode(()), clock::now() + CALL_TIMEOUT).await;
+    let reply = reply.map_err(|error| error.to_string())?;
+    let (response, rest) = Request::TYPE.decode(&reply).map_err(describe_decode_error)?;
+    Ok((response, Profile::read(rest)))
 }
 
 /// A number below 2^53, so that JSON carries it exactly.

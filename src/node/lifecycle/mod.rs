@@ -10,3 +10,4 @@ pub(super) mod restore;
 mod start;
 pub(super) mod start_error;
 mod takeover;
+mod token;

@@ -9,13 +9,12 @@
 use std::path::{Path, PathBuf};
 
 use super::bootstrap::random_cluster_id;
-use crate::node::datadir::directory::{Directory, Identity, write_identity};
+use crate::node::datadir::directory::{Directory, Identity, write_restored_identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Swap};
 use crate::node::verify;
 use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey, WitnessLocation};
-use crate::state::Level;
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
 
 /// The id of a member restored from a snapshot file: that of the first member of any cluster. The ids of later members
@@ -298,7 +297,7 @@ impl Survivor {
             let _ = std::fs::remove_dir_all(&member_dir);
         })?;
         let (cluster, id, name) = (founder.cluster, founder.id, founder.member.name.clone());
-        write_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
+        write_restored_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, self.survey.cluster)?;
         Ok((founder, made, preparation.complete()?))
     }
 

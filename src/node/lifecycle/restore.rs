@@ -24,13 +24,13 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
-use crate::node::datadir::directory::{Directory, Identity, RESTORE_STAGE, write_identity};
+use crate::node::datadir::directory::{Directory, Identity, RESTORE_STAGE, write_restored_identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Preparation, Swap};
 use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
 use crate::state::snapshot::Draft;
-use crate::state::{Level, StateConfig, StateMachine};
+use crate::state::{StateConfig, StateMachine};
 use crate::storage::{self, Engine, SledConfig};
 use crate::types::{ClusterId, Member};
 
@@ -203,7 +203,11 @@ impl RestoreDirectory {
         });
         let (made, reached) = made?;
         let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
-        write_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
+        write_restored_identity(
+            &member_dir,
+            &Identity { cluster, id, name, has_log: true },
+            ClusterId::new(request.cluster),
+        )?;
         preparation.write_note(&request.encode())?;
         self.swap_in(&preparation.complete()?)?;
         Ok(RestoredCluster { founder, made, reached })

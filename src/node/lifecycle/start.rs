@@ -22,9 +22,12 @@ use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
 use crate::node::cluster::monitor::Monitor;
+use crate::node::cluster::neighbours::Neighbours;
+use crate::node::cluster::profile::ComparedSettings;
 use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::last_members::LastMembers;
+use crate::node::datadir::lineage::TokenDigest;
 use crate::node::datadir::{cleanup, quarantine, swap};
 use crate::node::events::observer;
 use crate::node::kv::leases::LeaseManager;
@@ -72,7 +75,9 @@ impl Node {
             return Err(StartError::NoIdentity(config.data_dir.clone()));
         }
         let first_members = config.origin.first_members().cloned();
-        let local = Arc::new(LocalIdentity::new(config.member.clone(), first_members, directory, identity));
+        let token = options.cluster_token.as_deref().map(TokenDigest::of);
+        let local = LocalIdentity::new(config.member.clone(), first_members, directory, identity);
+        let local = Arc::new(local.with_settings(ComparedSettings { token, security: options.security.clone() }));
         if lost.is_some() {
             // Set before the first probe arrives, so that the node is not mistaken for a new initial member.
             local.begin_rejoin(last.map(|last| last.cluster));
@@ -104,6 +109,12 @@ impl Node {
         let startup = Startup { context, config, raft_runtime: self.0.raft_runtime.as_ref() };
         cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
         let first = startup.obtain_identity(self.0.datadir.take_open_error()).await?;
+        let neighbours = Neighbours {
+            context: self.0.context.clone(),
+            prober: self.0.prober.clone(),
+            configured: config.addresses_of_others(),
+        };
+        Box::pin(neighbours.check_before_serving()).await;
         let (identity, raft) = match startup.open_raft(metrics).await {
             Err(StartError::Raft(error)) if error.is_loss() => {
                 rejoin(context, config, error.into()).await?;
@@ -138,6 +149,7 @@ impl Node {
         }
         self.spawn_tasks(config, &identity, raft, &running, metrics);
         self.spawn_event_tasks(raft);
+        context.tasks.spawn_until_stopped(neighbours.run(raft.clone()));
         tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use super::RaftNode;
 use crate::raft::replication::lost_entries::LostEntries;
-use crate::types::NodeId;
+use crate::types::{ClusterId, NodeId};
 
 impl RaftNode {
     /// Records that a member responds at `peer_addr`. That overrides its address in the membership, until the latter
@@ -22,6 +22,11 @@ impl RaftNode {
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
         self.0.server.refusals.recent()
+    }
+
+    /// Another cluster that has recently called this node as one of its members.
+    pub(crate) fn calling_cluster(&self) -> Option<ClusterId> {
+        self.0.server.refusals.recent_foreign_cluster()
     }
 
     /// Current members that lost entries which they had acknowledged to this node as leader, since it started.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
-use crate::types::NodeId;
+use crate::types::{ClusterId, NodeId};
 
 /// The interval between log lines about the same rejection. A rejection also counts as recent for this long: with any
 /// timers, a node without a leader calls the others more often.
@@ -22,6 +22,8 @@ pub(in crate::raft) struct Rejections {
     latest: Mutex<BTreeMap<NodeId, RejectionRecord>>,
     /// When a message from another cluster was last logged.
     foreign_logged_at: Mutex<Option<Instant>>,
+    /// The other cluster that called last, and when.
+    foreign_caller: Mutex<Option<(ClusterId, Instant)>>,
 }
 
 #[derive(Debug)]
@@ -60,8 +62,14 @@ impl Rejections {
         fresh.then(|| format!("member {by} rejects this node: {}", refusal.reason))
     }
 
+    /// The other cluster whose message was recently rejected.
+    pub(in crate::raft) fn recent_foreign_cluster(&self) -> Option<ClusterId> {
+        self.foreign_caller.lock().filter(|(_, at)| at.elapsed() < LOG_INTERVAL).map(|(cluster, _)| cluster)
+    }
+
     /// Logs that a message from another cluster was rejected, at most once per [`LOG_INTERVAL`].
-    pub(in crate::raft) fn note_foreign_cluster(&self, error: &dyn std::fmt::Display) {
+    pub(in crate::raft) fn note_foreign_cluster(&self, cluster: ClusterId, error: &dyn std::fmt::Display) {
+        *self.foreign_caller.lock() = Some((cluster, clock::now()));
         let mut logged_at = self.foreign_logged_at.lock();
         if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(clock::now());

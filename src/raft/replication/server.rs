@@ -88,8 +88,8 @@ impl PeerServer {
             let request = self.decompressor.decompress(request).await.map_err(io::Error::other)?;
             let decoded = shared::from(&request.message, || decode_request(&request.message, self.cluster, self.me));
             let decoded = decoded.inspect_err(|error| {
-                if matches!(error, MessageError::OtherCluster { .. }) {
-                    self.refusals.note_foreign_cluster(error);
+                if let MessageError::OtherCluster { found, .. } = error {
+                    self.refusals.note_foreign_cluster(*found, error);
                 }
             });
             let (envelope, decoded) = decoded.map_err(io::Error::other)?;

@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use super::{RestoreDirectory, RestoreError};
 use crate::clock;
-use crate::node::datadir::directory::{Identity, write_identity};
+use crate::node::datadir::directory::{Identity, write_identity_file, write_restored_identity};
 use crate::node::datadir::files;
+use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation};
 use crate::node::lifecycle::etcd_origin::EtcdMember;
 use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
@@ -124,7 +125,13 @@ impl ClusterBuilder {
         let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id, member };
         let made = raft::create_cluster_of(machine, draft, &founder, &members, RevisionBump::By(bump), &member_dir);
         let made = made.await?;
-        write_identity(&member_dir, &Identity { cluster: founder.cluster, id, name, has_log: true }, Level::FIRST)?;
+        let identity = Identity { cluster: founder.cluster, id, name, has_log: true };
+        if members.len() > 1 {
+            // Every member has such a copy, and `takeover` makes them one cluster.
+            write_identity_file(&member_dir, &identity, Level::FIRST, Lineage::default())?;
+        } else {
+            write_restored_identity(&member_dir, &identity, ClusterId::ZERO)?;
+        }
         directory.swap_in(&preparation.complete()?)?;
         Ok(NewCluster { founder, made: Some(made), aside: None })
     }

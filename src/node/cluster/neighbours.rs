@@ -1,0 +1,105 @@
+//! The task that looks for other clusters at the addresses of configured members, and keeps the lineage current.
+//!
+//! A member that names this cluster in its probe replies is not asked, so a healthy cluster has no extra traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::probes::Prober;
+use super::split_guard::OtherCluster;
+use crate::node::context::Context;
+use crate::node::datadir::lineage::{Lineage, Phase};
+use crate::node::lifecycle::bootstrap::{Request, Response, ask_with_profile};
+use crate::raft::RaftNode;
+use crate::types::limits::FIRST_IDS;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// An established cluster asks only in one of this many rounds. Its configuration may list machines that are gone.
+const ROUNDS_PER_SURVEY: u64 = 5;
+
+/// The dependencies of the task.
+pub(in crate::node) struct Neighbours {
+    pub(in crate::node) context: Arc<Context>,
+    pub(in crate::node) prober: Arc<Prober>,
+    /// The peer addresses in `--initial-cluster` or `--join`.
+    pub(in crate::node) configured: Vec<String>,
+}
+
+impl Neighbours {
+    /// Lets a restored node look for its siblings. Each listens before it asks, so one of any two finds the other.
+    pub(in crate::node) async fn check_before_serving(&self) {
+        let lineage = self.context.local.directory().lineage();
+        if lineage.parent.is_some() && lineage.phase == Phase::New {
+            self.survey(self.configured.iter().cloned().collect()).await;
+        }
+    }
+
+    pub(in crate::node) async fn run(self, raft: RaftNode) {
+        for round in 0_u64.. {
+            self.context.split_guard.save(|saved| self.current_lineage(&raft, saved)).await;
+            tokio::time::sleep(INTERVAL).await;
+            if !self.context.is_established() || round.is_multiple_of(ROUNDS_PER_SURVEY) {
+                self.survey(self.unconfirmed_addresses(&raft)).await;
+            }
+        }
+    }
+
+    /// A member that joined later learns the origin from the others. As in etcd, its own token does not count.
+    fn current_lineage(&self, raft: &RaftNode, saved: Lineage) -> Lineage {
+        let mut current = Lineage { phase: self.context.split_guard.phase(raft), ..saved };
+        let mine = self.context.local.profile();
+        for profile in self.prober.profiles().values().filter(|profile| profile.cluster == mine.cluster) {
+            current.parent = current.parent.or(profile.lineage.parent);
+            current.token = current.token.or(profile.lineage.token);
+        }
+        if raft.id().get() <= FIRST_IDS || saved.phase == Phase::New {
+            current.token = current.token.or(mine.settings.token);
+        }
+        current
+    }
+
+    /// The configured addresses that are no member's, and those of members that replied without this cluster's id.
+    fn unconfirmed_addresses(&self, raft: &RaftNode) -> BTreeSet<String> {
+        let mut addresses: BTreeSet<String> = self.configured.iter().cloned().collect();
+        let profiles = self.prober.profiles();
+        for (id, member) in raft.roster().members {
+            if profiles.get(&id).is_some_and(|profile| profile.cluster != Some(self.context.cluster_id())) {
+                addresses.insert(member.peer_addr);
+            } else {
+                addresses.remove(&member.peer_addr);
+            }
+        }
+        addresses
+    }
+
+    async fn survey(&self, addresses: BTreeSet<String>) {
+        let transport = &*self.context.transport;
+        let replies = join_all(addresses.iter().map(|address| ask_with_profile(transport, address, &Request::Probe)));
+        let replies = replies.await;
+        let parent = self.context.local.directory().lineage().parent;
+        let before = self.context.split_guard.others();
+        let mut others = BTreeMap::new();
+        for (address, reply) in addresses.into_iter().zip(replies) {
+            let other = match reply {
+                Ok((response, profile)) => {
+                    let cluster = match response {
+                        Response::Identified { identity, .. } => Some(identity.cluster),
+                        _ => profile.cluster,
+                    };
+                    let is_sibling = parent.is_some() && profile.lineage.parent == parent;
+                    cluster.filter(|id| *id != self.context.cluster_id()).map(|id| OtherCluster { id, is_sibling })
+                }
+                // A partition must not release both siblings.
+                Err(_) => {
+                    before.get(&address).copied().filter(|other| other.is_sibling && !self.context.is_established())
+                }
+            };
+            others.extend(other.map(|other| (address, other)));
+        }
+        self.context.split_guard.set_others(others);
+    }
+}

@@ -1,0 +1,157 @@
+//! The security settings that all members should share, in a form that members can exchange and compare.
+//!
+//! A cluster is only as secure as its weakest member, because each has all data and serves all requests.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// What must be equal on all members.
+#[derive(Clone, Copy)]
+enum Comparison {
+    /// Only whether the setting is set. Paths, keys and host names may differ between machines.
+    Presence,
+    Value,
+}
+
+/// Has no effect once authentication is enabled.
+const SETUP_SECRET: &str = "setup_secret_file";
+
+/// Members exchange the settings by position, so new ones go last.
+const SETTINGS: [(&str, Comparison); 21] = [
+    ("encryption_key_from", Comparison::Presence),
+    ("tls_cert", Comparison::Presence),
+    ("tls_auto", Comparison::Presence),
+    ("tls_optional", Comparison::Presence),
+    ("tls_client_ca", Comparison::Presence),
+    ("tls_client_crl", Comparison::Presence),
+    ("tls_client_common_name", Comparison::Presence),
+    ("tls_client_allowed_hostname", Comparison::Presence),
+    ("tls_peer_identity", Comparison::Value),
+    ("tls_peer_crl", Comparison::Presence),
+    ("tls_peer_allowed_cn", Comparison::Presence),
+    ("tls_peer_allowed_hostname", Comparison::Presence),
+    ("tls_min_version", Comparison::Value),
+    ("tls_cipher_suites", Comparison::Value),
+    ("jwt_issuer", Comparison::Value),
+    ("jwt_audience", Comparison::Value),
+    ("jwt_claim", Comparison::Value),
+    ("audit", Comparison::Value),
+    ("etcd_short_passwords", Comparison::Presence),
+    ("etcd_shared_leases", Comparison::Presence),
+    (SETUP_SECRET, Comparison::Presence),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Setting {
+    Unknown,
+    Unset,
+    /// Holds a checksum of the value, or zero if values are not compared.
+    Set(u32),
+}
+
+impl Setting {
+    fn of(value: Option<&Value>, comparison: Comparison) -> Self {
+        let mut items: Vec<String> = match value {
+            None => return Self::Unknown,
+            Some(Value::Null | Value::Bool(false)) => Vec::new(),
+            Some(Value::Array(items)) => items.iter().map(Value::to_string).collect(),
+            Some(value) => vec![value.to_string()],
+        };
+        items.sort();
+        items.dedup();
+        match comparison {
+            _ if items.is_empty() => Self::Unset,
+            Comparison::Presence => Self::Set(0),
+            Comparison::Value => Self::Set(crc32c::crc32c(items.concat().as_bytes())),
+        }
+    }
+}
+
+/// The security settings of one member.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecuritySettings(Vec<Setting>);
+
+impl SecuritySettings {
+    /// The name of the alarm for a difference, and the code of `doctor`'s warning.
+    pub(crate) const ALARM: &str = "security_differs";
+
+    /// What to do about a difference.
+    pub(crate) const ACTION: &str = "give all members the same security settings, and restart those that change; to \
+                                     encrypt a member, see docs/operate/encryption.md#encrypting-a-running-cluster";
+
+    /// Takes them from the keys of the configuration file. A missing key is never compared.
+    pub(crate) fn of(settings: &BTreeMap<String, Value>) -> Self {
+        Self(SETTINGS.iter().map(|(key, comparison)| Setting::of(settings.get(*key), *comparison)).collect())
+    }
+
+    /// Describes how the settings of the named members differ. `needs_setup` says that authentication is disabled.
+    pub(crate) fn differences(members: &BTreeMap<String, Self>, needs_setup: bool) -> Option<String> {
+        let mut sentences = Vec::new();
+        for (position, (key, _)) in SETTINGS.iter().enumerate() {
+            let mut groups: BTreeMap<Setting, Vec<&str>> = BTreeMap::new();
+            for (name, settings) in members {
+                groups.entry(settings.0.get(position).copied().unwrap_or(Setting::Unknown)).or_default().push(name);
+            }
+            groups.remove(&Setting::Unknown);
+            if groups.len() > 1 && (needs_setup || *key != SETUP_SECRET) {
+                sentences.push(describe(key, groups));
+            }
+        }
+        (!sentences.is_empty()).then(|| sentences.join("; "))
+    }
+}
+
+fn describe(key: &str, mut groups: BTreeMap<Setting, Vec<&str>>) -> String {
+    let unset = groups.remove(&Setting::Unset);
+    let mut set: Vec<String> = groups.into_values().map(|names| names.join(", ")).collect();
+    set.sort();
+    match unset {
+        Some(unset) => format!("{key} is set on {}, but not on {}", set.join(", "), unset.join(", ")),
+        None => format!("{key} has one value on {}", set.join(" and another on ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn differences(members: Value, needs_setup: bool) -> Option<String> {
+        let members: BTreeMap<String, BTreeMap<String, Value>> = serde_json::from_value(members).unwrap();
+        let members = members.into_iter().map(|(name, settings)| (name, SecuritySettings::of(&settings))).collect();
+        SecuritySettings::differences(&members, needs_setup)
+    }
+
+    #[test]
+    fn a_difference_names_the_setting_and_the_members() {
+        let members = json!({
+            "n1": {"encryption_key_from": "a", "jwt_issuer": "one"},
+            "n2": {"encryption_key_from": "b", "jwt_issuer": "two"},
+            "n3": {"encryption_key_from": null, "jwt_issuer": "two"},
+        });
+        assert_eq!(
+            differences(members, false).unwrap(),
+            "encryption_key_from is set on n1, n2, but not on n3; jwt_issuer has one value on n1 and another on n2, n3"
+        );
+    }
+
+    #[test]
+    fn paths_the_order_of_lists_and_unknown_settings_are_no_difference() {
+        let members = json!({
+            "n1": {"tls_cert": "n1.crt", "audit": ["read:a", "write:b"]},
+            "n2": {"tls_cert": "n2.crt", "audit": ["write:b", "read:a"]},
+            "n3": {},
+        });
+        assert_eq!(differences(members, true), None);
+    }
+
+    #[test]
+    fn the_setup_secret_is_compared_only_until_authentication_is_enabled() {
+        let members = json!({"n1": {"setup_secret_file": "a"}, "n2": {"setup_secret_file": null}});
+        assert_eq!(differences(members.clone(), true).unwrap(), "setup_secret_file is set on n1, but not on n2");
+        assert_eq!(differences(members, false), None);
+    }
+}

@@ -1,0 +1,55 @@
+//! Where a member's cluster came from. It follows the identity in the identity file, so both change together.
+//!
+//! Earlier releases ignore it, and drop it when they rewrite that file. The cluster then counts as established.
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec::sha256::Sha256;
+use crate::types::ClusterId;
+
+/// The origin of a cluster, as one member knows it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct Lineage {
+    /// The cluster whose data this one was restored or recovered from. Zero stands for an etcd.
+    pub(in crate::node) parent: Option<ClusterId>,
+    pub(in crate::node) token: Option<TokenDigest>,
+    pub(in crate::node) phase: Phase,
+}
+
+/// Whether a cluster may still turn out to have been created by mistake.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) enum Phase {
+    /// A client has written to it, or a member was added. No other cluster can stop it.
+    #[default]
+    Established,
+    New,
+    /// It is new and empty, and this other cluster has called the node as one of its members.
+    ClaimedBy(ClusterId),
+}
+
+/// The start of the SHA-256 of an `--initial-cluster-token`. Some operators treat the token as a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct TokenDigest([u8; 8]);
+
+impl TokenDigest {
+    pub(in crate::node) fn of(token: &str) -> Self {
+        let mut hasher = Sha256::new();
+        hasher.update(token);
+        Self(*hasher.finalize().first_chunk().expect("a SHA-256 has 32 bytes"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_bytes_are_stable() {
+        let lineage = Lineage {
+            parent: Some(ClusterId::new(7)),
+            token: Some(TokenDigest::of("abc")),
+            phase: Phase::ClaimedBy(ClusterId::new(9)),
+        };
+        assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
+    }
+}

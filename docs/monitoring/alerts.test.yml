@@ -989,6 +989,22 @@ tests:
       - {alertname: QuorateCertificateRejected, eval_time: 1m, exp_alerts: []}
       - {alertname: QuorateDiskStalled, eval_time: 15s, exp_alerts: []}
 
+  - name: a second cluster, and a member without an encryption key
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="other_cluster", subject="members"}', values: 1x80}
+      - {series: 'quorate_alarm{cluster="b", instance="b1", name="security_differs", subject="members"}', values: 1x80}
+      - {series: 'quorate_alarm{cluster="b", instance="b2", name="security_differs", subject="members"}', values: 1x80}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="QuorateOtherCluster", severity="critical", cluster="a"}', value: 1}
+          - {labels: '{alertname="QuorateSecuritySettingsDiffer", severity="warning", cluster="b"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateOtherCluster, eval_time: 1m, exp_alerts: []}
+      - {alertname: QuorateSecuritySettingsDiffer, eval_time: 25m, exp_alerts: []}
+
   - name: an encryption key that cannot be read
     interval: 30s
     input_series:

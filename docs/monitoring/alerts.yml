@@ -273,6 +273,15 @@ groups:
           description: The disk of {{ $labels.subject }} of {{ $labels.cluster }} lost flushed data, or was rolled back.
           runbook_url: docs/runbooks.md#a-member-lost-acknowledged-entries
 
+      - alert: QuorateOtherCluster
+        expr: group by (cluster) (quorate_alarm{name="other_cluster"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Another cluster uses a member's address, so clients may see two different stores.
+          description: Run "quorate doctor" with all endpoints of {{ $labels.cluster }}.
+          runbook_url: docs/runbooks.md#two-clusters-share-addresses
+
       - alert: QuorateWitnessEngaged
         expr: cluster:quorate_alarm:active{name="witness_engaged"}
         for: 5m
@@ -693,6 +702,15 @@ groups:
           description: Run "quorate doctor" against {{ $labels.cluster }} to see which certificate.
           runbook_url: docs/runbooks.md#a-certificate-is-rejected
 
+      - alert: QuorateSecuritySettingsDiffer
+        expr: group by (cluster) (cluster:quorate_alarm:active{name="security_differs"})
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The members' security settings differ.
+          description: Run "quorate doctor" against {{ $labels.cluster }} to see which member lacks which setting.
+          runbook_url: docs/runbooks.md#security-settings-differ
+
       - alert: QuorateEncryptionKeyUnavailable
         expr: count by (cluster) (quorate_encryption_key_available == 0)
         for: 5m
@@ -744,7 +762,7 @@ groups:
             name!~"backup_suspended|backup_unreadable|backup_unverified|backup_undrilled|backup_drill_failing",
             name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed|sync_unconfirmed",
             name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|disk_stalled",
-            name!~"witness_engaged|witness_unreachable",
+            name!~"witness_engaged|witness_unreachable|other_cluster|security_differs",
             name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
           }
         for: 5m

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use self::diagnosis::{Diagnosis, MemberReport, diagnose};
+use self::diagnosis::{Diagnosis, MemberReport, diagnose_nodes};
 use super::Failure;
 use super::connect::Global;
 use super::output::{Format, Output};
@@ -46,7 +46,7 @@ impl Doctor {
         }
         let overview = global.client()?.cluster_overview().await?.value;
         let reports = collect_reports(global, &overview.cluster).await?;
-        let mut diagnosis = diagnose(&overview.cluster, &reports);
+        let mut diagnosis = diagnose_nodes(&overview.cluster, reports);
         diagnosis.witness = super::witness::describe(&overview);
         let mut out = global.out();
         match out.format {
@@ -57,22 +57,24 @@ impl Doctor {
     }
 }
 
-/// The status of each reachable member, by its id.
-async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, MemberReport>, Failure> {
-    let mut found = fetch_reports(global, cluster, global.endpoints()?.iter()).await?;
-    let missing = cluster.members.iter().filter(|member| !found.contains_key(&member.id));
+/// The status of each node that responds at an endpoint or at a member's URL, by that URL.
+async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<String, MemberReport>, Failure> {
+    let mut found = fetch_reports(global, global.endpoints()?.iter()).await?;
+    let of_cluster = found.values().filter(|report| report.status.cluster_id == cluster.cluster_id);
+    let responded: Vec<u64> = of_cluster.map(|report| report.status.id).collect();
+    let missing = cluster.members.iter().filter(|member| !responded.contains(&member.id));
     let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
-    found.extend(fetch_reports(global, cluster, urls).await?);
+    found.extend(fetch_reports(global, urls).await?);
     Ok(found)
 }
 
 async fn fetch_reports(
     global: &Global,
-    cluster: &ClusterReply,
     urls: impl Iterator<Item = &String>,
-) -> Result<BTreeMap<u64, MemberReport>, Failure> {
-    let clients: Vec<_> = urls.map(|url| global.client_once(url)).collect::<Result<_, _>>()?;
-    let requests = clients.iter().map(|client| async move {
+) -> Result<BTreeMap<String, MemberReport>, Failure> {
+    let clients: Vec<_> =
+        urls.map(|url| global.client_once(url).map(|client| (url, client))).collect::<Result<_, _>>()?;
+    let requests = clients.iter().map(|(url, client)| async move {
         // The first request opens the connection, so that the second measures only a round trip.
         client.status().await.ok()?;
         let (sent, sent_wall) = (clock::now(), clock::wall());
@@ -83,11 +85,9 @@ async fn fetch_reports(
         let is_admin = client.permissions().await.is_ok_and(|response| response.value.admin);
         let text = if is_admin { client.document("/v1/settings", |_| Ok(())).await.ok() } else { None };
         let settings = text.and_then(|text| serde_json::from_str(&text).ok());
-        Some(MemberReport { status, settings, local_time, clock_error: took / 2 })
+        Some(((*url).clone(), MemberReport { status, settings, local_time, clock_error: took / 2 }))
     });
-    let answered = join_all(requests).await.into_iter().flatten();
-    let of_cluster = answered.filter(|report| report.status.cluster_id == cluster.cluster_id);
-    Ok(of_cluster.map(|report| (report.status.id, report)).collect())
+    Ok(join_all(requests).await.into_iter().flatten().collect())
 }
 
 fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {

@@ -61,6 +61,8 @@ mod returning;
 mod runbook;
 #[path = "../../src/test_support/scale.rs"]
 mod scale;
+mod second_cluster;
+mod security_settings;
 mod series;
 mod setup;
 mod slow_requests;

@@ -11,7 +11,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::upgrade;
-use crate::node::advised_rtt;
+use crate::node::{SecuritySettings, advised_rtt};
+use crate::types::redact_url;
 use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReply, StatusReply, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
@@ -73,6 +74,9 @@ pub(super) struct MemberDiagnosis {
 /// The name of the alarm for disabled authentication, and the code of its warning.
 const OPEN_ACCESS: &str = "open_access";
 
+/// The same for a node of another cluster.
+const OTHER_CLUSTER: &str = "other_cluster";
+
 /// A problem that needs the operator's attention.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Warning {
@@ -82,7 +86,32 @@ pub(super) struct Warning {
     pub(super) text: String,
 }
 
-pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
+/// Diagnoses a cluster from the reports of the nodes at these URLs, which may belong to other clusters.
+pub(super) fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>) -> Diagnosis {
+    let mut members = BTreeMap::new();
+    let mut warnings = Vec::new();
+    for (url, report) in nodes {
+        let status = &report.status;
+        if status.cluster_id == cluster.cluster_id {
+            members.insert(status.id, report);
+        } else if status.cluster_id != 0 {
+            let text = format!(
+                "{} at {} belongs to cluster {}, not to cluster {}, so clients see two different stores; see \
+                 docs/runbooks.md#two-clusters-share-addresses",
+                status.name,
+                redact_url(&url),
+                status.cluster_id,
+                cluster.cluster_id
+            );
+            warnings.push(Warning { code: OTHER_CLUSTER, text });
+        }
+    }
+    let mut diagnosis = diagnose(cluster, &members);
+    diagnosis.warnings.splice(..0, warnings);
+    diagnosis
+}
+
+fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
     let members = &cluster.members;
     let rtt_ms: Vec<Vec<_>> =
         members.iter().map(|from| members.iter().map(|to| measured_rtt(reports, from.id, to.id)).collect()).collect();
@@ -108,6 +137,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRep
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
     warn_of_alarms(&mut warnings, reports);
+    warnings.extend(security_warning(reports));
     Diagnosis {
         cluster_id: cluster.cluster_id,
         term: cluster.term,
@@ -221,12 +251,33 @@ fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberRep
         {
             warnings.push(Warning { code, text: format!("{} {meaning}; see 'quorate verify --status'", status.name) });
         }
-        for code in ["certificate_rejected", "disk_stalled", "witness_engaged", "witness_unreachable"] {
+        for code in [
+            OTHER_CLUSTER,
+            "member_forgot",
+            "certificate_rejected",
+            "disk_stalled",
+            "witness_engaged",
+            "witness_unreachable",
+        ] {
             for alarm in status.alarms.iter().filter(|alarm| alarm.name == code) {
                 warnings.push(Warning { code, text: format!("{}: {}; {}", status.name, alarm.detail, alarm.action) });
             }
         }
     }
+}
+
+/// Members of an earlier release are missing from the alarm, so their settings are compared here.
+fn security_warning(reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+    let mut members = BTreeMap::new();
+    for report in reports.values() {
+        let settings = report.settings.as_ref().map(|reply| SecuritySettings::of(&reply.settings));
+        members.insert(report.status.name.clone(), settings.unwrap_or_default());
+    }
+    let code = SecuritySettings::ALARM;
+    let alarm = reports.values().flat_map(|report| &report.status.alarms).find(|alarm| alarm.name == code);
+    let detail = SecuritySettings::differences(&members, false).or_else(|| Some(alarm?.detail.clone()))?;
+    let text = format!("the members' security settings differ: {detail}; {}", SecuritySettings::ACTION);
+    Some(Warning { code, text })
 }
 
 fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use serde::Serialize;
 
-use super::super::diagnosis::{MemberReport, diagnose};
+use super::super::diagnosis::{MemberReport, diagnose_nodes};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::context::has_endpoint;
@@ -77,6 +77,7 @@ pub(super) struct Collection {
 
 /// A node that reported its status.
 struct Node {
+    url: String,
     client: Client,
     report: MemberReport,
     status: String,
@@ -108,7 +109,7 @@ impl Budget {
         })
     }
 
-    async fn probe(&self, client: Client) -> Result<Node, Failure> {
+    async fn probe(&self, url: &str, client: Client) -> Result<Node, Failure> {
         let (sent, sent_wall) = (clock::now(), clock::wall());
         let timed = async { (self.fetch(&client, &MEMBER_DOCUMENTS[0]).await, sent.elapsed()) };
         let ((text, took), cluster) = join(timed, self.fetch(&client, &MEMBER_DOCUMENTS[1])).await;
@@ -118,6 +119,7 @@ impl Budget {
         let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
         let view = cluster.as_ref().ok().and_then(|text| serde_json::from_str(text).ok());
         Ok(Node {
+            url: url.to_owned(),
             client,
             report: MemberReport { status, settings: None, local_time, clock_error: took / 2 },
             status: text,
@@ -192,12 +194,10 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
     for (at, node) in nodes.into_iter().enumerate() {
         collection.add(&names[at], &folder(at), &MEMBER_DOCUMENTS[0], Ok(node.status));
         collection.add(&names[at], &folder(at), &MEMBER_DOCUMENTS[1], node.cluster);
-        if view.as_ref().is_some_and(|view| view.cluster_id == node.report.status.cluster_id) {
-            reports.insert(node.report.status.id, node.report);
-        }
+        reports.insert(node.url, node.report);
     }
     match view.filter(|view| view.members.len() <= DISCOVERED_MAX) {
-        Some(view) => collection.files.push(("diagnosis.json".to_owned(), json_text(&diagnose(&view, &reports))?)),
+        Some(view) => collection.files.push(("diagnosis.json".to_owned(), json_text(&diagnose_nodes(&view, reports))?)),
         None => collection.fail("the cluster", "diagnosis.json", &Failure::unavailable("no node listed the members")),
     }
     collection.files.sort();
@@ -206,7 +206,7 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
 
 /// The nodes that respond, at the endpoints or at their advertised URLs.
 async fn discover(global: &Global, budget: &Budget, collection: &mut Collection) -> Result<Vec<Node>, Failure> {
-    let probe = async |url: &str| budget.probe(global.client_once(url)?).await;
+    let probe = async |url: &str| budget.probe(url, global.client_once(url)?).await;
     let endpoints = global.endpoints()?;
     let mut urls: Vec<String> = endpoints.to_vec();
     let mut results = join_all(endpoints.iter().map(|url| probe(url))).await;

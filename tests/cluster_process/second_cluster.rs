@@ -1,0 +1,213 @@
+//! Mistakes that create a second cluster at the addresses of the first, or add a stranger to it.
+
+use std::fs;
+
+use tokio::time::{Instant, sleep};
+
+use crate::membership::{await_members, cluster_of, votes};
+use crate::operator::quorate;
+use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::recovering::{await_log, recover};
+use crate::setup::alone;
+
+/// Waits until the node has the alarm with this text in its detail, or with `None`, until the alarm is cleared.
+pub(crate) async fn await_alarm(node: &Member, name: &str, detail: Option<&str>) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let alarms = node.status().await.map(|status| status.alarms);
+        match (alarms.as_ref().map(|alarms| alarms.iter().find(|alarm| alarm.name == name)), detail) {
+            (Some(Some(alarm)), Some(detail)) if alarm.detail.contains(detail) => return,
+            (Some(None), None) => return,
+            _ => assert!(Instant::now() < deadline, "{}: {alarms:?}", node.name),
+        }
+        sleep(POLL).await;
+    }
+}
+
+async fn assert_holds_back(node: &Member, way_out: &str) {
+    await_alarm(node, "other_cluster", Some("serves no data")).await;
+    let reads = ["/readyz", "/v1/kv/a", "/v1/kv/a?consistency=stale"].map(|path| http().get(node.url(path)));
+    for request in reads.into_iter().chain([http().put(node.url("/v1/kv/a")).body("wrong")]) {
+        let response = request.send().await.unwrap();
+        assert_eq!(response.status(), 503);
+        let text = response.text().await.unwrap();
+        assert!(text.contains(way_out), "{text}");
+    }
+}
+
+fn run(node: &Member, line: &str) -> String {
+    quorate(node, "", &format!("--timeout 60s {line}")).unwrap()
+}
+
+async fn start(node: &mut Member) {
+    node.start();
+    node.ready().await;
+}
+
+fn wipe(node: &mut Member) {
+    node.kill();
+    fs::remove_dir_all(&node.dir).unwrap();
+}
+
+/// Three stopped nodes that list each other, each restored from one snapshot.
+async fn restored_on_each_member() -> Cluster {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    run(&cluster.nodes[0], "put a 1");
+    run(&cluster.nodes[0], "snapshot save saved.snapshot");
+    for node in &mut cluster.nodes {
+        wipe(node);
+        let Member { name, peer_addr, .. } = &*node;
+        run(
+            node,
+            &format!("restore --from saved.snapshot --data-dir {name} --name {name} --peer-addr {peer_addr} --yes"),
+        );
+    }
+    cluster
+}
+
+#[apply(concurrent_test!)]
+async fn members_that_were_each_restored_hold_back_until_only_one_copy_is_left() {
+    let mut cluster = restored_on_each_member().await;
+    cluster.nodes.iter_mut().for_each(Member::start);
+    for node in &cluster.nodes {
+        assert_holds_back(node, "restore only one member").await;
+    }
+    let report = run(&cluster.nodes[0], &format!("doctor --endpoint {}", cluster.endpoints().join(",")));
+    assert_eq!(report.matches("clients see two different stores").count(), 2, "{report}");
+
+    // Silence is no evidence that a sibling is gone, and a node that joins must not establish the cluster.
+    cluster.nodes[1..].iter_mut().for_each(wipe);
+    cluster.nodes[1].start();
+    await_log(&cluster.nodes[1], "restore only one member").await;
+    assert_holds_back(&cluster.nodes[0], "restore only one member").await;
+
+    cluster.nodes[2].start();
+    cluster.ready().await;
+    assert_eq!(cluster_of(&cluster.nodes[0]).await.members.len(), 3);
+    assert_eq!(run(&cluster.nodes[2], "get a"), "1");
+    await_alarm(&cluster.nodes[0], "other_cluster", None).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_restored_node_that_took_a_write_only_raises_the_alarm_also_after_a_crash() {
+    let mut cluster = restored_on_each_member().await;
+    start(&mut cluster.nodes[0]).await;
+    run(&cluster.nodes[0], "put a 2");
+    cluster.nodes[0].kill();
+    start(&mut cluster.nodes[1]).await;
+    start(&mut cluster.nodes[0]).await;
+    assert_holds_back(&cluster.nodes[1], "restore only one member").await;
+    await_alarm(&cluster.nodes[0], "other_cluster", Some(&cluster.nodes[1].peer_addr)).await;
+    assert_eq!(run(&cluster.nodes[0], "get a"), "2");
+}
+
+#[apply(concurrent_test!)]
+async fn an_old_member_does_not_stop_a_recovered_one_but_a_second_recovery_does() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    run(&cluster.nodes[0], "put a 1");
+    cluster.converged().await;
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    recover(&cluster.nodes[0], &["--as-new-cluster", "--yes"]).unwrap();
+    cluster.nodes[1].start();
+    start(&mut cluster.nodes[0]).await;
+    await_alarm(&cluster.nodes[0], "other_cluster", Some("calls this node as its member")).await;
+    assert_eq!(run(&cluster.nodes[0], "get a"), "1");
+
+    recover(&cluster.nodes[2], &["--as-new-cluster", "--yes"]).unwrap();
+    cluster.nodes[2].start();
+    assert_holds_back(&cluster.nodes[2], "restore only one member").await;
+}
+
+/// A stopped cluster that has grown from one member. That member still lists only itself, and has lost its directory.
+async fn with_wiped_first_member() -> Cluster {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    run(&cluster.nodes[0], "put a 1");
+    for name in ["n2", "n3"] {
+        let mut node = cluster.later(name, &[]);
+        start(&mut node).await;
+        await_members(&node, "a promotion", |members| votes(members, name) == Some(true)).await;
+        cluster.nodes.push(node);
+    }
+    run(&cluster.nodes[0], "put b 1");
+    cluster.converged().await;
+    cluster.nodes[1..].iter_mut().for_each(Member::kill);
+    wipe(&mut cluster.nodes[0]);
+    cluster
+}
+
+#[apply(concurrent_test!)]
+async fn a_wiped_first_member_holds_back_once_its_cluster_calls_and_then_rejoins() {
+    let mut cluster = with_wiped_first_member().await;
+    start(&mut cluster.nodes[0]).await;
+    let watch = http().get(cluster.nodes[0].url("/v1/watch?prefix=a")).timeout(PATIENCE).send().await.unwrap();
+    assert_eq!(watch.status(), 200);
+    cluster.nodes[1..].iter_mut().for_each(Member::start);
+    assert_holds_back(&cluster.nodes[0], "--join").await;
+    assert!(watch.text().await.unwrap().contains("--join"));
+    await_alarm(&cluster.nodes[1], "other_cluster", Some(&cluster.nodes[0].peer_addr)).await;
+
+    // It remembers the call.
+    await_log(&cluster.nodes[0], "the empty store stays closed").await;
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    cluster.nodes[0].start();
+    assert_holds_back(&cluster.nodes[0], "--join").await;
+
+    wipe(&mut cluster.nodes[0]);
+    cluster.nodes[0].settings = Settings::flags(&["--join", &cluster.nodes[1].peer_addr]);
+    cluster.start_all().await;
+    assert_eq!(run(&cluster.nodes[0], "get a"), "1");
+}
+
+#[apply(concurrent_test!)]
+async fn a_wiped_first_member_that_took_a_write_keeps_it_readable_and_raises_the_alarm() {
+    let mut cluster = with_wiped_first_member().await;
+    start(&mut cluster.nodes[0]).await;
+    run(&cluster.nodes[0], "put a 2");
+    cluster.nodes[1..].iter_mut().for_each(Member::start);
+    await_alarm(&cluster.nodes[0], "other_cluster", Some("calls this node as its member")).await;
+    assert_eq!(run(&cluster.nodes[0], "get a"), "2");
+}
+
+fn use_etcd_mode(node: &mut Member, list: &str, flags: &str) {
+    let Member { name, client_addr, peer_addr, .. } = &*node;
+    node.settings.prelude = Some(format!(
+        "exec \"$0\" etcd --name {name} --data-dir '{}' --listen-client-urls http://{client_addr} \
+         --listen-peer-urls http://{peer_addr} --initial-cluster {} {flags}",
+        node.dir.display(),
+        list.replace('=', "=http://")
+    ));
+}
+
+#[apply(concurrent_test!)]
+async fn a_node_with_another_token_neither_joins_nor_evicts_a_member() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let list = cluster.nodes[0].initial_cluster.clone().unwrap();
+    cluster.nodes.iter_mut().for_each(|node| use_etcd_mode(node, &list, "--initial-cluster-token production"));
+    cluster.start_all().await;
+    // The recorded token counts, and not the flag of a later start.
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    for node in &mut cluster.nodes[..2] {
+        use_etcd_mode(node, &list, "--initial-cluster-token staging");
+        node.start();
+    }
+    cluster.leader().await;
+
+    for (name, flags) in
+        [("n4", "--initial-cluster-token staging"), ("n3", "--initial-cluster-token staging"), ("n3", "")]
+    {
+        let mut stranger = cluster.nodes[2].beside("staging");
+        stranger.name = name.to_owned();
+        stranger.peer_addr = address();
+        let copied = format!("{},{name}={}", list.rsplit_once(',').unwrap().0, stranger.peer_addr);
+        use_etcd_mode(&mut stranger, &copied, flags);
+        let (code, error) = stranger.refusal().await;
+        assert!(code == Some(2) && error.contains("has another --initial-cluster-token"), "{error}");
+    }
+    let ids: Vec<u64> = cluster_of(&cluster.nodes[0]).await.members.iter().map(|member| member.id).collect();
+    assert_eq!(ids, [1, 2, 3]);
+
+    // With the right token, a member that lost its data still rejoins.
+    fs::remove_dir_all(&cluster.nodes[2].dir).unwrap();
+    start(&mut cluster.nodes[2]).await;
+}

@@ -20,7 +20,8 @@ use crate::wire::{ChangeEvent, ChangePeriod, ChangesPage, Code};
 /// Show what changed under a prefix: puts and deletes over time, mass deletes, and the newest revisions
 ///
 /// It reads the history that is not compacted, and shows only keys that you are authorized to read. Administrators also
-/// see the user, if the audit log records the write. Pass the first revision of a change to 'quorate undo --before'.
+/// see the user, if the audit log records the write. Pass the revisions of a change to 'quorate undo --change'; for a
+/// mass delete, add --only-deleted.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate changes config/ --since 2h\n  quorate changes config/ --deleted")]
 pub(super) struct Changes {

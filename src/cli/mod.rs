@@ -59,6 +59,7 @@ mod systemd;
 mod tls;
 mod txn;
 mod undo;
+mod undo_scope;
 mod usage;
 mod verify;
 mod version;

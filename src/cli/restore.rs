@@ -18,7 +18,7 @@ use super::interrupt::interruptible;
 use super::output::Format;
 use super::prompt::ask;
 use super::recover::{self, Recover};
-use super::restore_prefix::PrefixArgs;
+use super::restore_prefix::{ArchiveSource, PrefixArgs};
 use super::restore_warnings::{needs_later_log, report_failed_check, report_mismatches};
 use super::scratch::{Scratch, scratch};
 use super::{Failure, failure, next_steps};
@@ -143,6 +143,7 @@ struct NewNode {
 
 impl Restore {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        self.subtree.check(self.point.target())?;
         let asks = self.step == Step::Run && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
             return Err(Failure::usage(
@@ -157,7 +158,7 @@ impl Restore {
         let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
         let repository = self.store.open(&self.from)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
-        let plan = self.plan(&repository, &catalogue).await?;
+        let (plan, after_change) = self.plans(&repository, &catalogue).await?;
         let failed = report_failed_check(&repository, plan.cluster).await;
         let fields = [self.fields(&repository, &catalogue, &plan), failed].concat();
         if self.step == Step::Plan {
@@ -165,8 +166,9 @@ impl Restore {
         }
         let identities = self.keys.for_plan(&plan)?;
         if self.subtree.is_given() {
-            let (plans, encrypts) = ((&plan, plan.with_later_log(&catalogue)), self.encryption.source()?.is_some());
-            return interruptible(self.subtree.run(global, &repository, plans, &identities, asks, encrypts)).await;
+            let source = ArchiveSource { repository: &repository, catalogue: &catalogue, identities: &identities };
+            let encrypts = self.encryption.source()?.is_some();
+            return interruptible(self.subtree.run(global, &source, &plan, after_change, asks, encrypts)).await;
         }
         let node = node.expect("a full restore has a node");
         let encryption = self.encryption.unlock(&[], Some(&node.data_dir))?;
@@ -211,8 +213,17 @@ impl Restore {
         print(global, fields, result, &created, &node)
     }
 
-    async fn plan(&self, repository: &Repository, catalogue: &Catalogue) -> Result<Plan, Failure> {
-        let mut plan = plan::plan(catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
+    /// The plan for the restore point. With `--change`, also the plan for the state after that change.
+    async fn plans(&self, repository: &Repository, catalogue: &Catalogue) -> Result<(Plan, Option<Plan>), Failure> {
+        let plan = |point| self.plan(repository, catalogue, point);
+        match self.subtree.change_points() {
+            Some([before, after]) => Ok((plan(before).await?, Some(plan(after).await?))),
+            None => Ok((plan(self.point.target()).await?, None)),
+        }
+    }
+
+    async fn plan(&self, repository: &Repository, catalogue: &Catalogue, point: RestorePoint) -> Result<Plan, Failure> {
+        let mut plan = plan::plan(catalogue, point).map_err(|error| archive::plan_failure(&error))?;
         if let Some(index) = self.full_before {
             plan = plan.starting_before(catalogue, index).ok_or_else(|| {
                 Failure::usage(format!(

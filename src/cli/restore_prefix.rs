@@ -5,8 +5,12 @@
 //!
 //! Existing keys are an error unless `--replace` is given; replaced values stay in history. If several transactions are
 //! needed, keys that equal the archive's are accepted, so the same command resumes an interrupted restore.
+//!
+//! A restore that leaves some keys alone compares key by key instead (`difference`, `selective`).
 
 mod batches;
+mod difference;
+mod selective;
 mod writer;
 
 use std::ffi::OsString;
@@ -14,26 +18,28 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use self::batches::{Batch, Survey};
+use self::batches::{Batch, Survey, blocking};
+use self::difference::Comparison;
 use self::writer::Writer;
 use super::Failure;
 use super::archive::{fetch, restore_failure};
 use super::connect::Global;
 use super::failure::note;
-use super::fields::{self, size};
+use super::fields::{self, Field, size};
 use super::prompt::ask;
 use super::restore_warnings::{needs_later_log, report_mismatches};
 use super::scratch::scratch;
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::Plan;
+use super::undo_scope::{UndoScope, warn_of_leased};
+use crate::backup::catalogue::Catalogue;
+use crate::backup::plan::{Plan, RestorePoint};
 use crate::backup::rebuild::ReplaySummary;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::encryption::{self, Keyring};
-use crate::node::{self, RestoreError};
+use crate::node;
 use crate::state::{StateMachine, StateView};
-use crate::types::KeyRange;
 use crate::types::limits::TXN_KEYS_MAX;
+use crate::types::{KeyRange, Revision};
 
 /// The options for restoring one prefix into a running cluster.
 #[derive(Debug, Clone, clap::Args)]
@@ -47,6 +53,8 @@ pub(super) struct PrefixArgs {
     /// With --prefix: replace all existing keys with the prefix; without it, existing keys are an error
     #[arg(long, requires = "prefix")]
     replace: bool,
+    #[command(flatten)]
+    scope: UndoScope,
     /// With --prefix: directory for temporary files [default: the system's temporary directory]
     #[arg(long, value_name = "DIR", requires = "prefix")]
     scratch: Option<PathBuf>,
@@ -58,19 +66,42 @@ impl PrefixArgs {
         self.prefix.is_some()
     }
 
+    /// Rejects options that contradict each other.
+    pub(super) fn check(&self, point: RestorePoint) -> Result<(), Failure> {
+        let keeps_other_changes = self.scope.change.is_some() || self.scope.only_deleted;
+        let problem = if !self.is_given() && (self.scope.is_selective() || self.scope.is_all_or_nothing()) {
+            "--change, --only-deleted, --skip-leased and --all-or-nothing need --prefix and --into"
+        } else if self.scope.change.is_some() && point != RestorePoint::Latest {
+            "--change sets the restore point; leave out --to-revision, --to-time and --to-index"
+        } else if self.replace && keeps_other_changes {
+            "--replace overwrites the whole prefix; leave it out with --change and --only-deleted"
+        } else if self.scope.skip_leased && !self.replace && !keeps_other_changes {
+            "--skip-leased needs --replace; to write only the missing keys, give --only-deleted"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(problem))
+    }
+
+    /// The points just before and just after `--change`.
+    pub(super) fn change_points(&self) -> Option<[RestorePoint; 2]> {
+        let change = self.scope.change?;
+        Some([change.first - 1, change.last].map(|revision| RestorePoint::Revision(Revision::new(revision))))
+    }
+
     pub(super) async fn run(
         self,
         global: &Global,
-        repository: &Repository,
-        (plan, longer): (&Plan, Option<Plan>),
-        identities: &Identities,
+        source: &ArchiveSource<'_>,
+        plan: &Plan,
+        after_change: Option<Plan>,
         asks: bool,
         encrypts: bool,
     ) -> Result<(), Failure> {
-        let prefix = KeyRange::prefix(self.prefix.unwrap_or_default().into_encoded_bytes());
+        let prefix = KeyRange::prefix(self.prefix.clone().unwrap_or_default().into_encoded_bytes());
         let prefix = prefix.map_err(|error| Failure::usage(error.to_string()))?;
-        let into = self.into.unwrap_or_default();
-        let writer = Writer::new(global.client_at("--into", &into)?);
+        let into = self.into.as_deref().unwrap_or_default();
+        let mut writer = Writer::new(global.client_at("--into", into)?);
         // Contact the cluster before the download, so that a wrong URL or a missing permission is reported at once.
         writer.count(&prefix).await?;
 
@@ -78,24 +109,73 @@ impl PrefixArgs {
         if encrypts {
             encryption::unlock(folder.path(), Keyring::ephemeral());
         }
-        let (machine, reached, mismatches) = build_state(repository, (plan, longer), identities, folder.path()).await?;
+        let (machine, reached, mut warnings) = source.build_state(plan, folder.path(), "old").await?;
         let (view, scanned) = (machine.reader().view(), prefix.clone());
         let survey = blocking(move || Ok(Survey::of(&view, &scanned)?)).await?;
-        let (cluster, revision, warnings) = (plan.cluster, reached.revision, report_mismatches(&mismatches, plan));
+        let cluster = plan.cluster;
+        let revision = reached.revision;
         if survey.skipped_claims > 0 {
             note(&format!("lock and election claims are not restored; {} were skipped", survey.skipped_claims));
         }
-        if survey.keys == 0 {
+        if survey.keys == 0 && !self.scope.is_revert() {
             return Err(Failure::refused(format!(
                 "cluster {cluster} had no key with this prefix at revision {revision}; nothing was changed"
             )));
         }
 
-        let (existing, ranges) = (writer.count(&prefix).await?, survey.ranges(&prefix, self.replace));
-        let mut job = PrefixRestore { view: machine.reader().view(), ranges, writer, existing, replace: self.replace };
+        let route = format!("from revision {revision} of cluster {cluster} will be written to {into}");
+        let question = asks.then_some(route.as_str());
+        let old = machine.reader().view();
+        let mut result = if self.scope.is_selective() {
+            let mut later_machine = None;
+            if let Some(plan) = &after_change {
+                let (machine, _, later_warnings) = source.build_state(plan, folder.path(), "changed").await?;
+                later_machine = Some(machine);
+                if warnings.is_empty() {
+                    warnings = later_warnings;
+                }
+            }
+            let after_change = later_machine.as_ref().map(|machine| machine.reader().view());
+            let comparison = Comparison { old, after_change, only_deleted: self.scope.only_deleted };
+            selective::restore(&mut writer, comparison, &prefix, self.scope, question).await?
+        } else {
+            self.restore_whole(&mut writer, old, &prefix, &survey, question).await?
+        };
+        let is_partial = result.iter().any(|(name, count)| *name == "changed_later" && *count != 0);
+        result.extend([
+            ("from_revision", json!(revision.get())),
+            ("from_index", json!(reached.position.index.get())),
+            ("revision", json!(writer.revision)),
+        ]);
+        fields::print(global, [result, warnings].concat())?;
+        if is_partial {
+            return Err(Failure::refused("some keys were not put back, because they were changed again"));
+        }
+        Ok(())
+    }
+
+    /// Writes every key of the prefix. With `route`, which names the source and the destination, it asks first.
+    async fn restore_whole(
+        &self,
+        writer: &mut Writer,
+        view: StateView,
+        prefix: &KeyRange,
+        survey: &Survey,
+        route: Option<&str>,
+    ) -> Result<Vec<Field>, Failure> {
+        let into = self.into.as_deref().unwrap_or_default();
+        let revision = view.revision();
+        if self.replace {
+            warn_of_leased(&writer.leased_keys(prefix).await?);
+        }
+        let existing = writer.count(prefix).await?;
+        let ranges = survey.ranges(prefix, self.replace);
+        let mut job = PrefixRestore { view, ranges, writer, existing, replace: self.replace };
+        self.scope.check(None, job.is_atomic())?;
         if !job.is_allowed().await? {
             return Err(Failure::refused(format!(
-                "{into} has {existing} keys with this prefix; give --replace to replace them"
+                "{into} has {existing} keys with this prefix; give --replace to replace them, or --only-deleted to \
+                 write only the missing keys"
             )));
         }
         let (replaced, already_restored) = if self.replace { (existing, 0) } else { (0, existing) };
@@ -105,61 +185,63 @@ impl PrefixArgs {
                  interrupted, run it again with --to-revision {revision} as the restore point"
             ));
         }
-        if asks {
-            ask(&format!(
-                "{} keys ({}) from revision {revision} of cluster {cluster} will be written to {into}, replacing \
-                 {replaced} existing keys.",
-                survey.keys,
-                size(survey.bytes),
-            ))
-            .await?;
+        if let Some(route) = route {
+            ask(&format!("{} keys ({}) {route}, replacing {replaced} existing keys.", survey.keys, size(survey.bytes)))
+                .await?;
         }
         job.write_all().await?;
-        let result = vec![
+        Ok(vec![
             ("keys", json!(survey.keys)),
             ("replaced", json!(replaced)),
             ("already_restored", json!(already_restored)),
             ("transactions", json!(job.ranges.len())),
-            ("from_revision", json!(revision.get())),
-            ("from_index", json!(reached.position.index.get())),
-            ("revision", json!(job.writer.revision)),
-        ];
-        fields::print(global, [result, warnings].concat())
+        ])
     }
 }
 
-/// Rebuilds the archived state in `folder`. If `plan` ends before the target revision, retries with `longer`, which
-/// replays more of the log.
-async fn build_state(
-    repository: &Repository,
-    (plan, longer): (&Plan, Option<Plan>),
-    identities: &Identities,
-    folder: &Path,
-) -> Result<(StateMachine, ReplaySummary, HashMismatches), Failure> {
-    let build = async |plan: &Plan| {
-        let staged = fetch(repository, plan, identities, &folder.join("stage")).await?;
-        let (point, state_dir) = (plan.target, folder.join(format!("state-{}", plan.segments.len())));
-        blocking(move || Ok(node::unchecked_state_at(&staged, point, &state_dir))).await
-    };
-    let mut built = Box::pin(build(plan)).await?;
-    if let Some(longer) = longer.filter(|_| needs_later_log(&built)) {
-        built = Box::pin(build(&longer)).await?;
+/// The archive that a prefix is restored from.
+pub(super) struct ArchiveSource<'a> {
+    pub(super) repository: &'a Repository,
+    pub(super) catalogue: &'a Catalogue,
+    pub(super) identities: &'a Identities,
+}
+
+impl ArchiveSource<'_> {
+    /// Rebuilds an archived state in subdirectories of `folder` that begin with `name`, and also returns the fields that
+    /// report hash mismatches. If `plan` ends before the target revision, retries with more of the log.
+    async fn build_state(
+        &self,
+        plan: &Plan,
+        folder: &Path,
+        name: &str,
+    ) -> Result<(StateMachine, ReplaySummary, Vec<Field>), Failure> {
+        let build = async |plan: &Plan| {
+            let staged = fetch(self.repository, plan, self.identities, &folder.join(format!("{name}-stage"))).await?;
+            let point = plan.target;
+            let state_dir = folder.join(format!("{name}-state-{}", plan.segments.len()));
+            blocking(move || Ok(node::unchecked_state_at(&staged, point, &state_dir))).await
+        };
+        let mut built = Box::pin(build(plan)).await?;
+        if let Some(longer) = plan.with_later_log(self.catalogue).filter(|_| needs_later_log(&built)) {
+            built = Box::pin(build(&longer)).await?;
+        }
+        let (machine, reached, mismatches) = built.map_err(restore_failure)?;
+        Ok((machine, reached, report_mismatches(&mismatches, plan)))
     }
-    built.map_err(restore_failure)
 }
 
 /// The restore of a prefix, from the rebuilt state to the running cluster.
-struct PrefixRestore {
+struct PrefixRestore<'a> {
     view: StateView,
     /// The key range of each transaction.
     ranges: Vec<KeyRange>,
-    writer: Writer,
+    writer: &'a mut Writer,
     /// How many keys the running cluster had under the prefix.
     existing: u64,
     replace: bool,
 }
 
-impl PrefixRestore {
+impl PrefixRestore<'_> {
     /// Whether there are more existing keys than one transaction can delete.
     fn has_excess(&self) -> bool {
         self.replace && self.existing > TXN_KEYS_MAX as u64
@@ -214,12 +296,4 @@ impl PrefixRestore {
         }
         self.writer.write(&batch, self.replace.then_some(range)).await
     }
-}
-
-/// Runs work that reads the rebuilt state on a blocking thread.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
-) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())).map_err(restore_failure)
 }

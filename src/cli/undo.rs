@@ -14,6 +14,7 @@ use super::fields::{self, Field};
 use super::output::{Format, json_text, readable};
 use super::prompt::ask;
 use super::run_server::signal;
+use super::undo_scope::{KeySample, UndoScope, warn_of_leased};
 use crate::client::{self, Client, UndoQuery};
 use crate::config::Span;
 use crate::types::WallTime;
@@ -23,22 +24,25 @@ use crate::wire::{Code, UndoItem, UndoReply};
 const ACTIONS: [&str; 8] =
     ["create", "change", "delete", "conflict", "already_restored", "lock_claim", "lease_ended", "mirrored"];
 
-/// How many keys of each action a message names.
-const NAMED_KEYS: usize = 10;
+/// The actions that only a selective undo has.
+const SELECTIVE_ACTIONS: [&str; 4] = ["changed_later", "recreated", "live_lease", "detached"];
 
 /// How often a batch with an unknown outcome is repeated.
 const RETRIES: usize = 3;
 
 /// Put a prefix or a key back to an earlier moment, from the history
 ///
+/// --change reverts one change, and --only-deleted brings back deleted keys. Without them, all changes after the moment
+/// are undone.
+///
 /// It shows what would be created, changed and deleted, and asks for confirmation. Keys that change after this preview
 /// are not written; the exit code is then 1. Lock claims and mirrored keys are never written. For a moment that is
 /// compacted, use 'quorate restore --prefix'.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  quorate undo --prefix config/ --before 4711\n  quorate undo config/app --to-time 10m --dry-run"
-)]
-#[command(group = clap::ArgGroup::new("keys").required(true), group = clap::ArgGroup::new("moment").required(true))]
+#[command(after_help = "Examples:\n  quorate undo --prefix config/ --change 4711\n  \
+    quorate undo --prefix config/ --change 4711..4730 --only-deleted\n  \
+    quorate undo --prefix config/ --before 4711\n  quorate undo config/app --to-time 10m --dry-run")]
+#[command(group = clap::ArgGroup::new("keys").required(true), group = clap::ArgGroup::new("moment").arg("change").required(true))]
 pub(super) struct Undo {
     /// The key to put back
     #[arg(group = "keys")]
@@ -55,6 +59,11 @@ pub(super) struct Undo {
     /// Go back to a time in UTC, or by a duration such as 10m
     #[arg(long, value_name = "TIME", group = "moment", value_parser = parse_moment)]
     to_time: Option<WallTime>,
+    #[command(flatten)]
+    scope: UndoScope,
+    /// As --skip-leased, but put back keys that were deleted or detached from a lease that is still live
+    #[arg(long, conflicts_with = "skip_leased")]
+    reattach: bool,
     /// Write no key that changed after this revision; confirms a dry run, or resumes an undo [default: the newest]
     #[arg(long, value_name = "REVISION", conflicts_with = "to_time")]
     preview_revision: Option<u64>,
@@ -72,9 +81,11 @@ pub(super) struct Undo {
 /// The sum of the pages so far.
 #[derive(Default)]
 struct Totals {
-    counts: BTreeMap<String, u64>,
-    named: BTreeMap<String, Vec<String>>,
-    is_atomic: bool,
+    actions: BTreeMap<String, KeySample>,
+    /// The written keys that are on live leases.
+    leased: KeySample,
+    has_conflicts: bool,
+    is_single_transaction: bool,
     is_approximate: bool,
     revision: u64,
 }
@@ -83,19 +94,25 @@ impl Totals {
     /// Adds a page, and returns its cursor.
     fn add(&mut self, page: UndoReply) -> Option<String> {
         for (action, count) in page.counts {
-            *self.counts.entry(action).or_default() += count;
+            self.actions.entry(action).or_default().count += count;
         }
         for UndoItem { action, key } in page.items {
-            let named = self.named.entry(action).or_default();
-            named.extend((named.len() < NAMED_KEYS).then(|| readable(&key)));
+            self.actions.entry(action).or_default().name(&key);
         }
-        (self.is_atomic, self.revision) = (page.atomic, page.revision);
+        self.leased.count += page.leased_count;
+        for item in &page.leased_items {
+            self.leased.name(&item.key);
+        }
+        self.has_conflicts |= page.conflict_count > 0;
+        // An older node reports only `atomic`.
+        self.is_single_transaction = page.single_transaction || page.atomic;
+        self.revision = page.revision;
         self.is_approximate |= page.approximate;
         page.next_cursor
     }
 
     fn count(&self, action: &str) -> u64 {
-        self.counts.get(action).copied().unwrap_or(0)
+        self.actions.get(action).map_or(0, |keys| keys.count)
     }
 
     fn writes(&self) -> u64 {
@@ -109,11 +126,13 @@ impl Totals {
 
     /// The first keys of an action; `None` if it has none.
     fn names(&self, action: &str) -> Option<String> {
-        let named = self.named.get(action)?;
-        Some(match self.count(action).saturating_sub(named.len() as u64) {
-            0 => named.join(", "),
-            more => format!("{} and {more} more", named.join(", ")),
-        })
+        self.actions.get(action)?.names()
+    }
+
+    /// The first keys that prevent an all-or-nothing undo.
+    fn conflicts(&self) -> Option<String> {
+        let keys = ["conflict", "changed_later", "already_restored"].into_iter().find_map(|action| self.names(action));
+        keys.filter(|_| self.has_conflicts)
     }
 
     fn note_skipped(&self) {
@@ -121,6 +140,10 @@ impl Totals {
             ("lock_claim", "lock and election claims are skipped"),
             ("mirrored", "mirrored keys are skipped; undo them in the source cluster"),
             ("lease_ended", "keys whose lease has ended are skipped; give --lease-ttl to restore them"),
+            ("changed_later", "keys that were changed again can't be reverted"),
+            ("recreated", "keys that were created again are skipped"),
+            ("live_lease", "keys on live leases are skipped"),
+            ("detached", "former keys of live leases are skipped; give --reattach to restore them"),
         ] {
             self.names(action).iter().for_each(|keys| note(&format!("{reason}: {keys}")));
         }
@@ -128,6 +151,9 @@ impl Totals {
 
     fn fields(&self, query: &UndoQuery) -> Vec<Field> {
         let mut all = Vec::from(ACTIONS.map(|action| (action, json!(self.count(action)))));
+        if query.through_revision.is_some() || query.only_deleted || query.live_leases.is_some() {
+            all.extend(SELECTIVE_ACTIONS.map(|action| (action, json!(self.count(action)))));
+        }
         all.extend([
             ("to_revision", json!(query.to_revision)),
             ("preview_revision", json!(query.preview_revision)),
@@ -139,8 +165,35 @@ impl Totals {
 
 /// The options that select the same preview again.
 fn pinned_options(query: &UndoQuery) -> String {
-    let [target, preview] = [query.to_revision, query.preview_revision].map(Option::unwrap_or_default);
-    format!("--to-revision {target} --preview-revision {preview}")
+    let preview = query.preview_revision.unwrap_or_default();
+    let leases = match query.live_leases {
+        Some("reattach") => " --reattach",
+        Some(_) => " --skip-leased",
+        None => "",
+    };
+    format!("{} --preview-revision {preview}{leases}", scope_options(query))
+}
+
+/// The options that select the same changes, for `undo` and for `restore`.
+fn scope_options(query: &UndoQuery) -> String {
+    let moment = match (query.to_revision, query.through_revision) {
+        (Some(target), Some(last)) if target + 1 == last => format!("--change {last}"),
+        (Some(target), Some(last)) => format!("--change {}..{last}", target + 1),
+        (Some(target), None) => format!("--to-revision {target}"),
+        (None, _) => format!("--to-time {}", fields::time(WallTime::new(query.to_unix_ms.unwrap_or(0)))),
+    };
+    if query.only_deleted { moment + " --only-deleted" } else { moment }
+}
+
+/// Explains the rejection of an option by an older node.
+fn explain(error: client::Error) -> Failure {
+    if error.code() == Some(Code::BadRequest) && error.to_string().contains("is unknown; allowed are") {
+        return Failure::refused(
+            "this node's version can only rewind all keys, so nothing was changed; for --change, --only-deleted, \
+             --skip-leased, --reattach and --all-or-nothing, upgrade it or give the --endpoint of an upgraded member",
+        );
+    }
+    error.into()
 }
 
 fn too_old(query: &UndoQuery) -> Failure {
@@ -148,10 +201,18 @@ fn too_old(query: &UndoQuery) -> Failure {
         Some(revision) => format!("revision {revision}"),
         None => format!("time {}", fields::time(WallTime::new(query.to_unix_ms.unwrap_or(0)))),
     };
+    let command = format!("quorate restore --from ARCHIVE {} --prefix PREFIX --into URL", scope_options(query));
+    let advice = if query.only_deleted || query.through_revision.is_some() {
+        format!("'{command}'")
+    } else {
+        let leases = if query.live_leases.is_some() { " --skip-leased" } else { "" };
+        format!(
+            "'{command} --replace{leases}'. That replaces every key that begins with PREFIX, and overwrites later changes"
+        )
+    };
     Failure::refused(format!(
         "the history does not reach back to {moment}; 'quorate changes' lists the revisions that it has. For an older \
-         moment, use 'quorate restore --from ARCHIVE --to-{moment} --prefix PREFIX --into URL --replace'. That \
-         replaces every key that begins with PREFIX, and overwrites later changes"
+         moment, use {advice}"
     ))
 }
 
@@ -162,7 +223,13 @@ fn note_no_difference(query: &UndoQuery) {
         _ if name.ends_with('*') => "; a prefix is not a pattern, so leave out the '*'",
         _ => "",
     };
-    note(&format!("nothing to put back: the {kind} '{name}' is the same as at revision {revision}{advice}"));
+    let reason = match (query.through_revision, query.only_deleted) {
+        (Some(_), true) => "has no delete in this change".to_owned(),
+        (Some(_), false) => "is the same before and after this change".to_owned(),
+        (None, true) => format!("lacks nothing that it had at revision {revision}"),
+        (None, false) => format!("is the same as at revision {revision}"),
+    };
+    note(&format!("nothing to put back: the {kind} '{name}' {reason}{advice}"));
 }
 
 /// Reads the whole preview, and pins `query` to its revisions.
@@ -176,7 +243,7 @@ async fn preview(
     loop {
         let page = match client.preview_undo(query, is_summary, cursor.as_deref()).await {
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(too_old(query)),
-            page => page?,
+            page => page.map_err(explain)?,
         };
         if page.approximate {
             note(&format!(
@@ -191,7 +258,8 @@ async fn preview(
         cursor = totals.add(page);
         if cursor.is_none() {
             totals.note_skipped();
-            if totals.counts.is_empty() {
+            warn_of_leased(&totals.leased);
+            if totals.actions.is_empty() {
                 note_no_difference(query);
             }
             return Ok(totals);
@@ -244,7 +312,8 @@ async fn write_all(client: &Client, query: &UndoQuery, planned: u64) -> Result<T
             Ok(None) => return Ok(totals),
             Ok(next) => cursor = next,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => break too_old(query),
-            Err(error) => break Failure::from(error).with(&resume),
+            Err(error) if query.all_or_nothing && error.code() == Some(Code::Conflict) => return Err(error.into()),
+            Err(error) => break explain(error).with(&resume),
         }
     };
     // The node's message is about one batch, and earlier batches stay written.
@@ -258,25 +327,39 @@ async fn write_all(client: &Client, query: &UndoQuery, planned: u64) -> Result<T
 }
 
 impl Undo {
+    fn query(&self) -> UndoQuery {
+        let before = self.scope.change.map(|change| change.first).or(self.before);
+        let name = if self.key.is_some() { "key" } else { "prefix" };
+        UndoQuery {
+            keys: (
+                name,
+                self.key.as_ref().or(self.prefix.as_ref()).cloned().unwrap_or_default().into_encoded_bytes().into(),
+            ),
+            to_revision: before.map(|revision| revision - 1).or(self.to_revision),
+            to_unix_ms: self.to_time.map(WallTime::get),
+            preview_revision: self.preview_revision,
+            lease_ttl: self.lease_ttl.map(|ttl| ttl.0),
+            through_revision: self.scope.change.map(|change| change.last),
+            only_deleted: self.scope.only_deleted,
+            live_leases: if self.reattach { Some("reattach") } else { self.scope.skip_leased.then_some("skip") },
+            all_or_nothing: self.scope.is_all_or_nothing(),
+        }
+    }
+
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         if !self.dry_run && !self.yes && !std::io::stdin().is_terminal() {
             return Err(Failure::usage(
                 "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
             ));
         }
-        let name = if self.key.is_some() { "key" } else { "prefix" };
-        let mut query = UndoQuery {
-            keys: (name, self.key.or(self.prefix).unwrap_or_default().into_encoded_bytes().into()),
-            to_revision: self.before.map(|revision| revision - 1).or(self.to_revision),
-            to_unix_ms: self.to_time.map(WallTime::get),
-            preview_revision: self.preview_revision,
-            lease_ttl: self.lease_ttl.map(|ttl| ttl.0),
-        };
+        let mut query = self.query();
         let client = global.client()?;
         if self.dry_run {
             return dry_run(global, &client, query).await;
         }
         let mut totals = preview(&client, &mut query, true, |_| Ok(())).await?;
+        self.scope.warn_of_range(totals.count("change") + totals.count("delete"));
+        self.scope.check(totals.conflicts(), totals.is_single_transaction || totals.writes() == 0)?;
         let already_noted = totals.skipped();
         // An earlier preview may have listed these keys as restorable.
         let expected_skips = if self.preview_revision.is_some() { 0 } else { already_noted };
@@ -288,7 +371,7 @@ impl Undo {
                     pinned_options(&query)
                 )));
             }
-            if !totals.is_atomic {
+            if !totals.is_single_transaction {
                 note(&format!(
                     "this undo may need several transactions, so clients can see a partly restored prefix. If it is \
                      interrupted, run it again with {}",
@@ -299,7 +382,11 @@ impl Undo {
                 let line =
                     |action: &&str| Some(format!("\n  {action} {}: {}", totals.count(action), totals.names(action)?));
                 let lines: String = ACTIONS[..3].iter().filter_map(line).collect();
-                ask(&format!("Going back to revision {} will:{lines}", query.to_revision.unwrap_or(0))).await?;
+                let subject = match self.scope.change {
+                    Some(_) => "Undoing this change".to_owned(),
+                    None => format!("Going back to revision {}", query.to_revision.unwrap_or(0)),
+                };
+                ask(&format!("{subject} will:{lines}")).await?;
             }
             totals = write_all(&client, &query, totals.writes()).await?;
         }
@@ -311,6 +398,9 @@ impl Undo {
             Some(keys) => Err(Failure::refused(format!(
                 "these keys changed after the preview, and were not put back: {keys}; a new preview includes them"
             ))),
+            None if totals.count("changed_later") > 0 => {
+                Err(Failure::refused("some keys were not put back, because they were changed again"))
+            }
             None if totals.skipped() > expected_skips => {
                 Err(Failure::refused("some keys were not put back, because their lease has ended or they are mirrored"))
             }

@@ -22,7 +22,8 @@ pub(crate) struct ChangesQuery {
     pub(crate) to_revision: Option<u64>,
 }
 
-/// The parameters of `/v1/undo`.
+/// The parameters of `/v1/undo`. Every request repeats them, and leaves out the defaults. A node rejects parameters
+/// that it does not know, so an older one never takes another mode for a rewind.
 #[derive(Debug, Clone)]
 pub(crate) struct UndoQuery {
     /// `prefix` or `key`, with its value.
@@ -31,6 +32,12 @@ pub(crate) struct UndoQuery {
     pub(crate) to_unix_ms: Option<u64>,
     pub(crate) preview_revision: Option<u64>,
     pub(crate) lease_ttl: Option<Duration>,
+    /// The last revision of the one change to undo.
+    pub(crate) through_revision: Option<u64>,
+    pub(crate) only_deleted: bool,
+    /// `skip` or `reattach`; `None` for the mode's default.
+    pub(crate) live_leases: Option<&'static str>,
+    pub(crate) all_or_nothing: bool,
 }
 
 fn parameters(keys: (&str, &[u8]), numbers: &[(&str, Option<u64>)], cursor: Option<&str>) -> Vec<String> {
@@ -44,9 +51,14 @@ impl UndoQuery {
             ("to_revision", self.to_revision),
             ("to_unix_ms", self.to_unix_ms),
             ("preview_revision", self.preview_revision),
+            ("through_revision", self.through_revision),
         ];
         let mut all = parameters((self.keys.0, &self.keys.1), &numbers, cursor);
         all.extend(self.lease_ttl.map(|ttl| format!("lease_ttl={}ms", ttl.as_millis())));
+        let mode = if self.only_deleted { Some("undelete") } else { self.through_revision.map(|_| "revert") };
+        all.extend(mode.map(|mode| parameter("mode", mode)));
+        all.extend(self.live_leases.map(|policy| parameter("live_leases", policy)));
+        all.extend(self.all_or_nothing.then(|| parameter("all_or_nothing", "true")));
         all
     }
 }

@@ -125,7 +125,9 @@ pub use timeline::Timeline;
 pub(crate) use txn::LARGE_REPLY_BYTES_MAX;
 pub use txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
 pub use txn_limits::TxnSize;
-pub(crate) use undo::{Undo, UndoAction, UndoPage, UndoPageKind};
+pub(crate) use undo::{
+    ALL_OR_NOTHING_KEYS_MAX, LiveLeases, Undo, UndoAction, UndoMode, UndoOptions, UndoPage, UndoPageKind,
+};
 pub(crate) use usage::{UsageRead, UsageSum, UsageSums};
 pub(crate) use users::SESSION_PREFIX;
 pub use users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};

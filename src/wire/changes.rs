@@ -97,8 +97,24 @@ pub(crate) struct UndoReply {
     pub(crate) preview_revision: u64,
     /// The revision of the store after this request.
     pub(crate) revision: u64,
-    /// Whether the whole undo is one transaction.
+    /// Whether one transaction puts back every key, except lock claims. It is false if any other key is skipped. A
+    /// write can skip more keys than its preview; `all_or_nothing` rejects it if they have changed.
     pub(crate) atomic: bool,
+    /// Whether the keys that are not skipped fit in one transaction.
+    #[serde(default)]
+    pub(crate) single_transaction: bool,
+    /// How many keys of this page have later changes that prevent an all-or-nothing undo.
+    #[serde(default)]
+    pub(crate) conflict_count: u64,
+    /// How many keys of this page are changed or deleted although they are on a live lease.
+    #[serde(default)]
+    pub(crate) leased_count: u64,
+    /// The first 20 of those keys.
+    #[serde(default)]
+    pub(crate) leased_items: Vec<UndoItem>,
+    /// Present if `leased_count` is not 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
     /// How many keys of this page have each action. Actions without keys are absent.
     pub(crate) counts: std::collections::BTreeMap<String, u64>,
     /// The keys of this page in order. A summary and a write list only the first 20 of each action.
@@ -111,7 +127,8 @@ pub(crate) struct UndoReply {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct UndoItem {
     /// `create`, `change` or `delete`. Or the reason why the key is not written: `already_restored`, `conflict` (it
-    /// changed after the preview), `lock_claim`, `lease_ended` or `mirrored`.
+    /// changed after the preview), `lock_claim`, `lease_ended`, `mirrored`, `changed_later` (with `mode=revert`),
+    /// `recreated` (with `mode=undelete`), `live_lease` or `detached` (see `live_leases`).
     pub(crate) action: String,
     /// The key.
     #[serde(flatten, serialize_with = "KeyField::write", deserialize_with = "KeyField::read")]

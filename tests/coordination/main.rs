@@ -31,6 +31,7 @@ mod sync_alarms;
 mod syncs;
 mod syntax;
 mod undo;
+mod undo_modes;
 mod usage;
 mod users;
 mod watches;

@@ -12,38 +12,38 @@ use crate::support;
 use crate::syncs::{add, caught_up, newest_level, pairs, until};
 use crate::users::{ask, node_with_auth, user};
 
-async fn start() -> (support::TestNode, Http) {
+pub(crate) async fn start() -> (support::TestNode, Http) {
     let node = support::single_node().await;
     newest_level(&node).await;
     let http = Http::new(&node.url);
     (node, http)
 }
 
-async fn send(http: &Http, method: &str, path: &str, body: &str) -> Value {
+pub(crate) async fn send(http: &Http, method: &str, path: &str, body: &str) -> Value {
     let response = http.send(method, path, &[], body.to_owned()).await;
     let (status, reply) = (response.status(), response.json::<Value>().await.unwrap());
     assert!(status.is_success(), "{method} {path}: {reply}");
     reply
 }
 
-async fn delete(http: &Http, prefix: &str) -> u64 {
+pub(crate) async fn delete(http: &Http, prefix: &str) -> u64 {
     send(http, "DELETE", &format!("/v1/kv?prefix={prefix}"), "").await["revision"].as_u64().unwrap()
 }
 
-async fn fill(http: &Http, prefix: &str, keys: usize, lease: u64) {
+pub(crate) async fn fill(http: &Http, prefix: &str, keys: usize, lease: u64) {
     let put = |number| json!({ "put": { "key": format!("{prefix}{number:04}"), "value": "v", "lease": lease } });
     for some in (0..keys).map(put).collect::<Vec<_>>().chunks(1_000) {
         http.txn(json!({ "success": some })).await;
     }
 }
 
-fn cli_json(http: &Http, line: &str) -> Value {
+pub(crate) fn cli_json(http: &Http, line: &str) -> Value {
     let output = cli_output(http, &format!("{line} --output json"));
     // Notes follow the JSON.
     serde_json::Deserializer::from_str(&output).into_iter().next().unwrap().unwrap()
 }
 
-fn cli_failure(http: &Http, line: &str, code: i32, texts: &[&str]) {
+pub(crate) fn cli_failure(http: &Http, line: &str, code: i32, texts: &[&str]) {
     let (exit, output) = run_cli(http, Path::new("."), line);
     assert!(exit == Some(code) && texts.iter().all(|text| output.contains(text)), "{line}: {exit:?} {output}");
 }

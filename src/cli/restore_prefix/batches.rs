@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::cli::Failure;
+use crate::cli::archive::restore_failure;
+use crate::node::RestoreError;
 use crate::state::{BatchSize, LeaseRule, RangeRead, Record, StateView};
 use crate::storage::{self, Order};
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT};
@@ -30,7 +33,8 @@ impl Batch {
         Ok(batch)
     }
 
-    fn extend(&mut self, view: &StateView, records: Vec<Record>) -> Result<(), storage::Error> {
+    /// Adds records, which must follow the earlier ones in key order.
+    pub(super) fn extend(&mut self, view: &StateView, records: Vec<Record>) -> Result<(), storage::Error> {
         for record in records {
             let id = record.meta.lease;
             match LeaseRule::of(view, record.key.as_bytes(), id)? {
@@ -48,7 +52,8 @@ impl Batch {
     }
 }
 
-fn for_each_page(
+/// Visits the records of a range in order. Blocks on the disk.
+pub(super) fn for_each_page(
     view: &StateView,
     range: &KeyRange,
     mut visit: impl FnMut(Vec<Record>) -> Result<(), storage::Error>,
@@ -63,6 +68,14 @@ fn for_each_page(
         visit(page.records)?;
     }
     Ok(())
+}
+
+/// Runs work that reads the rebuilt state on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
+) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())).map_err(restore_failure)
 }
 
 /// The smallest byte string that sorts after a key.

@@ -9,11 +9,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::batches::{Batch, successor};
 use crate::cli::Failure;
+use crate::cli::undo_scope::KeySample;
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::state::{Record, is_restored};
 use crate::types::limits::{PAGE_RECORDS_MAX, TXN_KEYS_MAX};
 use crate::types::{KeyRange, LeaseId};
-use crate::wire::{Code, Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
+use crate::wire::{
+    Code, Compare, CompareOperator, CompareTarget, Listing, Selector, TxnDelete, TxnOp, TxnPut, TxnRequest,
+};
 
 /// How many leases are granted concurrently.
 const CONCURRENT_GRANTS: usize = 32;
@@ -42,13 +45,39 @@ impl Writer {
         Ok(self.client.list_page(range, None, options).await?.value.count)
     }
 
+    /// One page of the running cluster's keys.
+    pub(super) async fn page(
+        &mut self,
+        range: &KeyRange,
+        cursor: Option<&str>,
+        keys_only: bool,
+    ) -> Result<Listing, Failure> {
+        let options = ListOptions { keys_only, ..ListOptions::default() };
+        let page = self.client.list_page(range, cursor, options).await?.value;
+        self.revision = self.revision.max(page.revision);
+        Ok(page)
+    }
+
+    /// The keys of a range that are on a lease now.
+    pub(super) async fn leased_keys(&mut self, range: &KeyRange) -> Result<KeySample, Failure> {
+        let mut leased = KeySample::default();
+        let mut cursor = None::<String>;
+        loop {
+            let page = self.page(range, cursor.as_deref(), true).await?;
+            page.items.iter().filter(|live| live.lease != 0).for_each(|live| leased.add(&live.key));
+            cursor = page.next_cursor;
+            if cursor.is_none() {
+                return Ok(leased);
+            }
+        }
+    }
+
     /// Removes from a batch the keys that an earlier run has restored, and reuses their leases. Returns `false` if the
     /// range has a key that the batch lacks, or that differs from it.
     pub(super) async fn skip_restored(&mut self, range: &KeyRange, batch: &mut Batch) -> Result<bool, Failure> {
         let (mut restored, mut cursor) = (BTreeSet::<Bytes>::new(), None::<String>);
         loop {
-            let page = self.client.list_page(range, cursor.as_deref(), ListOptions::default()).await?.value;
-            self.revision = self.revision.max(page.revision);
+            let page = self.page(range, cursor.as_deref(), false).await?;
             for live in page.items {
                 let found = batch.records.binary_search_by(|record| record.key.as_bytes().cmp(&live.key));
                 let Some(archived) = found.ok().map(|at| &batch.records[at]) else { return Ok(false) };
@@ -92,9 +121,26 @@ impl Writer {
         if batch.records.is_empty() {
             return Ok(());
         }
+        let absent = |record: &Record| Compare {
+            key: record.key.as_bytes().clone(),
+            target: CompareTarget::Version(0),
+            op: CompareOperator::Equal,
+        };
+        let compare = if replaced.is_some() { Vec::new() } else { batch.records.iter().map(absent).collect() };
+        let delete = replaced.map(|range| {
+            // A delete must name both bounds. An empty one is the end of the key space.
+            let end = Some(range.end().cloned().unwrap_or_default());
+            TxnOp::Delete(TxnDelete { selector: Selector::Range { start: range.start().clone(), end } })
+        });
+        let base = TxnRequest { compare, success: Vec::from_iter(delete), failure: Vec::new() };
+        self.commit(batch, &base).await
+    }
+
+    /// Commits the comparisons and deletes of `base` and the puts of a batch in one transaction.
+    pub(super) async fn commit(&mut self, batch: &Batch, base: &TxnRequest) -> Result<(), Failure> {
         for minimum_ttl in MINIMUM_TTLS {
             self.grant_leases(batch, minimum_ttl).await?;
-            match self.client.txn(&self.transaction(batch, replaced), WriteOptions::default()).await {
+            match self.client.txn(&self.transaction(batch, base.clone()), WriteOptions::default()).await {
                 Err(client::Error::Refused(problem)) if problem.code == Code::LeaseNotFound => {
                     self.leases.retain(|archived, _| !batch.ttls.contains_key(archived));
                 }
@@ -103,7 +149,7 @@ impl Writer {
                     self.revision = reply.value.revision;
                     return Ok(());
                 }
-                Ok(_) => return Err(Failure::refused("a key with this prefix was created during the restore")),
+                Ok(_) => return Err(Failure::refused("a key with this prefix was written during the restore")),
             }
         }
         Err(Failure::unavailable("the new leases expired before their keys were written"))
@@ -118,24 +164,13 @@ impl Writer {
         Ok(())
     }
 
-    fn transaction(&self, batch: &Batch, replaced: Option<&KeyRange>) -> TxnRequest {
-        let absent = |record: &Record| Compare {
-            key: record.key.as_bytes().clone(),
-            target: CompareTarget::Version(0),
-            op: CompareOperator::Equal,
-        };
-        let compare = if replaced.is_some() { Vec::new() } else { batch.records.iter().map(absent).collect() };
-        let delete = replaced.map(|range| {
-            // A delete must name both bounds. An empty one is the end of the key space.
-            let end = Some(range.end().cloned().unwrap_or_default());
-            TxnOp::Delete(TxnDelete { selector: Selector::Range { start: range.start().clone(), end } })
-        });
+    fn transaction(&self, batch: &Batch, mut request: TxnRequest) -> TxnRequest {
         let put = |record: &Record| {
             let lease = self.leases.get(&record.meta.lease).map_or(0, |lease| lease.get());
             TxnOp::Put(TxnPut { key: record.key.as_bytes().clone(), value: record.value.clone(), lease })
         };
-        let success = delete.into_iter().chain(batch.records.iter().map(put)).collect();
-        TxnRequest { compare, success, failure: Vec::new() }
+        request.success.extend(batch.records.iter().map(put));
+        request
     }
 }
 

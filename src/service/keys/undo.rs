@@ -7,7 +7,10 @@ use super::queries::read_error;
 use crate::clock;
 use crate::node::{ReadError, WriteError};
 use crate::service::{Freshness, Request, ServiceError, Write};
-use crate::state::{Denial, Permission, Rejection, StateView, Undo, UndoAction, UndoPage, UndoPageKind};
+use crate::state::{
+    ALL_OR_NOTHING_KEYS_MAX, BatchSize, Denial, Permission, Rejection, StateView, Undo, UndoAction, UndoOptions,
+    UndoPage, UndoPageKind,
+};
 use crate::types::{KeyRange, Revision, WallTime};
 
 /// How often a batch is planned. Each further attempt leaves out the keys that other clients have changed meanwhile.
@@ -29,7 +32,7 @@ pub(crate) struct UndoRequest {
     pub(crate) target: UndoTarget,
     /// `None` for the newest revision.
     pub(crate) preview: Option<Revision>,
-    pub(crate) lease_ttl_ms: Option<u64>,
+    pub(crate) options: UndoOptions,
     pub(crate) kind: UndoPageKind,
 }
 
@@ -46,6 +49,26 @@ pub(crate) struct UndoResult {
 
 fn malformed(message: String) -> ServiceError {
     WriteError::Rejected(Rejection::Malformed(message)).into()
+}
+
+/// Rejects a batch that would write only a part of the undo. The caller is authorized to read the key that it names.
+fn check_all_or_nothing(page: &UndoPage) -> Result<(), Denial> {
+    if let Some(first) = page.conflicts().next() {
+        return Err(Denial::Conflict(format!(
+            "this all-or-nothing undo conflicts with later changes to {} of its keys, first \"{}\", so nothing was \
+             changed; preview it again, or allow a partial undo",
+            page.conflicts().count(),
+            first.escape_ascii()
+        )));
+    }
+    if !page.is_single_transaction {
+        return Err(Denial::Conflict(format!(
+            "this all-or-nothing undo is too large for one transaction (at most 8 MiB and {ALL_OR_NOTHING_KEYS_MAX} \
+             keys, or {} below format level 10), so nothing was changed; choose a longer prefix, or allow a partial undo",
+            BatchSize::OPERATIONS_MAX
+        )));
+    }
+    Ok(())
 }
 
 /// The revision of a target, and whether it is approximate.
@@ -73,6 +96,9 @@ impl KeyService {
         }
         for _ in 0..ATTEMPTS_MAX {
             let mut result = self.plan_undo(&request).await?;
+            if request.operation.kind == UndoPageKind::Batch && request.operation.options.is_all_or_nothing {
+                check_all_or_nothing(&result.page)?;
+            }
             let txn = std::mem::take(&mut result.page.txn);
             if txn.success.is_empty() {
                 return self.await_repeated_offsite(result, &request).await;
@@ -112,7 +138,7 @@ impl KeyService {
 
     async fn plan_undo(&self, request: &Request<UndoRequest>) -> Result<UndoResult, ServiceError> {
         let (caller, deadline) = (&request.caller, request.deadline);
-        let UndoRequest { range, from, target, preview, lease_ttl_ms, kind } = request.operation.clone();
+        let UndoRequest { range, from, target, preview, options, kind } = request.operation.clone();
         let read = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
         let view = self.context.read(read, Some((&[Permission::Read][..], (&range).into()))).await?.view;
         if kind == UndoPageKind::Batch {
@@ -124,7 +150,7 @@ impl KeyService {
         let (preview, is_first_page) = (preview.unwrap_or(revision), from.is_none());
         let start = from.unwrap_or_default().max(range.start().clone());
         let range = KeyRange::new(start, range.end().cloned()).map_err(|error| malformed(error.to_string()))?;
-        let undo = Undo { range, is_first_page, target, preview, lease_ttl_ms, principal: caller.principal.clone() };
+        let undo = Undo { range, is_first_page, target, preview, options, principal: caller.principal.clone() };
         let page = self.context.scan(Some(deadline), move || view.plan_undo(&undo, kind).map_err(read_error)).await?;
         Ok(UndoResult { page, target, is_approximate, preview, revision })
     }

@@ -216,16 +216,34 @@ fn check_past_changes(view: &StateView, model: &Model, prefix: &[u8], limit: usi
 
 fn undo_to(target: u64, view: &StateView, range: KeyRange) -> Undo {
     let (target, preview) = (Revision::new(target), view.revision());
-    Undo { range, is_first_page: true, target, preview, lease_ttl_ms: None, principal: Principal::Anonymous }
+    Undo {
+        range,
+        is_first_page: true,
+        target,
+        preview,
+        options: UndoOptions::default(),
+        principal: Principal::Anonymous,
+    }
+}
+
+/// All pages of a preview.
+fn preview_undo(view: &StateView, mut undo: Undo, limit: usize) -> Vec<(Bytes, UndoAction)> {
+    let mut planned = Vec::new();
+    loop {
+        let page = view.plan_undo(&undo, UndoPageKind::Preview(limit)).unwrap();
+        planned.extend(page.keys);
+        let Some(next) = page.next else { return planned };
+        undo.range = KeyRange::new(next, undo.range.end().cloned()).unwrap();
+        undo.is_first_page = false;
+    }
 }
 
 fn check_undo(view: &StateView, model: &Model, prefix: &[u8], target: u64, limit: usize) {
-    let (mut rest, mut planned) = (KeyRange::prefix(prefix.to_vec()).ok(), Vec::new());
-    while let Some(range) = rest {
-        let page = view.plan_undo(&undo_to(target, view, range.clone()), UndoPageKind::Preview(limit)).unwrap();
-        planned.extend(page.keys);
-        rest = page.next.map(|next| KeyRange::new(next, range.end().cloned()).unwrap());
-    }
+    let plan = |mode| {
+        let mut undo = undo_to(target, view, KeyRange::prefix(prefix.to_vec()).unwrap());
+        undo.options.mode = mode;
+        preview_undo(view, undo, limit)
+    };
     let (old, new) = (model.at(target), model.at(model.revision));
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| key.starts_with(prefix)).cloned().collect();
     let action = |key: Bytes| match (old.get(&key), new.get(&key)) {
@@ -233,7 +251,32 @@ fn check_undo(view: &StateView, model: &Model, prefix: &[u8], target: u64, limit
         (_, None) => Some((key, UndoAction::Create)),
         (old, new) => (old != new).then_some((key, UndoAction::Change)),
     };
-    assert_eq!(planned, keys.into_iter().filter_map(action).collect::<Vec<_>>());
+    let all: Vec<_> = keys.into_iter().filter_map(action).collect();
+    assert_eq!(plan(UndoMode::Rewind), all);
+    let missing: Vec<_> = all.iter().filter(|(_, action)| *action == UndoAction::Create).cloned().collect();
+    assert_eq!(plan(UndoMode::Undelete { through: None }), missing);
+
+    let through = target.midpoint(model.revision + 1).min(model.revision);
+    let result = model.at(through);
+    let mut reverted = plan(UndoMode::Revert { through: Revision::new(through) });
+    reverted.retain(|(_, action)| action.is_write());
+    assert_eq!(reverted, all.into_iter().filter(|(key, _)| result.get(key) == new.get(key)).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_small_change_in_a_prefix_of_many_pages_is_undone_in_one_transaction() {
+    let mut harness = Harness::new();
+    for number in 0..200 {
+        harness.done(put(&format!("{number:03}"), ""));
+    }
+    harness.done(delete("000"));
+    harness.done(delete("199"));
+    let view = harness.machine.reader().view();
+    let mut undo = undo_to(200, &view, KeyRange::all());
+    assert!(view.plan_undo(&undo, UndoPageKind::Batch).unwrap().next.is_some());
+    undo.options.is_all_or_nothing = true;
+    let page = view.plan_undo(&undo, UndoPageKind::Batch).unwrap();
+    assert!(page.is_atomic() && page.txn.success.len() == 2, "{page:?}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 """Past changes and their undo: the "What changed?" tab, a folder's history, and the marks on the recovery timeline."""
 
+import datetime
+
 from ..browser import Console, Locator, Page, Route, expect
 from ..lab import Lab, quoted, wait_until
 from ..registry import scenario, seed, view
@@ -25,6 +27,107 @@ def open_undo(page: Page, name: str) -> Locator:
     return page.get_by_role("dialog")
 
 
+def transfer(lab: Lab, prefix: str, **balances: int) -> None:
+    puts = [{"put": {"key": prefix + name, "value": str(balance)}} for name, balance in balances.items()]
+    lab.call("POST", "/v1/txn", {"success": puts})
+
+
+def allow_partial(dialog: Locator) -> None:
+    dialog.get_by_label("All or nothing").click()
+    expect(dialog).to_contain_text("the others are written")
+
+
+@scenario(short=True)
+def undoing_a_burst_of_deletes_keeps_all_other_changes(console: Console) -> None:
+    lab = console.lab
+    fill(lab, "burst/config/", 15)
+    transfer(lab, "burst/", balance=100, job=1)
+    for number in range(15):
+        delete(lab, f"burst/config/{number:04}")
+        if number == 7:
+            delete(lab, "burst/job")
+            transfer(lab, "burst/", balance=70, **{"config/0014": 5})
+    fill(lab, "burst/newer/", 11)
+    dialog = open_undo(console.open("#/recovery/changes?prefix=burst/"), "Mass deletes")
+    expect(dialog.locator("h3")).to_contain_text(["Create 16 keys"])
+    dialog.get_by_text("burst/config/0014").click()
+    expect(dialog.locator("ins")).to_have_text("5")
+    dialog.get_by_label("Only keys under").fill("burst/config/")
+    expect(dialog.get_by_role("button", name="Put back 16 keys")).to_be_disabled()
+    dialog.get_by_role("button", name="Preview again").click()
+    dialog.get_by_role("button", name="Put back 15 keys").click()
+    expect(dialog).to_be_hidden()
+    values = [lab.get(f"burst/{name}") for name in ("config/0000", "config/0014", "balance", "newer/0010", "job")]
+    assert values == [b"wanted", b"5", b"70", b"wanted", None], values
+
+
+@scenario()
+def a_change_is_reverted_whole_or_not_at_all(console: Console) -> None:
+    lab = console.lab
+    transfer(lab, "ledger/", a=100, b=100, c=100)
+    transfer(lab, "ledger/", a=50, b=150)
+    dialog = open_undo(console.open("#/recovery/changes?prefix=ledger/"), "Revisions")
+    confirm = dialog.get_by_role("button", name="Put back")
+    expect(confirm).to_have_text("Put back 2 keys")
+    transfer(lab, "ledger/", b=140, c=110)
+    confirm.click()
+    expect(dialog).to_contain_text("Nothing was written")
+    assert lab.get("ledger/a") == b"50"
+    dialog.get_by_role("button", name="Preview again").click()
+    expect(dialog).to_contain_text("Later changes to 1 key conflict")
+    expect(confirm).to_have_count(0)
+    transfer(lab, "ledger/", b=150, c=90, d=10)
+    dialog.get_by_role("button", name="Preview again").click()
+    confirm.click()
+    expect(dialog).to_be_hidden()
+    assert [lab.get(f"ledger/{name}") for name in "abcd"] == [b"100", b"100", b"90", b"10"]
+
+
+@scenario()
+def a_rewind_leaves_keys_on_live_leases_alone(console: Console) -> None:
+    lab = console.lab
+    lease = lab.call("POST", "/v1/leases", {"ttl_seconds": 600})["id"]
+    fill(lab, "service/", 12)
+    lab.call("PUT", f"/v1/kv/service/member?lease={lease}", {})
+    delete(lab, "service/")
+    lab.call("PUT", f"/v1/kv/service/leader?lease={lease}", {})
+    dialog = open_undo(console.open("#/recovery/changes?prefix=service/"), "Mass deletes")
+    dialog.get_by_role("button", name="All since").click()
+    expect(dialog.locator("h3")).to_contain_text(["Create 12 keys", "1 key on a live lease", "1 key removed from a live"])
+    dialog.get_by_label("Attach keys").click()
+    dialog.get_by_role("button", name="Put back 13 keys").click()
+    expect(dialog).to_be_hidden()
+    assert [item["lease"] for item in lab.call("GET", "/v1/kv?prefix=service/")["items"]] == [0] * 12 + [lease] * 2
+    lab.call("DELETE", f"/v1/leases/{lease}")
+
+
+@scenario()
+def an_undo_too_large_for_one_transaction_needs_consent(console: Console) -> None:
+    lab = console.lab
+    for name in "abc":
+        lab.put(f"large-undo/{name}", b"x" * (3 << 20))
+    delete(lab, "large-undo/")
+    dialog = open_undo(console.open("#/recovery/changes?prefix=large-undo/"), "Revisions")
+    expect(dialog).to_contain_text("Too large for one transaction")
+    expect(dialog.get_by_role("button", name="Put back")).to_have_count(0)
+    allow_partial(dialog)
+    expect(dialog.get_by_role("button", name="Put back 3 keys")).to_be_enabled()
+
+
+@scenario()
+def recovery_times_are_in_utc_and_other_times_name_their_zone(console: Console) -> None:
+    lab = console.lab
+    fill(lab, "zoned/", 12)
+    delete(lab, "zoned/")
+    seconds = lab.call("GET", "/v1/changes?prefix=zoned/")["events"][0]["time_min_unix_ms"] // 1000
+    utc = datetime.datetime.fromtimestamp(seconds, datetime.UTC)
+    local = utc + datetime.timedelta(hours=5, minutes=30)
+    expect(rows(console.open("#/keys?prefix=zoned/"), "Past revisions").first).to_contain_text(f"{local:%F %T} +05:30")
+    expect(rows(console.open("#/recovery"), "Mass deletes").first).to_contain_text(f"{utc:%F %T} UTC")
+    page = console.open(f"#/recovery/changes?prefix=zoned/&to={utc + datetime.timedelta(minutes=2):%FT%T}")
+    expect(rows(page, "Mass deletes")).to_contain_text(f"{utc:%F %T} UTC")
+
+
 @scenario(short=True)
 def a_deleted_prefix_is_found_and_put_back_except_for_later_changes(console: Console) -> None:
     lab, prefix = console.lab, "secrets/undo/"
@@ -43,6 +146,9 @@ def a_deleted_prefix_is_found_and_put_back_except_for_later_changes(console: Con
     expect(rows(page, "Deleted keys")).to_have_count(31)
 
     dialog = open_undo(page, "Mass deletes")
+    expect(dialog.locator("h3")).to_contain_text(["Create 30 keys", "Skip 1 key created again"])
+    dialog.get_by_role("button", name="All since").click()
+    allow_partial(dialog)
     expect(dialog.locator("h3")).to_contain_text(["Delete 1 key", "Change 1 key", "Create 30 keys"])
     dialog.get_by_text(f"{prefix}0000").click()
     expect(dialog.locator("del, ins")).to_have_text(["broken", "wanted"])
@@ -63,6 +169,7 @@ def an_undo_continues_after_a_lost_response(console: Console) -> None:
     delete(lab, "lost/")
     page = console.open("#/keys?prefix=lost/")
     dialog = open_undo(page, "Past revisions")
+    allow_partial(dialog)
     expect(dialog).to_contain_text("several transactions")
 
     def lose(route: Route) -> None:
@@ -132,8 +239,10 @@ def the_timeline_marks_a_mass_delete_and_a_compacted_one_needs_the_archive(conso
         confirm.click()
         page.get_by_role("link", name="Get the restore command").click()
         expect(command_of(page, "2. Restore")).to_contain_text("--prefix marked/")
+        lab.put("marked/0000", "newer")
         run_shown(console, "2. Restore", "--yes")
         assert lab.get("marked/0039") == b"wanted"
+        assert lab.get("marked/0000") == b"newer"
 
 
 @seed
@@ -142,6 +251,9 @@ def accident(lab: Lab) -> None:
     delete(lab, "secrets/shop/")
     lab.put("secrets/shop/0000", "broken")
     lab.put("secrets/shop/new", "")
+    transfer(lab, "accounts/", a=100, b=100, c=100)
+    transfer(lab, "accounts/", a=50, b=150)
+    transfer(lab, "accounts/", b=140, c=110)
 
 
 @view(member_down=False)
@@ -154,6 +266,13 @@ def preview(console: Console) -> None:
     dialog = open_undo(console.open("#/recovery/changes?prefix=secrets/shop/"), "Mass deletes")
     dialog.get_by_text("secrets/shop/0000").click()
     expect(dialog.locator("ins")).to_be_visible()
+
+
+@view(member_down=False)
+def conflict(console: Console) -> None:
+    page = console.open("#/recovery/changes?prefix=accounts/")
+    rows(page, "Revisions").nth(1).get_by_role("button", name="Undo").click()
+    expect(page.get_by_role("dialog")).to_contain_text("conflict with this undo")
 
 
 @view(member_down=False)

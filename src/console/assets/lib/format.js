@@ -73,17 +73,33 @@ export function clockTime(unixMs) {
 }
 
 /**
+ * The offset of local time from UTC at a moment.
+ * @param {number} unixMs
+ */
+export function zoneAt(unixMs) {
+  const minutes = -new Date(unixMs).getTimezoneOffset();
+  const offset = Math.abs(minutes);
+  return offset ? `${minutes > 0 ? "+" : "-"}${two(Math.floor(offset / 60))}:${two(offset % 60)}` : "UTC";
+}
+
+/**
+ * The local time of day, with the offset from UTC.
+ * @param {number} unixMs
+ */
+export const zonedClockTime = (unixMs) => `${clockTime(unixMs)} ${zoneAt(unixMs)}`;
+
+/**
  * The local date and time, with the offset from UTC.
  * @param {Maybe} unixMs
  */
 export function dateTime(unixMs) {
   if (unixMs === null || unixMs === undefined) return MISSING;
   const date = new Date(unixMs);
-  const offset = Math.abs(date.getTimezoneOffset());
-  const sign = date.getTimezoneOffset() < 0 ? "+" : "-";
-  const zone = offset ? `${sign}${two(Math.floor(offset / 60))}:${two(offset % 60)}` : "UTC";
-  return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())} ${clockTime(unixMs)} ${zone}`;
+  return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())} ${zonedClockTime(unixMs)}`;
 }
+
+/** @param {number} unixMs */
+export const utcDateTime = (unixMs) => `${new Date(unixMs).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 
 /**
  * @param {number} amount

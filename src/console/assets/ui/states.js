@@ -2,7 +2,7 @@
 
 import { h, update } from "../lib/dom.js";
 import { ApiError, messageOf } from "../lib/errors.js";
-import { clockTime, sentence } from "../lib/format.js";
+import { sentence, zonedClockTime } from "../lib/format.js";
 import { poll } from "../lib/poll.js";
 import { badge, button, dot } from "./controls.js";
 import { icon, toneIcon } from "./icons.js";
@@ -83,7 +83,7 @@ export function freshness(poller, signal) {
   const draw = () => {
     const { at } = poller.state;
     if (at === null) return;
-    update(element, isStale(poller) ? badge(`Stale since ${clockTime(at)}`, "warn") : [dot("ok"), "Live"]);
+    update(element, isStale(poller) ? badge(`Stale since ${zonedClockTime(at)}`, "warn") : [dot("ok"), "Live"]);
   };
   const timer = setInterval(() => signal.aborted ? clearInterval(timer) : draw(), 1000);
   poller.subscribe(draw, signal);
@@ -105,7 +105,7 @@ export function live(load, view, options) {
     const { data, error, at } = poller.state;
     const isDenied = error instanceof ApiError && error.status === 403;
     if (at === null || isDenied) return update(element, errorState(error, poller.refresh));
-    const stale = Boolean(error) && notice("warn", `Stale since ${clockTime(at)}`, sentence(messageOf(error)));
+    const stale = Boolean(error) && notice("warn", `Stale since ${zonedClockTime(at)}`, sentence(messageOf(error)));
     update(element, stale, view(/** @type {T} */ (data)));
   });
   return { element, poller, refresh: poller.refresh };

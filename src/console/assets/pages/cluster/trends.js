@@ -2,7 +2,7 @@
 
 import { h, update } from "../../lib/dom.js";
 import { messageOf } from "../../lib/errors.js";
-import { clockTime, compact, duration, latency, list, sentence, size } from "../../lib/format.js";
+import { compact, duration, latency, list, sentence, size, zoneAt, zonedClockTime } from "../../lib/format.js";
 import { segmented } from "../../ui/controls.js";
 import { card } from "../../ui/layout.js";
 import { chart } from "./chart.js";
@@ -69,11 +69,12 @@ function rangeOf(series, seconds) {
  * @param {number} spanMs
  */
 function coverage({ data, error, at }, spanMs) {
-  if (error && at) return h("span.text-warn", `Stale since ${clockTime(at)}`);
+  if (error && at) return h("span.text-warn", `Stale since ${zonedClockTime(at)}`);
   const missing = (data?.members ?? []).filter((member) => !member.series).map((member) => member.name);
   return [
     spanMs > 3_500_000 ? "Last hour" : `Last ${duration(spanMs)}`,
     missing.length > 0 && h("span.text-warn", `, without ${list(missing)}`),
+    ` · local time (${zoneAt(Date.now())})`,
   ];
 }
 

@@ -3,7 +3,7 @@
 import { get } from "../../lib/api.js";
 import { fill, h } from "../../lib/dom.js";
 import { messageOf } from "../../lib/errors.js";
-import { clockTime, count, plural, sentence } from "../../lib/format.js";
+import { count, plural, sentence, zonedClockTime } from "../../lib/format.js";
 import { canReadPrefix } from "../../lib/session.js";
 import { badge, button } from "../../ui/controls.js";
 import { card } from "../../ui/layout.js";
@@ -24,7 +24,7 @@ const LISTED_MAX = 100;
 
 /** @param {Change | Gap} entry */
 function feedRow(entry) {
-  const at = h("span.muted.small.num", clockTime(entry.at));
+  const at = h("span.muted.small.num", zonedClockTime(entry.at));
   if ("gap" in entry) return h("li.gap", badge("Gap", "warn"), h("span.grow", entry.gap), at);
   const { key, revision, isDelete, isNew } = entry;
   return h(

@@ -168,7 +168,7 @@ export class History {
         { title: "To", cell: (row) => this.#radio("to", row.revision) },
         { title: "Revision", cell: link },
         { title: "Change", cell: change },
-        { title: "Written", cell: writtenAt },
+        { title: "Written", cell: (row) => writtenAt(row) },
         { title: "Size", align: "right", cell: (row) => row.exists && size(row.size) },
         { title: "", cell: action },
       ],

@@ -41,22 +41,23 @@ export function readOnlyBadge(reason) {
 /**
  * When a version was written, as exactly as the store knows it.
  * @param {import("./store.js").Version} version
+ * @param {(unixMs: number) => string} [format]
  */
-export function writtenAt({ notBefore, notAfter }) {
+export function writtenAt({ notBefore, notAfter }, format = dateTime) {
   const known = notBefore ?? notAfter;
   if (known === null) return "–";
-  if (notBefore === notAfter) return h("span", { title: dateTime(known) }, dateTime(known).slice(0, 19));
+  if (notBefore === notAfter) return h("span", { title: dateTime(known) }, format(known));
   const isNarrow = notBefore !== null && (notAfter ?? Date.now()) - notBefore < NARROW_MS;
   const word = isNarrow ? "about" : notBefore === null ? "before" : "after";
   const bounds = [
-    notBefore !== null && `Not before ${dateTime(notBefore)}.`,
-    notAfter !== null && `Not after ${dateTime(notAfter)}.`,
+    notBefore !== null && `Not before ${format(notBefore)}.`,
+    notAfter !== null && `Not after ${format(notAfter)}.`,
   ];
   return h(
     "span",
     { title: bounds.filter(Boolean).join(" ") },
     h("span.muted", `${word} `),
-    dateTime(known).slice(0, 16),
+    format(known).replace(/:\d\d /, " "),
   );
 }
 

@@ -1,7 +1,7 @@
 // Puts and deletes over time, as bars. Each bar links to its period.
 
 import { h } from "../../lib/dom.js";
-import { dateTime, duration, plural } from "../../lib/format.js";
+import { duration, plural, utcDateTime } from "../../lib/format.js";
 
 const BARS_MIN = 30;
 
@@ -16,7 +16,7 @@ export function changeChart({ periods, periodMs }, linkTo) {
     "div.row.change-totals",
     h("span", h("i.puts"), plural(total("puts"), "put")),
     h("span", h("i.deletes"), plural(total("deletes"), "delete")),
-    h("span.muted.small", `Each bar is ${duration(periodMs)}`),
+    h("span.muted.small", `Each bar is ${duration(periodMs)} · Times in UTC`),
   );
   const starts = [...periods.keys()].filter((start) => start !== null);
   if (!starts.length) return legend;
@@ -26,7 +26,7 @@ export function changeChart({ periods, periodMs }, linkTo) {
   const percent = (/** @type {number} */ fraction) => `${(100 * fraction).toFixed(3)}%`;
   const bars = [...periods].reverse().map(([start, { puts, deletes }]) => {
     if (start === null) return null;
-    const title = `${dateTime(start)}: ${plural(puts, "put")}, ${plural(deletes, "delete")}`;
+    const title = `${utcDateTime(start)}: ${plural(puts, "put")}, ${plural(deletes, "delete")}`;
     const style = { left: percent((start - begin) / (end - begin)), width: percent(periodMs / (end - begin)) };
     return h(
       "a",
@@ -35,6 +35,6 @@ export function changeChart({ periods, periodMs }, linkTo) {
       puts > 0 && h("i.puts", { style: { height: percent(puts / most) } }),
     );
   });
-  const axis = h("div.spread.muted.small.num", [begin, end].map((time) => h("span", dateTime(time).slice(0, 19))));
+  const axis = h("div.spread.muted.small.num", [begin, end].map((time) => h("span", utcDateTime(time).slice(0, 19))));
   return h("div.stack-s", legend, h("div.change-chart", bars), axis);
 }

@@ -2,7 +2,7 @@
 
 import { bytesOf } from "../../lib/bytes.js";
 import { h, update } from "../../lib/dom.js";
-import { count, dateTime } from "../../lib/format.js";
+import { count, dateTime, utcDateTime } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
 import { canReadPrefix, canWrite, canWritePrefix } from "../../lib/session.js";
 import { badge, button } from "../../ui/controls.js";
@@ -15,6 +15,11 @@ import { ChangeSearch } from "./change-search.js";
 import { openUndo } from "./undo.js";
 
 /** @typedef {import("./change-search.js").ChangeEvent} ChangeEvent */
+/**
+ * @typedef {object} ListOptions
+ * @property {Map<number, string | null>} [writers]
+ * @property {(unixMs: number) => string} [formatTime] UTC by default, like all times on the Recovery page.
+ */
 
 const FOLDER_EVENTS = 5;
 
@@ -29,24 +34,27 @@ export function changesLink(prefix, params = {}) {
 /** @param {ChangeEvent} event */
 export const prefixOf = (event) => pack(bytesOf(event, "prefix") ?? new Uint8Array());
 
-/** @param {ChangeEvent} event */
-function timeOf({ time_min_unix_ms: notBefore, time_max_unix_ms: notAfter }) {
+/**
+ * @param {ChangeEvent} event
+ * @param {(unixMs: number) => string} format
+ */
+function timeOf({ time_min_unix_ms: notBefore, time_max_unix_ms: notAfter }, format) {
   const isExact = notBefore !== null && notAfter !== null && notAfter - notBefore < 1000;
   const version = /** @type {import("../keys/store.js").Version} */ ({ notBefore, notAfter });
-  return isExact ? h("span", { title: dateTime(notBefore) }, dateTime(notBefore).slice(0, 19)) : writtenAt(version);
+  return isExact ? h("span", { title: dateTime(notBefore) }, format(notBefore)) : writtenAt(version, format);
 }
 
 /**
  * @param {ChangeEvent} event
  * @param {() => unknown} onUndone
- * @param {Map<number, string | null>} [writers]
+ * @param {ListOptions} options
  */
-function eventRow(event, onUndone, writers) {
+function eventRow(event, onUndone, { writers, formatTime = utcDateTime }) {
   const { first_revision: first, revision: last, puts, deletes, mass_delete } = event;
   const isKey = puts + deletes === 1;
   const name = isKey ? keyOf(event) : prefixOf(event);
   const mayUndo = isKey ? canWrite(unpack(name)) : canWritePrefix(unpack(name)) && canReadPrefix(unpack(name));
-  const onclick = () => openUndo({ name, isKey }, { kind: "revision", value: first - 1 }, onUndone);
+  const onclick = () => openUndo({ name, isKey, moment: { kind: "revision", value: first - 1 }, event }, onUndone);
   const link = isKey ? keyLink(name, { tab: "history", to: last }) : changesLink(name, { from: first, to: last });
   const users = [...new Set([writers?.get(first), writers?.get(last)])].filter(Boolean).join(", ");
   const revisions = first === last ? `revision ${last}` : `revisions ${first} to ${last}`;
@@ -61,7 +69,7 @@ function eventRow(event, onUndone, writers) {
         puts > 0 && badge(`${count(puts)} written`),
         h("a.mono.wrap", { href: link }, isKey ? showKey(name) : name ? `${showKey(name)}…` : "Several prefixes"),
       ),
-      h("div.muted.small.wrap", timeOf(event), ` · ${revisions}`, users && [" · by ", h("strong", users)]),
+      h("div.muted.small.wrap", timeOf(event, formatTime), ` · ${revisions}`, users && [" · by ", h("strong", users)]),
     ),
     mayUndo && button("Undo…", { small: true, onclick, key: `undo ${first} ${showKey(name)}` }),
   );
@@ -71,10 +79,10 @@ function eventRow(event, onUndone, writers) {
  * @param {string} label
  * @param {ChangeEvent[]} events
  * @param {() => unknown} onUndone
- * @param {Map<number, string | null>} [writers]
+ * @param {ListOptions} options
  */
-export function eventList(label, events, onUndone, writers) {
-  return h("ol.past-changes", { "aria-label": label }, events.map((event) => eventRow(event, onUndone, writers)));
+export function eventList(label, events, onUndone, options = {}) {
+  return h("ol.past-changes", { "aria-label": label }, events.map((event) => eventRow(event, onUndone, options)));
 }
 
 /**
@@ -97,7 +105,12 @@ export function folderHistory(prefix, changes, signal) {
         events = [...new Set(events.map((event) => event.mass_delete && whole(event) || event))];
       }
       const none = isComplete ? "The history has no changes here." : "None of the newest changes is in this folder.";
-      update(body, events.length ? eventList("Past revisions", events, reload) : h("p.state.muted", none));
+      update(
+        body,
+        events.length
+          ? eventList("Past revisions", events, reload, { formatTime: dateTime })
+          : h("p.state.muted", none),
+      );
     } catch (error) {
       update(body, errorState(error, () => void reload()));
     }

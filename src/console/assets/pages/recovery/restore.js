@@ -1,7 +1,7 @@
 // Picks a restore point of one archive, and shows the commands that restore it. The console does not run them.
 
 import { fill, h, update } from "../../lib/dom.js";
-import { count, dateTime, duration, list, plural } from "../../lib/format.js";
+import { count, dateTime, duration, list, plural, utcDateTime } from "../../lib/format.js";
 import { health } from "../../lib/health.js";
 import { session } from "../../lib/session.js";
 import { button, codeBlock, segmented } from "../../ui/controls.js";
@@ -71,7 +71,7 @@ function destinationForm(isEncrypted, onChange, presetPrefix) {
       ...isPrefix
         ? [
           `${option("prefix", prefix.control.value)} ${option("into", into.control.value)}` +
-          (replace.input.checked ? " --replace" : ""),
+          (replace.input.checked ? " --replace --skip-leased" : " --only-deleted"),
         ]
         : [
           `${pathOption("data-dir", directory.control.value)} ${option("name", name.control.value)}`,
@@ -80,7 +80,10 @@ function destinationForm(isEncrypted, onChange, presetPrefix) {
     ],
     advice: () =>
       isPrefix
-        ? "It writes into the running cluster." + (session.enabled ? " Set QUORATE_TOKEN first." : "") +
+        ? (replace.input.checked
+          ? "It replaces the prefix in the running cluster, except for keys on live leases."
+          : "It writes only the keys that the running cluster lacks.") +
+          (session.enabled ? " Set QUORATE_TOKEN first." : "") +
           (into.control.value.startsWith("https:") ? " With a private CA, set QUORATE_CACERT." : "")
         : "Stop or isolate the old cluster first. With encryption at rest, set QUORATE_CONFIG or " +
           "QUORATE_ENCRYPTION_KEY_FROM as for the node. Afterwards start this node, and join the others with empty " +
@@ -92,7 +95,7 @@ function destinationForm(isEncrypted, onChange, presetPrefix) {
 function meaning(point) {
   if (point.kind === "latest") return "The end of the archive, at the time when the command runs.";
   if (point.kind === "revision") return `The state just after revision ${count(point.value)}.`;
-  return `The state at ${dateTime(point.value)}, your local time.`;
+  return `The state at ${utcDateTime(point.value)}, which is ${dateTime(point.value)}, your local time.`;
 }
 
 /** @param {Archive} archive */

@@ -99,7 +99,8 @@ function changeMarks({ events, periods, periodMs }, view, onPick) {
     return h("span.timeline-changes", { style, title: `${plural(puts, "put")}, ${plural(deletes, "delete")}` });
   });
   const shown = events.map((event) => ({ event, at: event.time_min_unix_ms ?? event.time_max_unix_ms ?? 0 }))
-    .filter(({ at }) => at >= view.from && at <= view.to)
+    // The time of a delete is a range, which can begin before the view.
+    .filter(({ event, at }) => (event.time_max_unix_ms ?? at) >= view.from && at <= view.to)
     .sort((a, b) => a.event.deletes - b.event.deletes).slice(-MARKS_MAX);
   const buttons = shown.map(({ event, at }) => {
     const title = `${plural(event.deletes, "key")} deleted under ${showKey(prefixOf(event)) || "several prefixes"} at ${

@@ -18,10 +18,14 @@ const WRITES = ["create", "change", "delete"];
 
 /** @type {Record<string, [string, import("../../lib/types.js").Tone, string]>} */
 const ACTIONS = {
-  delete: ["Delete", "bad", "created since"],
-  change: ["Change", "info", "modified since"],
-  create: ["Create", "ok", "deleted since"],
+  delete: ["Delete", "bad", "that had been created"],
+  change: ["Change", "info", "that had been modified"],
+  create: ["Create", "ok", "that had been deleted"],
   conflict: ["Skip", "warn", "changed after the preview"],
+  changed_later: ["Conflict", "warn", "changed again later"],
+  recreated: ["Skip", "neutral", "created again later"],
+  live_lease: ["Skip", "neutral", "on a live lease"],
+  detached: ["Skip", "warn", "removed from a live lease, perhaps by its owner"],
   lease_ended: ["Skip", "warn", "whose lease has ended"],
   lock_claim: ["Skip", "neutral", "of locks or elections"],
   mirrored: ["Skip", "neutral", "mirrored from another cluster"],
@@ -34,9 +38,12 @@ export class Totals {
   counts = {};
   /** @type {Record<string, Item[]>} */
   samples = {};
+  /** How many keys prevent an all-or-nothing undo. */
+  conflicts = 0;
 
-  /** @param {{ counts: Record<string, number>, items: Item[] }} page */
-  add({ counts, items }) {
+  /** @param {{ counts: Record<string, number>, items: Item[], conflict_count: number }} page */
+  add({ counts, items, conflict_count }) {
+    this.conflicts += conflict_count;
     for (const [action, keys] of Object.entries(counts)) this.counts[action] = (this.counts[action] ?? 0) + keys;
     for (const item of items) {
       const sample = this.samples[item.action] ??= [];
@@ -64,6 +71,10 @@ function keyRow(item, query, signal, mark) {
     fill(diff, loading());
     try {
       const revisions = [query.preview_revision, query.to_revision].map(Number);
+      if (query.mode === "undelete" && query.through_revision) {
+        // The key gets the value that it had just before its delete.
+        revisions[1] = (await readVersion(key, Number(query.through_revision), signal)).revision - 1;
+      }
       const [seen, old] = await Promise.all(revisions.map((revision) => readVersion(key, revision, signal)));
       fill(diff, diffView(seen.value, old.value, `From revision ${revisions[0]} back to ${revisions[1]}`));
     } catch (error) {

@@ -8,15 +8,14 @@ import { href } from "../../lib/router.js";
 import { canWrite, canWritePrefix, isAdmin } from "../../lib/session.js";
 import { button, meter } from "../../ui/controls.js";
 import { openDialog } from "../../ui/dialog.js";
-import { field, input } from "../../ui/forms.js";
 import { errorNotice, loading, notice } from "../../ui/states.js";
 import { toast } from "../../ui/toast.js";
-import { showKey, unpack } from "../keys/bytestring.js";
+import { showKey } from "../keys/bytestring.js";
 import { textOf } from "./points.js";
+import { UndoChoice } from "./undo-choice.js";
 import { actionGroups, fullList, Totals } from "./undo-plan.js";
 
-/** @typedef {{ name: string, isKey: boolean }} Target A key or a prefix. */
-/** @typedef {{ kind: "time" | "revision", value: number }} Moment */
+/** @typedef {import("./undo-choice.js").Target} Target */
 
 const TIMEOUT_MS = 30_000;
 
@@ -37,14 +36,13 @@ class UndoDialog {
 
   /**
    * @param {Target} target
-   * @param {Moment} moment
    * @param {() => unknown} onUndone
    */
-  constructor(target, moment, onUndone) {
+  constructor(target, onUndone) {
     this.target = target;
-    this.moment = moment;
+    this.choice = new UndoChoice(target, () => this.preview());
     this.dialog = openDialog({
-      title: h("span.wrap", `Put back ${showKey(target.name) || "all keys"}`),
+      title: h("span.wrap", target.isKey ? `Put back ${showKey(target.name)}` : "Put back keys"),
       body: this.#body,
       actions: this.#actions,
       wide: true,
@@ -70,63 +68,88 @@ class UndoDialog {
   /** @param {unknown} error */
   #problem(error) {
     if (!(error instanceof ApiError && error.code === "revision_compacted")) return errorNotice(error);
-    const prefix = this.target.isKey ? "" : toText(unpack(this.target.name)) ?? "";
-    const link = href(["recovery"], { prefix, point: textOf(this.moment) });
+    const prefix = this.target.isKey ? "" : toText(this.choice.keys) ?? "";
+    const link = href(["recovery"], { prefix, point: textOf(this.target.moment) });
+    const change = this.choice.mode === "revert" ? `--change ${this.target.event?.revision} ` : "";
     return notice(
       "warn",
       "The history does not reach back to this moment",
-      h("p", "An administrator can restore it from an archive, with ", h("code", "quorate restore --prefix"), "."),
+      h(
+        "p",
+        "An administrator can restore it from an archive, with ",
+        h("code", `quorate restore ${change}--prefix`),
+        ".",
+      ),
       isAdmin() && h("a", { href: link }, "Get the restore command"),
     );
   }
 
-  /** @param {string} [leaseTtl] */
-  async preview(leaseTtl) {
-    const [{ name, isKey }, { kind, value }] = [this.target, this.moment];
-    const keys = { [isKey ? "key" : "prefix"]: unpack(name), lease_ttl: leaseTtl || null };
-    this.#query = { ...keys, [kind === "time" ? "to_unix_ms" : "to_revision"]: value };
+  async preview() {
+    const { kind, value } = this.target.moment;
     this.#planned = new Totals();
     this.#show(loading("Comparing…"), "Cancel");
     try {
+      const options = this.choice.query;
+      this.#query = { ...options, [kind === "time" ? "to_unix_ms" : "to_revision"]: value };
       /** @type {import("../../lib/api.js").Json[]} */
       let [first, page] = [];
       do {
         const query = { ...this.#query, summary: true, cursor: page?.next_cursor };
         page = await get("/v1/undo", { query, signal: this.#closed.signal, timeoutMs: TIMEOUT_MS });
         first ??= page;
-        this.#query = { ...keys, to_revision: page.to_revision, preview_revision: page.preview_revision };
+        this.#query = { ...options, to_revision: page.to_revision, preview_revision: page.preview_revision };
         this.#planned.add(page);
         fill(this.#body, loading(`Comparing… ${plural(this.#planned.writes, "key")} so far`));
       } while (page.next_cursor);
-      this.#showPlan(first, leaseTtl);
+      this.#showPlan(first);
     } catch (error) {
-      this.#show(this.#problem(error), "Close", button("Try again", { onclick: () => this.preview() }));
+      this.#show(
+        [this.#problem(error), this.choice.controls({}, () => {})],
+        "Close",
+        button("Try again", { onclick: () => this.preview() }),
+      );
     }
   }
 
   /**
-   * @param {{ atomic: boolean, approximate: boolean, to_revision: number }} first The first page of the preview.
-   * @param {string} [leaseTtl]
+   * Why the preview can't be written as all or nothing; null if it can, or need not.
+   * @param {boolean} isSingleTransaction
    */
-  #showPlan({ atomic, approximate, to_revision }, leaseTtl) {
-    const [{ writes, counts }, { signal }] = [this.#planned, this.#closed];
-    const mayWrite = (this.target.isKey ? canWrite : canWritePrefix)(unpack(this.target.name));
-    const ttl = input({ value: leaseTtl, placeholder: "10m" });
-    const again = button("Preview again", { onclick: () => this.preview(ttl.value.trim()) });
+  #obstacle(isSingleTransaction) {
+    const { writes, conflicts } = this.#planned;
+    if (!this.choice.isAllOrNothing || writes === 0) return null;
+    if (conflicts > 0) {
+      const advice =
+        'To revert only the other keys, clear "All or nothing". Keys that belong together may then disagree.';
+      return notice("warn", `Later changes to ${plural(conflicts, "key")} conflict with this undo`, advice);
+    }
+    const advice = 'Choose a longer prefix, or clear "All or nothing" to write several transactions.';
+    return isSingleTransaction ? null : notice("warn", "Too large for one transaction", advice);
+  }
+
+  /** @param {{ single_transaction: boolean, approximate: boolean, to_revision: number }} first The first page. */
+  #showPlan({ single_transaction, approximate, to_revision }) {
+    const { writes, counts } = this.#planned;
+    const { signal } = this.#closed;
+    const mayWrite = (this.target.isKey ? canWrite : canWritePrefix)(this.choice.keys);
+    const obstacle = this.#obstacle(single_transaction);
+    const rule = this.choice.isAllOrNothing
+      ? "If a key to be written changes after this preview, nothing is written."
+      : "A key that changes after this preview is skipped, and the others are written.";
+    const batches = !single_transaction && " It may take several transactions, so clients can see it partly done.";
+    const action = writes > 0 && mayWrite && !obstacle && this.#writeButton(`Put back ${plural(writes, "key")}`);
     const body = [
-      writes === 0 ? notice("info", "Nothing to put back", `No key would be written for revision ${to_revision}.`) : h(
-        "p",
-        `This undoes every change here after revision ${to_revision}. A key that changes after this preview is left alone. `,
-        atomic ? "It is one transaction." : "It may take several transactions, so clients can see it partly done.",
-      ),
+      this.choice.modeControl(),
+      h("p", this.choice.describe(to_revision), writes > 0 && !obstacle && [" ", rule, batches]),
+      writes === 0 && notice("info", "Nothing to put back", "No key would be written."),
+      obstacle,
       approximate && notice("warn", "", "This may also undo changes from before that time. Pick a revision instead."),
       !mayWrite && notice("warn", "", "You do not have the write permission on all of these keys."),
       actionGroups(this.#planned, this.#query, signal),
       fullList(this.#planned, this.#query, signal),
-      Boolean(counts.lease_ended || leaseTtl) &&
-      h("div.change-form", field("TTL for keys whose lease has ended", ttl), again),
+      this.choice.controls(counts, () => action && action.setAttribute("disabled", "")),
     ];
-    this.#show(body, "Cancel", writes > 0 && mayWrite && this.#writeButton(`Put back ${plural(writes, "key")}`));
+    this.#show(body, "Cancel", action);
   }
 
   /** @param {string} label */
@@ -172,6 +195,12 @@ class UndoDialog {
   #interrupted({ outcome, error }) {
     // A rejected repeat says nothing about the attempt before it.
     this.#isUnknown ||= outcome !== "rejected";
+    if (this.choice.isAllOrNothing && error?.code === "conflict" && !this.#closed.signal.aborted) {
+      const problem = this.#isUnknown
+        ? notice("warn", "Outcome unknown", "The first attempt may have been written. Some keys have changed since.")
+        : notice("warn", "Nothing was written", sentence(error.message));
+      return this.#show(problem, "Close", button("Preview again", { onclick: () => this.preview() }));
+    }
     const [title, text] = outcome === "not_offsite"
       ? ["Not archived off-site yet", "One more batch is committed."]
       : this.#isUnknown
@@ -186,9 +215,8 @@ class UndoDialog {
 
 /**
  * @param {Target} target
- * @param {Moment} moment
  * @param {() => unknown} onUndone Called once the dialog is closed, if keys may have been written.
  */
-export function openUndo(target, moment, onUndone) {
-  new UndoDialog(target, moment, onUndone).preview();
+export function openUndo(target, onUndone) {
+  new UndoDialog(target, onUndone).preview();
 }

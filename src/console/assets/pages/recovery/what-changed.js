@@ -18,20 +18,18 @@ const ROWS = 15;
 const MORE_ROWS = 100;
 /** @type {Record<string, number>} */
 const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
-const FORMS = "an age such as 30m, 2h or 7d, a local time such as 2026-11-20 09:30 (add Z for UTC), or a revision";
+const FORMS = "an age such as 30m, 2h or 7d, a time in UTC such as 2026-11-20 09:30, or a revision";
 
 /**
  * @param {string} text
- * @returns {import("./undo.js").Moment}
+ * @returns {import("./undo-choice.js").Moment}
  */
 function parseMoment(text) {
   const age = /^(\d+) ?([smhd])$/.exec(text);
   if (age) return { kind: "time", value: Math.max(Date.now() - Number(age[1]) * UNIT_MS[age[2]], 0) };
   const point = parsePoint(text);
   if (!point || point.kind === "latest") throw new Error(`"${text}" is not a moment. Enter ${FORMS}.`);
-  // This tab shows local times, so a time that is copied from it must mean the same.
-  const isLocal = /^[\d-]{10}[T ][\d:.]+$/i.test(text);
-  return isLocal ? { kind: "time", value: Date.parse(text.replace(/[t ]/, "T")) } : point;
+  return point;
 }
 
 /**
@@ -69,7 +67,7 @@ function searchCard(title, search, onDraw) {
   const isSummary = search.query.view === "summary";
   let shown = 0;
   const draw = () => {
-    update(list, eventList(title, search.events.slice(0, shown), () => search.signal.aborted || reload(), writers));
+    update(list, eventList(title, search.events.slice(0, shown), () => search.signal.aborted || reload(), { writers }));
     onDraw?.();
   };
   async function more() {
@@ -141,9 +139,9 @@ export function whatChanged({ query, signal }) {
   try {
     const [name, moment] = [parseKey(prefix.value), input({ class: "mono", placeholder: "10m", required: true })];
     const preview = () =>
-      openUndo({ name, isKey: false }, parseMoment(moment.value.trim()), () => signal.aborted || reload());
+      openUndo({ name, isKey: false, moment: parseMoment(moment.value.trim()) }, () => signal.aborted || reload());
     const title = h("span.wrap", `Put ${showKey(name) || "all keys"} back to any moment`);
-    const form = lineForm([field("Age, local time or revision", moment)], "Preview", preview);
+    const form = lineForm([field("Age, time (UTC) or revision", moment)], "Preview", preview);
     return [top, ...results(name, span(), signal), card({ title }, form)];
   } catch (error) {
     return [top, errorNotice(error)];

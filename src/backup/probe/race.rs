@@ -8,11 +8,11 @@ use futures::future::join_all;
 use crate::backup::repository::{Repository, StoreError};
 use crate::host;
 
-const WRITERS: usize = 3;
+/// SeaweedFS makes each further writer of a name wait 2 s, so more writers or rounds would exceed a request's timeout.
+const WRITERS: usize = 2;
 
-/// The concurrent races in each round of a thorough test. The first round also opens the connections, which spreads
-/// its requests over time.
-const THOROUGH_ROUNDS: [usize; 2] = [4, 4];
+/// The concurrent races of a thorough test.
+const THOROUGH_RACES: usize = 12;
 
 /// More than a witness's record has, so that a store without space for a record refuses this object too.
 const OBJECT_BYTES: usize = 512;
@@ -30,15 +30,14 @@ pub(crate) struct RaceReport {
 
 /// Runs one race, or several if `is_thorough`. Fails if the store accepts no write to some name.
 pub(crate) async fn run(repository: &Repository, prefix: &str, is_thorough: bool) -> Result<RaceReport, StoreError> {
+    let races = if is_thorough { THOROUGH_RACES } else { 1 };
+    let results = join_all((0..races).map(|_| race(repository, prefix))).await;
+    if let Some(report) = results.iter().flatten().find(|report| !report.is_atomic) {
+        return Ok(*report);
+    }
     let mut is_cleaned_up = true;
-    for &races in if is_thorough { &THOROUGH_ROUNDS[..] } else { &[1] } {
-        let results = join_all((0..races).map(|_| race(repository, prefix))).await;
-        if let Some(report) = results.iter().flatten().find(|report| !report.is_atomic) {
-            return Ok(*report);
-        }
-        for result in results {
-            is_cleaned_up &= result?.is_cleaned_up;
-        }
+    for result in results {
+        is_cleaned_up &= result?.is_cleaned_up;
     }
     Ok(RaceReport { is_atomic: true, is_cleaned_up })
 }

@@ -175,6 +175,7 @@ async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record
     let intact = &mut cluster.nodes[1];
     intact.start();
     await_alarm_output(intact, &["n1 was elected although it lacks committed entry"]).await;
+    assert!(quorate(intact, "", "get kept --timeout 1s").is_err(), "it must not serve its own history");
     intact.terminate().await;
     quorate(intact, "", "recover --data-dir n2 --as-new-cluster --yes").unwrap();
     intact.start();

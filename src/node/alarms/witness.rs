@@ -104,7 +104,7 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
             format!("new writes may be stored only on {names}; if that site fails, there is no failover"),
             if members.keys().all(|id| report.replicas.contains(id)) {
                 "add members in the other site, or run 'quorate member remove witness'"
-            } else if report.error.is_some() {
+            } else if report.error.as_ref().is_some_and(|error| error != WitnessReport::ROLLED_BACK) {
                 "bring back any member that is down, and repair or replace the witness; redundancy needs both"
             } else {
                 "start the other members, repair the link to them, or replace them; redundancy then returns by itself"

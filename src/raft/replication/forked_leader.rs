@@ -8,6 +8,7 @@ use std::io;
 use parking_lot::Mutex;
 
 use super::messages::Request;
+use crate::raft::leadership::Leadership;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LeaderId, LogId, TypeConfig};
 use crate::types::{LogPosition, NodeId};
@@ -27,6 +28,7 @@ impl ForkedLeader {
         request: &Request,
         raft: &openraft::Raft<TypeConfig, StateStore>,
         state: &StateAccess,
+        leadership: &Leadership,
     ) -> io::Result<()> {
         let (leader, before, entries) = match request {
             Request::Append(rpc) => (rpc.vote.leader_id, rpc.prev_log_id, &rpc.entries[..]),
@@ -48,6 +50,7 @@ impl ForkedLeader {
                 return Ok(());
             }
             tracing::error!(leader = leader.node_id.get(), entry = %position, "rejecting a leader that lacks a committed entry");
+            leadership.note_forked(leader);
             *self.0.lock() = Some((leader, position));
         }
         Err(io::Error::other(format!("the leader lacks committed entry {position}; see 'quorate alarms'")))

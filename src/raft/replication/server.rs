@@ -118,7 +118,7 @@ impl PeerServer {
                 return Err(io::Error::other(identity_mismatch));
             }
             if decoded.forwarded_commands().is_none() {
-                self.forked_leader.check(&decoded, &self.raft, &self.state).await?;
+                self.forked_leader.check(&decoded, &self.raft, &self.state, &self.leadership).await?;
                 return Ok((self.answer(envelope.from, channel, decoded).await?, None));
             }
             // Return this leader's stage times, for the follower's slow-request log.

@@ -1,7 +1,7 @@
 //! Checks that apply to every request, whatever its route.
 //!
 //! Requests from web pages other than the console are rejected, so a page cannot make a browser write. Encoded bodies
-//! are rejected, not stored as they are.
+//! are rejected, not stored as they are. So is a precondition that the route would not evaluate.
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
@@ -9,11 +9,12 @@ use http::{Method, Version};
 
 use super::config::{ApiConfig, HEAD_BYTES_MAX, HEADERS_MAX};
 use super::origin::AllowedOrigins;
+use super::precondition;
 use super::problem::{Failure, HttpError};
 use super::query::shown;
 use crate::wire::Invalid;
 
-/// Checks the size, host, origin and codings in the head of a request.
+/// Checks the size, host, origin, preconditions and codings in the head of a request.
 ///
 /// # Errors
 /// The first check that fails.
@@ -29,6 +30,7 @@ pub(super) fn check(head: &Parts, config: &ApiConfig, origins: &AllowedOrigins) 
     if let Some(origin) = headers.get_all(header::ORIGIN).iter().find(is_foreign) {
         return Err(HttpError::FromBrowser { origin: shown(origin.as_bytes()) }.into());
     }
+    precondition::check_supported(head)?;
     check_codings(&head.method, headers)
 }
 

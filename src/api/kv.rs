@@ -101,11 +101,16 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
         api.service().keys.get(view, key, deadline).await?
     };
     let record = record.ok_or(HttpError::KeyNotFound)?;
-    if let Some(Dataref::Data { key }) = dataref {
+    let meta = record.meta;
+    let form = form_of(call.headers());
+    let has_tag = !matches!(dataref, Some(Dataref::Data { .. }));
+    let verdict = precondition.evaluate_read(meta.mod_revision, has_tag.then_some(form));
+    if verdict == ReadVerdict::Answer
+        && let Some(Dataref::Data { key }) = dataref
+    {
         return Box::pin(dataref::data_response(api, call, record, key)).await;
     }
-    let (meta, form) = (record.meta, form_of(call.headers()));
-    let mut response = match precondition.evaluate_read(meta.mod_revision, form) {
+    let mut response = match verdict {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
             // The value stays in memory while the request waits for a blocking thread, so reserve memory now.
             call.budget(api).require(2 * record.value.len())?;
@@ -327,9 +332,6 @@ pub(super) async fn delete_keys(api: &Api, call: &mut Call) -> Result<Response, 
         Invalid::request("a range delete needs prefix, or start and end; an empty prefix is every key")
     })?;
     let selector = selector.into_state()?;
-    if call.headers().contains_key(header::IF_MATCH) || call.headers().contains_key(header::IF_NONE_MATCH) {
-        return Err(Invalid::request("a range delete takes no precondition; use POST /v1/txn").into());
-    }
     call.deadline(api)?;
     if let Some(redirect) = call.redirect(api) {
         return Ok(redirect);

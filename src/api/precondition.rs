@@ -2,12 +2,14 @@
 //!
 //! `If-None-Match` accepts weak tags; `If-Match` never holds for one. Writes and `If-Match` compare only the revision.
 //! `If-None-Match` on a read also compares the representation. A conditional write is decided in one transaction of the
-//! state machine, never here.
+//! state machine, never here. Only single keys have entity tags; [`check_supported`] rejects other preconditions.
 
-use http::HeaderMap;
 use http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+use http::request::Parts;
+use http::{HeaderMap, Method};
 
 use super::etag::{Form, Tag};
+use super::path::KEY_PREFIX;
 use crate::state::{Compare, CompareOperator, CompareTarget, Txn, TxnOp};
 use crate::types::{Key, Revision, Selector};
 use crate::wire::Invalid;
@@ -52,20 +54,51 @@ pub(super) struct GuardedWrite {
     pub(super) had_weak_tag: bool,
 }
 
+/// Rejects a request with a precondition that may be false, and that its handler does not evaluate.
+pub(super) fn check_supported(head: &Parts) -> Result<(), Invalid> {
+    let is_key = head.uri.path().starts_with(KEY_PREFIX);
+    let is_read = matches!(head.method, Method::GET | Method::HEAD);
+    for (name, value) in &head.headers {
+        let is_supported = match name.as_str() {
+            // `*` holds for every read that succeeds.
+            "if-match" => is_key || (is_read && value == "*"),
+            // Caches send these with reads. Without a matching tag or date, they ask for the full response.
+            "if-none-match" => is_key || (is_read && value != "*"),
+            "if-modified-since" | "if-range" => is_read,
+            // `If-Match` takes precedence (RFC 9110 §13.1.4).
+            "if-unmodified-since" => head.headers.contains_key(IF_MATCH),
+            // WebDAV's precondition.
+            "if" => false,
+            _ => true,
+        };
+        if !is_supported {
+            return Err(Invalid::request(format!(
+                "the precondition in the header {name} is not supported for this request; nothing was changed. Use \
+                 If-Match or If-None-Match for a single key, POST /v1/txn for several keys, or PATCH to edit a user or \
+                 a role"
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl Precondition {
     pub(super) fn parse(headers: &HeaderMap) -> Result<Self, Invalid> {
         Ok(Self { if_match: tags(headers, &IF_MATCH)?, if_none_match: tags(headers, &IF_NONE_MATCH)? })
     }
 
-    /// Evaluates the precondition for a read of an existing key, in this representation.
-    pub(super) fn evaluate_read(&self, current: Revision, form: Form) -> ReadVerdict {
+    /// Evaluates the precondition for a read of an existing key, in this representation. `None` is a representation
+    /// without an entity tag.
+    pub(super) fn evaluate_read(&self, current: Revision, form: Option<Form>) -> ReadVerdict {
         let holds = |tag: &Tag| tag.revision == current && !tag.is_weak;
         if self.if_match.as_ref().is_some_and(|tags| !tags.any(holds)) {
             return ReadVerdict::Failed;
         }
         // A 304 for the other representation would make a cache serve the wrong one.
         match &self.if_none_match {
-            Some(tags) if tags.any(|tag| tag.revision == current && tag.form == Some(form)) => ReadVerdict::NotModified,
+            Some(tags) if tags.any(|tag| tag.revision == current && form.is_some() && tag.form == form) => {
+                ReadVerdict::NotModified
+            }
             _ => ReadVerdict::Answer,
         }
     }
@@ -229,7 +262,7 @@ mod tests {
             (IF_MATCH, "W/\"7\"", Failed, Failed),
         ] {
             let precondition = parse(name.clone(), &[line]).unwrap();
-            let verdicts = [Value, Record].map(|form| precondition.evaluate_read(Revision::new(7), form));
+            let verdicts = [Value, Record].map(|form| precondition.evaluate_read(Revision::new(7), Some(form)));
             assert_eq!(verdicts, [value, record], "{name}: {line}");
         }
     }

@@ -21,6 +21,7 @@ mod leases;
 mod locks;
 mod mirrors;
 mod overview;
+mod preconditions;
 mod proxy;
 mod read_only;
 mod retries;

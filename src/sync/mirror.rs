@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::runner::{Interrupt, SyncRunner};
 use super::source::Source;
+use crate::client::Error;
 use crate::clock;
 use crate::state::{ComparisonProgress, Mirror, MirrorProgress};
 use crate::types::{ClusterId, Revision, WallTime};
@@ -47,7 +48,18 @@ impl SyncRunner {
                 return Err(error);
             }
         };
-        self.refuse_loop(source, declaration).await?;
+        let is_new = progress.source.is_none();
+        match source.leader_syncs().await {
+            Ok(theirs) => {
+                if is_new {
+                    self.wait_for_switchover(&theirs)?;
+                }
+                self.refuse_loop(theirs, declaration)?;
+            }
+            Err(error @ Error::Unavailable { .. }) if is_new => return Err(error.into()),
+            // Only an administrator can list syncs, and only a switchover needs that role.
+            Err(_) => {}
+        }
         self.finish_copy(source, parts, &progress, newest).await?;
         let compared_at = mirror.compared.map_or(WallTime::ZERO, |compared| compared.at);
         let verify_at = WallTime::new(compared_at.get().saturating_add(declaration.verify_ms.unwrap_or(VERIFY_MS)));
@@ -122,10 +134,24 @@ impl SyncRunner {
         }
     }
 
+    /// Ends the round if this is the reverse mirror of a switchover that is not complete. Its first copy would delete
+    /// the writes that the switchover has yet to replicate.
+    fn wait_for_switchover(&self, theirs: &[SyncInfo]) -> Result<(), Interrupt> {
+        let own = Some(self.node.status_without_sizes().cluster_id.get());
+        let forward = theirs.iter().find(|sync| sync.name == self.name && sync.source_cluster_id == own);
+        match forward.filter(|sync| sync.state == SyncState::Switching).map(|sync| &sync.trouble) {
+            None => Ok(()),
+            Some(None) => Err(Interrupt::Changed),
+            Some(Some(trouble)) => Err(Interrupt::Failed(format!(
+                "it waits for the other cluster's switchover, which is stuck: {trouble}. Fix that, or run 'quorate sync \
+                 pause {}' here to let it roll back",
+                self.name
+            ))),
+        }
+    }
+
     /// Rejects a source that mirrors these keys from this cluster, directly or indirectly: no cluster could write them.
-    /// The check is skipped if the source does not list its syncs.
-    async fn refuse_loop(&mut self, source: &Source, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-        let Ok(theirs) = source.leader_syncs().await else { return Ok(()) };
+    fn refuse_loop(&mut self, theirs: Vec<SyncInfo>, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let own = self.node.status_without_sizes().cluster_id.get();
         let overlap = |one: &str, other: &str| one.starts_with(other) || other.starts_with(one);
         let feeds_the_source_keys = |sync: &SyncInfo| {

@@ -9,6 +9,9 @@
 //! A rollback removes the reverse mirror only if that is still paused. The source's log therefore decides between commit and rollback,
 //! and the two sides are never both writable. Every round reads the phase from the source, so that a new leader, or a round after a
 //! lost response, continues correctly.
+//!
+//! An operator may resume the reverse mirror before step 3 is done. So the reverse mirror copies nothing until step 5,
+//! and a mirror that finds it resumed still applies the last changes.
 
 use super::runner::{COMMAND_TIMEOUT, Interrupt, SyncRunner};
 use super::source::Source;
@@ -132,8 +135,7 @@ impl SyncRunner {
         let phase = reverse.phase(&source.current_syncs().await?);
         match phase {
             Phase::NameTaken => return Err(Interrupt::Failed(reverse.name_taken())),
-            // No catch-up is needed: since the commit point, the source has only mirrored this cluster's keys.
-            Phase::Committed => return self.complete_switch(last_skipped_revision(&source).await?).await,
+            Phase::Committed => return Box::pin(self.catch_up_and_complete(&source, parts)).await,
             Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
         }
         let mut at = mirror.progress;
@@ -163,6 +165,21 @@ impl SyncRunner {
             source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
         }
         self.complete_switch(skipped).await
+    }
+
+    /// Completes a switchover whose reverse mirror was resumed, either by an earlier round or too early by an operator.
+    async fn catch_up_and_complete(&mut self, source: &Source, parts: &[SyncPart]) -> Result<(), Interrupt> {
+        let at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
+        let identity = MirrorProgress { revision: Revision::ZERO, ..at.clone() };
+        let last = self.verify_source(source, parts, &identity).await?;
+        // On an earlier release the reverse mirror does not wait. Its own writes must not be replicated back.
+        let syncs = source.current_syncs().await?;
+        let has_begun = syncs.iter().any(|sync| sync.name == self.name && sync.source_cluster_id.is_some());
+        if !has_begun && (at.revision < last || at.comparing.is_some()) {
+            self.finish_copy(source, parts, &at, last).await?;
+            self.replicate(source, parts, at, Some(last), true).await?;
+        }
+        self.complete_switch(last_skipped_revision(source).await?).await
     }
 
     /// Makes the keys writable, at revisions above the source's newest and above `skipped`.
@@ -195,8 +212,8 @@ impl SyncRunner {
         if self.attempt.may_be_fenced {
             match self.unfence(declaration).await {
                 Ok(Some(Phase::Committed)) => {
-                    let skipped = last_skipped_revision(&self.connect(declaration).await?).await?;
-                    return self.complete_switch(skipped).await;
+                    let source = self.connect(declaration).await?;
+                    return Box::pin(self.catch_up_and_complete(&source, &declaration.data)).await;
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => outcome = format!("the switchover failed, and the source denies access ({remedy})"),

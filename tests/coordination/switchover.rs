@@ -139,6 +139,22 @@ async fn a_switchover_past_its_commit_point_is_completed_and_cannot_be_rolled_ba
 }
 
 #[tokio::test]
+async fn resuming_the_reverse_mirror_before_the_last_changes_are_replicated_loses_no_write() {
+    let pair = Pair::new().await;
+    pair.start().await;
+    pair.block().await;
+    add(&pair.there, "/v1/syncs/k?overwrite=true&paused=true", &[&pair.mirror.url], "k/", "k/").await;
+    pair.inherit_switch().await;
+    assert_eq!(pair.there.send("POST", "/v1/syncs/k/resume", &[], "").await.status(), 200);
+    await_sync_error(&pair.there, "waits for the other cluster's switchover").await;
+    assert_eq!(pair.here.send("DELETE", "/v1/quotas/k/", &[], "").await.status(), 200);
+    until("it is complete", async || syncs(&pair.here).await.is_empty().then_some(())).await;
+    pair.here.put("k/2", "2").await;
+    equal((&pair.here, "k/"), (&pair.there, "k/")).await;
+    assert_eq!(pair.here.get("/v1/kv/k/large").await.status(), 200);
+}
+
+#[tokio::test]
 async fn a_lock_keeps_its_holder_and_fencing_token_across_a_switchover_and_later_tokens_are_higher() {
     let pair = Pair::new().await;
     for _ in 0..30 {

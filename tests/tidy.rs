@@ -12,6 +12,8 @@ mod cycles;
 mod names;
 #[path = "tidy/surface.rs"]
 mod surface;
+#[path = "tidy/terminal.rs"]
+mod terminal;
 
 use std::fmt;
 use std::fs;

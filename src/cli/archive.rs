@@ -287,7 +287,7 @@ pub(super) fn bytes_bar(what: &'static str, bytes: u64) -> ProgressBar {
     {
         bar.set_style(style);
     }
-    bar.set_message(what);
+    super::terminal::set_status(&bar, what);
     bar
 }
 

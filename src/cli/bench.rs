@@ -9,6 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::Failure;
 use super::connect::{Global, ensure_file_limit};
 use super::output::Format;
+use super::terminal;
 use crate::config::{Size, Span, wait};
 use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Protocol, Report};
 
@@ -199,19 +200,22 @@ fn progress_line(duration: Duration) -> ProgressBar {
     if let Ok(style) = ProgressStyle::with_template("{bar:20} {elapsed:>4}  {msg}") {
         line.set_style(style);
     }
-    line.set_message("starting");
+    terminal::set_status(&line, "starting");
     line
 }
 
 fn show(line: &ProgressBar, progress: &Progress) {
     line.set_position(u64::try_from(progress.elapsed.as_millis()).unwrap_or(u64::MAX));
-    line.set_message(format!(
-        "{:.0}/s  p50 {}  p99 {}  errors {}",
-        progress.rate_per_second,
-        milliseconds(progress.p50_us),
-        milliseconds(progress.p99_us),
-        progress.errors
-    ));
+    terminal::set_status(
+        line,
+        format!(
+            "{:.0}/s  p50 {}  p99 {}  errors {}",
+            progress.rate_per_second,
+            milliseconds(progress.p50_us),
+            milliseconds(progress.p99_us),
+            progress.errors
+        ),
+    );
 }
 
 fn text_of(report: &Report) -> String {

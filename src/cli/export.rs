@@ -14,6 +14,7 @@ use tempfile::NamedTempFile;
 use super::Failure;
 use super::connect::Global;
 use super::failure::note;
+use super::terminal::{self, DataWriter};
 use crate::migrate;
 use crate::migrate::export::{ExportResult, export};
 use crate::migrate::formats::{Format, format_of_name, is_gzip_name, summarize};
@@ -102,13 +103,13 @@ impl Export {
 
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         if self.file == Path::new("-") {
-            return self.write(global, BufWriter::new(io::stdout())).await?.1;
+            return self.write(global, terminal::standard_output()).await?.1;
         }
         // A device or a pipe can't be replaced by a file.
         if std::fs::metadata(&self.file).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir()) {
             let out =
                 std::fs::OpenOptions::new().write(true).open(&self.file).map_err(|error| self.unwritable(error))?;
-            return self.write(global, BufWriter::new(out)).await?.1;
+            return self.write(global, DataWriter::new(out)).await?.1;
         }
         // If the path is a link, its target is replaced.
         let target = std::fs::canonicalize(&self.file).unwrap_or_else(|_| self.file.clone());

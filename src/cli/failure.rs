@@ -4,11 +4,12 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::io::{self, Write as _};
+use std::io;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
+use super::terminal;
 use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
 use crate::types::{Sink, redact_urls};
@@ -83,7 +84,7 @@ impl Failure {
             Self::PipeClosed => ExitCode::SUCCESS,
             Self::Line(exit, _) => {
                 // If standard error is closed, there is nowhere to report that.
-                let _ = writeln!(io::stderr(), "quorate: {self}");
+                let _ = terminal::write_stderr(&format!("quorate: {self}\n"));
                 ExitCode::from(*exit as u8)
             }
         }
@@ -93,7 +94,7 @@ impl Failure {
 /// Prints a note to standard error.
 pub(super) fn note(text: &str) {
     // If standard error is closed, there is nowhere to report that.
-    let _ = writeln!(io::stderr(), "quorate: {}", without_secrets(text));
+    let _ = terminal::write_stderr(&format!("quorate: {}\n", without_secrets(text)));
 }
 
 /// The message, without the `quorate:` prefix.

@@ -8,7 +8,7 @@ use super::Failure;
 use super::connect::Global;
 use super::output::Format;
 use crate::backup::plan::rfc3339;
-use crate::types::WallTime;
+use crate::types::{WallTime, escape};
 
 /// A field's name and value.
 pub(super) type Field = (&'static str, Value);
@@ -24,7 +24,7 @@ pub(super) fn lines(fields: &[Field], plain: impl Fn(&Value) -> String) -> Strin
     let line = |(name, value): &Field| {
         let value = match value {
             Value::Null => "-".to_owned(),
-            Value::String(text) => text.clone(),
+            Value::String(text) => escape::inline(text).into_owned(),
             other => plain(other),
         };
         format!("{:<width$}  {value}\n", format!("{name}:"))

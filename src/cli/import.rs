@@ -15,6 +15,7 @@ use super::export::FormatName;
 use super::failure::note;
 use super::prompt::optional_password;
 use super::run_server::signal;
+use super::terminal;
 use super::{Failure, fields, secret_file};
 use crate::client::Client;
 use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
@@ -178,7 +179,7 @@ impl Import {
 
         let line = progress(entries.len() as u64);
         let show = |phase: Phase, keys: usize| {
-            line.set_message(if phase == Phase::Comparing { "comparing" } else { "writing" });
+            terminal::set_status(&line, if phase == Phase::Comparing { "comparing" } else { "writing" });
             line.set_position(keys as u64);
         };
         let counts = importer.run(&client, &entries, show).await;
@@ -267,7 +268,8 @@ impl SourceArgs {
 impl EtcdArgs {
     async fn open(&self, url: &str) -> Result<EtcdSource, Failure> {
         let options = self.source.options(url)?;
-        let line = ProgressBar::new_spinner().with_message("reading etcd");
+        let line = ProgressBar::new_spinner();
+        terminal::set_status(&line, "reading etcd");
         let source = Box::pin(EtcdSource::open(options, self.after, |keys| line.inc(keys as u64))).await;
         line.finish_and_clear();
         Ok(source?)
@@ -283,7 +285,7 @@ async fn follow(global: &Global, source: &mut EtcdSource, client: &Client, prefi
         if !std::io::stderr().is_terminal() && printed.replace(message.clone()) != message {
             note(&message);
         }
-        line.set_message(format!("{message}; press Ctrl-C to stop"));
+        terminal::set_status(&line, format!("{message}; press Ctrl-C to stop"));
     };
     let show = |event: FollowEvent| match event {
         FollowEvent::CaughtUp(revision) => status(format!("caught up with revision {revision} of etcd")),

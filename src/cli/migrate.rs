@@ -14,6 +14,7 @@ use super::import::{SourceArgs, is_url};
 use super::output::Format;
 use super::run_server::Signals;
 use super::scratch::{Scratch, scratch};
+use super::terminal;
 use super::{Failure, fields, recover};
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption::{self, Keyring};
@@ -235,7 +236,7 @@ impl Migrate {
             if !is_progress && !std::io::stderr().is_terminal() && printed.replace(message.clone()) != message {
                 note(&message);
             }
-            line.set_message(message);
+            terminal::set_status(&line, message);
         };
         let migrate = async {
             let mut live = LiveMigration::copy(connection, migration, report).await?;

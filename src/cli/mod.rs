@@ -56,6 +56,7 @@ mod snapshot;
 mod status;
 mod sync;
 mod systemd;
+mod terminal;
 mod tls;
 mod txn;
 mod undo;

@@ -1,13 +1,15 @@
 //! Standard output: text and tables for people, JSON for programs.
 //!
-//! All output goes through one buffer that returns errors, so a closed pipe never causes a panic. Text output escapes
-//! control characters and invalid UTF-8, so each record is one line.
+//! All output goes through one buffer that returns errors, so a closed pipe never causes a panic. Control characters
+//! are escaped in everything but raw data that goes to a pipe or a file.
 
-use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::io::{self, IsTerminal as _, Write};
 
 use serde::Serialize;
 
 use super::Failure;
+use super::terminal::{self, DataWriter};
+use crate::types::escape;
 
 /// How results are written.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -22,21 +24,22 @@ pub(super) enum Format {
 /// Standard output of one command.
 pub(super) struct Output {
     pub(super) format: Format,
-    out: BufWriter<io::Stdout>,
+    out: DataWriter<io::Stdout>,
 }
 
 impl Output {
     pub(super) fn new(format: Format) -> Self {
-        Self { format, out: BufWriter::new(io::stdout()) }
+        Self { format, out: terminal::standard_output() }
     }
 
     pub(super) fn line(&mut self, text: &str) -> Result<(), Failure> {
-        Ok(writeln!(self.out, "{text}")?)
+        self.text(text)?;
+        self.text("\n")
     }
 
     /// Writes text without a line end.
     pub(super) fn text(&mut self, text: &str) -> Result<(), Failure> {
-        Ok(self.out.write_all(text.as_bytes())?)
+        Ok(self.out.write_text(text)?)
     }
 
     /// Writes a value as one line of JSON.
@@ -45,7 +48,7 @@ impl Output {
         self.line(&text)
     }
 
-    /// Writes raw bytes. On a terminal, adds a missing line end so that the prompt starts on a new line.
+    /// Writes raw bytes. On a terminal, escapes them and adds a missing line end.
     pub(super) fn raw(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.out.write_all(bytes)?;
         if io::stdout().is_terminal() && !bytes.ends_with(b"\n") {
@@ -60,11 +63,12 @@ impl Output {
         for row in rows {
             widths.resize(widths.len().max(row.len()), 0);
             for (width, cell) in widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count());
+                *width = (*width).max(escape::inline(cell).chars().count());
             }
         }
         for row in rows {
-            let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| padded(cell, *width)).collect();
+            let cells: Vec<_> =
+                row.iter().zip(&widths).map(|(cell, width)| padded(&escape::inline(cell), *width)).collect();
             self.line(cells.join("  ").trim_end())?;
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! Questions to the operator: passwords and confirmations.
 
-use std::io::{self, BufRead, IsTerminal as _, Write as _};
+use std::io::{self, BufRead, IsTerminal as _};
 
-use super::Failure;
+use super::{Failure, terminal};
 
 /// Asks for a password at a terminal, and otherwise reads the first line of standard input.
 pub(super) fn password(question: &str) -> Result<String, Failure> {
@@ -14,7 +14,7 @@ pub(super) fn password(question: &str) -> Result<String, Failure> {
 pub(super) fn optional_password(question: &str) -> Result<Option<String>, Failure> {
     let unreadable = |error: io::Error| Failure::usage(format!("can't read the password: {error}"));
     if io::stdin().is_terminal() {
-        return rpassword::prompt_password(question).map(Some).map_err(unreadable);
+        return terminal::read_password(question).map(Some).map_err(unreadable);
     }
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
@@ -23,9 +23,7 @@ pub(super) fn optional_password(question: &str) -> Result<Option<String>, Failur
 
 /// Prints `explanation` and asks for confirmation. Uses standard error, because a script may read standard output.
 pub(super) async fn ask(explanation: &str) -> Result<(), Failure> {
-    let mut terminal = io::stderr();
-    write!(terminal, "{explanation}\nTo proceed, type yes: ")?;
-    terminal.flush()?;
+    terminal::write_stderr(&format!("{explanation}\nTo proceed, type yes: "))?;
     // Read on a blocking thread, so that a signal can still end the command.
     let answer = tokio::task::spawn_blocking(|| confirmed(&mut io::stdin().lock()));
     answer.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))

@@ -3,7 +3,7 @@
 //! Without `--as-new-cluster` it only reports. With it, it reports first and asks for confirmation; declining changes
 //! nothing.
 
-use std::io::{BufRead, IsTerminal as _, Write as _};
+use std::io::{BufRead, IsTerminal as _};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
@@ -178,10 +178,10 @@ fn report_only(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
 fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
     let cluster = survivor.survey().cluster;
     // Use standard error, because a script may read standard output.
-    let mut terminal = std::io::stderr().lock();
     let report = format!("{}{}{notice}", text(&fields(survivor)), consequences(survivor));
-    write!(terminal, "{report}\nNo command can undo this. To proceed, type the cluster id {cluster}: ")?;
-    terminal.flush()?;
+    super::terminal::write_stderr(&format!(
+        "{report}\nNo command can undo this. To proceed, type the cluster id {cluster}: "
+    ))?;
     confirmed(cluster, &mut std::io::stdin().lock())
 }
 

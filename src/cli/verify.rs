@@ -11,6 +11,7 @@ use super::Failure;
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, Output, heading, known};
+use super::terminal;
 use crate::client::Client;
 use crate::clock;
 use crate::node::DifferingRange;
@@ -86,7 +87,7 @@ async fn follow(client: &Client, mut reply: VerifyReply) -> Result<VerifyReply, 
             note(&message);
             printed_at = clock::now();
         }
-        line.set_message(message);
+        terminal::set_status(&line, message);
         tokio::time::sleep(POLL).await;
         reply = client.verify_status().await.inspect_err(|_| line.finish_and_clear())?.value;
     }

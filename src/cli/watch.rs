@@ -3,7 +3,6 @@
 //! It continues across node failures. It ends if the history that it needs is compacted, or the reader closes the pipe.
 
 use std::ffi::OsString;
-use std::io::Write as _;
 
 use futures::StreamExt as _;
 
@@ -75,9 +74,9 @@ impl Watch {
                 WatchMessage::Changes { events, .. } => events.iter().map(line).collect(),
                 WatchMessage::Progress { .. } | WatchMessage::Leader { .. } | WatchMessage::End { .. } => continue,
             };
-            let mut out = std::io::stdout().lock();
-            out.write_all(lines.as_bytes())?;
-            out.flush()?;
+            let mut out = global.out();
+            out.text(&lines)?;
+            out.finish()?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ use super::Failure;
 use super::connect::{Global, ensure_file_limit};
 use super::output::Format;
 use super::run_server::signal;
+use super::terminal;
 use crate::config::{Size, Span, wait};
 use crate::workload::history::{Operation, Writer};
 use crate::workload::{Error, Mix, NOTES_MAX, Recording, RecordingConfig, RecordingProtocol, Summary, WatchReport};
@@ -120,7 +121,7 @@ impl WorkloadCommand {
         let writing = write(writer, operations)?;
         let line = progress_line(self.duration.0);
         load(&recording, self.duration.0, signals, &line, &writing).await;
-        line.set_message("reading all keys");
+        terminal::set_status(&line, "reading all keys");
         let (summary, watches) = recording.finish_with_watchers(signal()?).await;
         line.finish_and_clear();
         let written =
@@ -210,10 +211,13 @@ async fn load(
             ticks.tick().await;
             let summary = recording.summary();
             line.set_position((summary.elapsed_seconds * 1000.0) as u64);
-            line.set_message(format!(
-                "{} done, {} refused, {} unknown, longest gap {} ms",
-                summary.done, summary.refused, summary.unknown, summary.longest_gap_ms
-            ));
+            terminal::set_status(
+                line,
+                format!(
+                    "{} done, {} refused, {} unknown, longest gap {} ms",
+                    summary.done, summary.refused, summary.unknown, summary.longest_gap_ms
+                ),
+            );
         }
     };
     tokio::select! {
@@ -244,7 +248,7 @@ fn is_standard_output(path: &Path) -> bool {
 
 fn create(path: &Path) -> Result<Box<dyn Write + Send>, Failure> {
     if is_standard_output(path) {
-        return Ok(Box::new(BufWriter::new(io::stdout())));
+        return Ok(Box::new(terminal::standard_output()));
     }
     match File::create_new(path) {
         Ok(file) => Ok(Box::new(BufWriter::new(file))),

@@ -188,3 +188,14 @@ fn label_values_are_escaped() {
     let expected = r#"quorate_odd_info{peer="a\\b\"c\nd",plain="[::1]:7000"} 1"#;
     assert!(metrics.encode().lines().any(|line| line == expected), "{}", metrics.encode());
 }
+
+#[test]
+fn control_characters_in_a_log_line_are_escaped() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let layer = lines::layer().with_writer(file.reopen().unwrap()).with_ansi(false).fmt_fields(EscapedFields);
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+        tracing::warn!(reason = %"a\u{1b}[2J\nb", "sync failed");
+    });
+    let line = std::fs::read_to_string(file.path()).unwrap();
+    assert!(line.ends_with("sync failed reason=a\\u{1b}[2J\\nb\n"), "{line:?}");
+}

@@ -5,6 +5,7 @@
 
 mod address;
 pub(crate) mod build;
+pub(crate) mod escape;
 pub(crate) mod fencing;
 mod ids;
 mod key;

@@ -363,7 +363,7 @@ fn settings_come_from_flags_over_environment_over_file() {
 }
 
 /// Runs a command in a pseudo-terminal with this input. Returns the terminal's output.
-fn at_terminal(mut command: Command, typed: &str) -> String {
+pub(crate) fn at_terminal(mut command: Command, typed: &str) -> String {
     let mut terminal = std::fs::File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
     grantpt(&terminal).unwrap();
     unlockpt(&terminal).unwrap();

@@ -3,6 +3,7 @@
 mod bundle;
 mod command_line;
 mod contexts;
+mod escaping;
 mod failover;
 mod fake;
 mod man;

@@ -128,7 +128,8 @@ impl Search {
         });
         let mut out = global.out();
         match out.format {
-            Format::Json => found.iter().try_for_each(|(_, text)| out.line(text))?,
+            // The hash chain covers the exact bytes of each record.
+            Format::Json => found.iter().try_for_each(|(_, text)| out.raw(format!("{text}\n").as_bytes()))?,
             Format::Text => {
                 let rows = found.iter().map(|(record, _)| row(record));
                 let head = heading(&["TIME", "NODE", "USER", "CLIENT", "STATUS", "REQUEST"]);

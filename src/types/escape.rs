@@ -1,0 +1,51 @@
+//! Escapes control characters, so that text from a client or another cluster cannot control a terminal.
+//!
+//! Escaping twice changes nothing more. JSON keeps its meaning: the only control characters that a JSON string may
+//! contain are U+007F to U+009F, and those are escaped as in JSON.
+
+use std::borrow::Cow;
+
+/// Escapes all control characters except line feeds and tabs.
+pub(crate) fn lines(text: &str) -> Cow<'_, str> {
+    escape(text, |character| character.is_control() && !matches!(character, '\n' | '\t'))
+}
+
+/// Escapes all control characters, so that the text stays in its line and column.
+pub(crate) fn inline(text: &str) -> Cow<'_, str> {
+    escape(text, char::is_control)
+}
+
+fn escape(text: &str, needs_escape: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !text.contains(&needs_escape) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            _ if !needs_escape(character) => escaped.push(character),
+            '\0'..='\u{1f}' => escaped.extend(character.escape_default()),
+            _ => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_control_characters_are_escaped() {
+        let text = "grüße\\\u{1b}[2J\r\u{9b}\t\n";
+        assert_eq!(lines(text), "grüße\\\\u{1b}[2J\\r\\u009b\t\n");
+        assert_eq!(inline(text), "grüße\\\\u{1b}[2J\\r\\u009b\\t\\n");
+    }
+
+    #[test]
+    fn escaped_json_has_the_same_value() {
+        let value: String = ('\0'..='\u{ff}').flat_map(|character| ['\\', character]).collect();
+        let json = serde_json::to_string(&value).unwrap();
+        assert!(!lines(&json).contains(char::is_control));
+        assert_eq!(serde_json::from_str::<String>(&lines(&json)).unwrap(), value);
+    }
+}

@@ -45,6 +45,7 @@ mod moving;
 mod old_data;
 mod old_data_11088eb;
 mod old_data_49956c25;
+mod old_data_5ba923f3;
 mod open_files;
 mod operator;
 mod partitions;

@@ -46,6 +46,15 @@ impl Fixture {
         (fixture, answers)
     }
 
+    /// The three encrypted members of a `cluster-*` fixture, and the recorded responses.
+    pub(crate) async fn encrypted(file: &str) -> (Self, Value) {
+        let mut fixture = Self::unpack(file, &[]).await;
+        let key = format!("--encryption-key-from={}", fixture.dir.join("data.key").display());
+        fixture.cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push(key.clone()));
+        let answers = fixture.answers("cluster.json");
+        (fixture, answers)
+    }
+
     fn keep_first_node(&mut self) {
         self.cluster.nodes.truncate(1);
         self.cluster.nodes[0].initial_cluster = None;
@@ -89,9 +98,9 @@ impl Fixture {
         assert_eq!(written["mod_revision"], answers["/v1/status"]["revision"].as_u64().unwrap() + 1, "{written}");
     }
 
-    /// Tokens, the password, the quota, the lease, the mirror and the stored response of `cluster-11088eb.tar.gz` are
+    /// Tokens, the password, the quota, the lease, the mirror and the stored response of a `cluster-*` fixture are
     /// in force.
-    async fn check_rules(&self) {
+    pub(crate) async fn check_rules(&self) {
         let (node, billing, revoked) = (&self.cluster.nodes[0], self.read("billing.token"), self.read("revoked.token"));
         let password = json!({ "user": "ada", "password": "correct horse" }).to_string();
         for (method, path, token, body, status) in [
@@ -162,16 +171,22 @@ async fn a_member_that_crashed_on_a_mirrored_key_starts_again() {
 
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_with_every_feature_opens_intact_and_upgrades_to_the_newest_level() {
-    let mut fixture = Fixture::unpack("cluster-11088eb", &[]).await;
-    let key = format!("--encryption-key-from={}", fixture.dir.join("data.key").display());
-    fixture.cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push(key.clone()));
-    fixture.check_upgrade(fixture.answers("cluster.json")).await;
+    let (mut fixture, answers) = Fixture::encrypted("cluster-11088eb").await;
+    fixture.check_upgrade(answers).await;
     fixture.check_rules().await;
 }
 
-/// Restores from a part of `cluster-11088eb.tar.gz`.
-async fn check_restored(from: impl Fn(&Path) -> Vec<String>) {
-    let mut fixture = Fixture::unpack("cluster-11088eb", &[]).await;
+pub(crate) fn archive_flags(dir: &Path) -> Vec<String> {
+    vec![format!("--from=file://{}/archive", dir.display()), format!("--identity={}/key.txt", dir.display())]
+}
+
+pub(crate) fn snapshot_flags(dir: &Path) -> Vec<String> {
+    vec![format!("--from={}/saved.snapshot", dir.display())]
+}
+
+/// Restores from a part of a `cluster-*` fixture.
+pub(crate) async fn check_restored(file: &str, from: impl Fn(&Path) -> Vec<String>) {
+    let mut fixture = Fixture::unpack(file, &[]).await;
     fixture.keep_first_node();
     let node = &fixture.cluster.nodes[0];
     fs::remove_dir_all(&node.dir).unwrap();
@@ -192,13 +207,10 @@ async fn check_restored(from: impl Fn(&Path) -> Vec<String>) {
 
 #[apply(concurrent_test!)]
 async fn an_archive_with_every_feature_is_restored() {
-    let flags = |dir: &Path| {
-        vec![format!("--from=file://{}/archive", dir.display()), format!("--identity={}/key.txt", dir.display())]
-    };
-    check_restored(flags).await;
+    check_restored("cluster-11088eb", archive_flags).await;
 }
 
 #[apply(concurrent_test!)]
 async fn a_snapshot_file_with_every_feature_is_restored() {
-    check_restored(|dir| vec![format!("--from={}/saved.snapshot", dir.display())]).await;
+    check_restored("cluster-11088eb", snapshot_flags).await;
 }

@@ -49,7 +49,7 @@ pub(super) fn join(one: Option<TimeRange>, other: Option<TimeRange>) -> Option<T
     both.or(one).or(other)
 }
 
-fn proposed_at(entry: &LogEntry) -> Option<WallTime> {
+pub(super) fn proposed_at(entry: &LogEntry) -> Option<WallTime> {
     match &entry.content {
         LogContent::Commands(batch) => batch.proposed_at(),
         LogContent::Blank | LogContent::Membership(_) => None,

@@ -10,6 +10,7 @@
 mod jobs;
 mod merging;
 mod outcome;
+mod rollback;
 mod source;
 mod status;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 
+pub(crate) use rollback::ROLLED_BACK;
 pub use source::{AppliedState, LogSource, SourceError, SourceSnapshot};
 pub use status::{
     ArchiveLoss, ArchivedPosition, ArchiverFailure, ArchiverHandle, ArchiverStatus, EXPOSURE_BUCKETS, Gap,
@@ -79,6 +81,22 @@ pub enum ArchiveError {
     Source(#[from] SourceError),
 }
 
+/// Why an attempt to archive ended.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    /// The archive has entries that the cluster has lost.
+    #[error("{0}")]
+    RolledBack(String),
+}
+
+impl From<CatalogueError> for AttemptError {
+    fn from(error: CatalogueError) -> Self {
+        Self::Archive(error.into())
+    }
+}
+
 /// Keeps one archive up to date.
 pub struct Archiver<S> {
     context: Arc<JobContext<S>>,
@@ -122,12 +140,16 @@ impl<S: LogSource> Archiver<S> {
         &self,
         active: &mut latest_value::Receiver<bool>,
         was_archiving: &mut bool,
-    ) -> Result<(), ArchiveError> {
+    ) -> Result<(), AttemptError> {
         loop {
             // Standby nodes probe too, so that they know whether they could take over.
             self.probe_store().await?;
             let mut chain = Catalogue::resume(&self.context.repository, self.context.cluster).await?;
             self.check_for_loss(&chain).await?;
+            let was_broken = self.handle.status().borrow().broken.is_some();
+            if was_broken {
+                self.check_for_rollback(&chain).await?;
+            }
             self.mark_usable(!*was_archiving);
             loop {
                 let activated = async { active.wait_for(|active| *active).await.is_ok() };
@@ -147,10 +169,14 @@ impl<S: LogSource> Archiver<S> {
             chain.refresh(&self.context.repository).await?;
             let absent = self.check_for_loss(&chain).await?;
             tracing::info!(backup = self.context.settings.name, "this node is now the archiver");
+            let archive = async {
+                self.check_for_rollback(&chain).await?;
+                Ok(Worker::new(Arc::clone(&self.context), &self.handle, chain, absent).run().await?)
+            };
             tokio::select! {
                 biased;
-                stopped = Worker::new(Arc::clone(&self.context), &self.handle, chain, absent).run() => {
-                    let Err(error): Result<Infallible, _> = stopped;
+                stopped = archive => {
+                    let Err(error): Result<Infallible, AttemptError> = stopped;
                     return Err(error);
                 }
                 other = async { active.wait_for(|active| !*active).await.is_ok() } => if !other { return Ok(()) },
@@ -158,6 +184,11 @@ impl<S: LogSource> Archiver<S> {
             tracing::info!(backup = self.context.settings.name, "another node is now the archiver");
             self.handle.update_status(|status| status.full_under_way = false);
         }
+    }
+
+    async fn check_for_rollback(&self, chain: &Catalogue) -> Result<(), AttemptError> {
+        let found = rollback::detect(&*self.context.source, chain).await;
+        found.map_or(Ok(()), |message| Err(AttemptError::RolledBack(message)))
     }
 
     /// Fails if the archive holds less than was reported as archived, because it was emptied or replaced. The failure
@@ -209,9 +240,12 @@ impl<S: LogSource> Archiver<S> {
         });
     }
 
-    fn record_failure(&self, error: &ArchiveError) {
-        let lost = matches!(error, ArchiveError::Chain(error) if error.is_loss());
-        let broken = matches!(error, ArchiveError::Chain(error) if error.is_unreadable());
+    fn record_failure(&self, error: &AttemptError) {
+        let (lost, broken) = match error {
+            AttemptError::Archive(ArchiveError::Chain(error)) => (error.is_loss(), error.is_unreadable()),
+            AttemptError::Archive(_) => (false, false),
+            AttemptError::RolledBack(_) => (false, true),
+        };
         let (backup, error) = (&self.context.settings.name, error.to_string());
         self.handle.update_status(|status| {
             status.healthy = false;

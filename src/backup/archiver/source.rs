@@ -75,6 +75,11 @@ pub trait LogSource: Send + Sync + 'static {
         std::future::ready(true)
     }
 
+    /// Waits until everything that the cluster has committed is applied here. Returns false if the source can't know.
+    fn catch_up(&self) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
+
     /// A snapshot that holds at least what is applied now.
     fn snapshot(&self) -> impl Future<Output = Result<SourceSnapshot, SourceError>> + Send;
 }

@@ -100,7 +100,7 @@ pub struct ArchiverStatus {
     pub object_bytes: u64,
     /// The ongoing failure, if any.
     pub failing: Option<ArchiverFailure>,
-    /// Set while the manifest chain is unreadable. Nothing is archived until it is repaired.
+    /// Set while the manifest chain is unreadable, or has entries that the cluster lacks. Nothing is archived then.
     pub broken: Option<ArchiverFailure>,
     /// Failed attempts since the process started.
     pub errors: u64,

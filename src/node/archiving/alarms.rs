@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::declared::{IdleReason, IdleTarget};
 use super::messages::ArchivingFailure;
 use super::target::BackupTarget;
-use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, Gap};
+use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, Gap, ROLLED_BACK};
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
@@ -129,6 +129,15 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
 
 /// The alarm for an archive that is unreadable, or has lost objects.
 fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, url: &str) -> Option<Cause> {
+    if let Some(ArchiverFailure { since, error }) = broken.filter(|broken| broken.error.starts_with(ROLLED_BACK)) {
+        return Some(Cause {
+            name: "backup_broken",
+            since: Some(*since),
+            detail: format!("archiving to {url} has stopped, because {error}"),
+            action: "the archive has writes that the cluster has lost; get them back with 'quorate restore'. To keep \
+                     the cluster's present data instead, archive to another prefix",
+        });
+    }
     if let Some(ArchiverFailure { since, error }) = broken {
         return Some(Cause {
             name: "backup_broken",

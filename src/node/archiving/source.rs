@@ -101,6 +101,16 @@ impl LogSource for RaftSource {
         matches!(confirmation, Ok(Confirmation::Confirmed | Confirmation::Impossible))
     }
 
+    async fn catch_up(&self) -> bool {
+        let raft = self.raft.clone();
+        let wait = async move {
+            while raft.read_barrier(clock::now() + CONFIRM_TIMEOUT).await.is_err() {
+                tokio::time::sleep(CONFIRM_PAUSE).await;
+            }
+        };
+        AbortOnDropHandle::new(self.runtime.spawn(wait)).await.is_ok()
+    }
+
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {
         loop {
             let replacements = self.raft.integrity().status().replacements;

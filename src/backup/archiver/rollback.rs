@@ -1,0 +1,50 @@
+//! Detects a cluster that runs on older data than its archive, as after a data directory was restored from a copy.
+//!
+//! Such a cluster reuses archived indexes, and often their terms too. Archiving on would splice two histories, and
+//! report new writes as off-site although the archive has other writes in their place.
+//!
+//! State hashes are not compared, because an archived hash may be wrong while the log is right.
+
+use super::source::LogSource;
+use crate::backup::catalogue::Catalogue;
+use crate::backup::manifest::Object;
+use crate::backup::point_in_time;
+use crate::types::LogPosition;
+
+/// How the error of a rolled-back cluster begins.
+pub(crate) const ROLLED_BACK: &str = "the cluster's data was rolled back to an earlier copy";
+
+/// How much of the log is read at a time.
+const READ_BYTES: u64 = 1 << 20;
+
+/// The error message if the archive has entries that the cluster lacks. If this node lags behind the archive, it waits
+/// for a quorum.
+pub(super) async fn detect(source: &impl LogSource, chain: &Catalogue) -> Option<String> {
+    let end = chain.objects().map(|object| object.last.index).max()?;
+    let applied = || source.reached().map(|reached| reached.position.index.get());
+    if applied() < Some(end) && source.catch_up().await && applied()? < end {
+        return Some(format!("{ROLLED_BACK}: the archive reaches entry {end}, which the cluster lacks"));
+    }
+    let segment = chain.segments().into_iter().rfind(|segment| segment.times.is_some())?;
+    let index = segment.last.index;
+    differs(source, segment)
+        .await?
+        .then(|| format!("{ROLLED_BACK}: the archived log up to entry {index} differs from the cluster's"))
+}
+
+/// Whether the node's log contradicts a segment; `None` if its entries are purged or unreadable. Only the manifest is
+/// compared, because a node can't decrypt its archive.
+async fn differs(source: &impl LogSource, segment: &Object) -> Option<bool> {
+    let last = LogPosition::from(segment.last);
+    let (_, latest) = segment.times?;
+    let starts = segment.previous.map(LogPosition::from).into_iter().chain(source.log_begins_behind());
+    let mut after = starts.max_by_key(|position| position.index);
+    let mut proposed_at = None;
+    while after.is_none_or(|after| after.index < last.index) {
+        let entries = source.entries(after, last.index, READ_BYTES).await.ok()?;
+        after = Some(entries.last()?.position);
+        proposed_at = entries.iter().rev().find_map(point_in_time::proposed_at).or(proposed_at);
+    }
+    let own = after.filter(|own| own.index == last.index)?;
+    Some(own != last || proposed_at.is_some_and(|at| at.get() > latest))
+}

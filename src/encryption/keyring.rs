@@ -10,6 +10,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, fs, io};
 
 use arc_swap::ArcSwap;
@@ -50,7 +51,10 @@ pub enum KeyringError {
 }
 
 /// The data keys of one directory. On disk they are encrypted with the master key.
-pub struct Keyring(ArcSwap<Keys>);
+pub struct Keyring {
+    keys: ArcSwap<Keys>,
+    has_reload_failed: AtomicBool,
+}
 
 struct Keys {
     /// The fingerprint of the master key.
@@ -66,10 +70,23 @@ impl fmt::Debug for Keyring {
 }
 
 impl Keyring {
+    fn of(keys: Keys) -> Self {
+        Self { keys: ArcSwap::from_pointee(keys), has_reload_failed: AtomicBool::new(false) }
+    }
+
+    /// Whether the last attempt to read the active master key from its source failed.
+    pub(crate) fn has_reload_failed(&self) -> bool {
+        self.has_reload_failed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_reload_failed(&self, has_failed: bool) {
+        self.has_reload_failed.store(has_failed, Ordering::Relaxed);
+    }
+
     /// A keyring that is never stored, for a temporary directory that is not read after this process exits.
     #[must_use]
     pub fn ephemeral() -> Self {
-        Self(ArcSwap::from_pointee(Keys { master: [0; 8], data: vec![Key::random()] }))
+        Self::of(Keys { master: [0; 8], data: vec![Key::random()] })
     }
 
     /// Creates the keyring of a directory that has none. It is durable on return.
@@ -77,7 +94,7 @@ impl Keyring {
     /// # Errors
     /// [`KeyringError::Io`].
     pub fn create(dir: &Path, masters: &MasterKeys) -> Result<Self, KeyringError> {
-        write(dir, masters.first(), vec![Key::random()]).map(|keys| Self(ArcSwap::from_pointee(keys)))
+        write(dir, masters.first(), vec![Key::random()]).map(Self::of)
     }
 
     /// Reads the keyring of a directory, without modifying it.
@@ -92,33 +109,33 @@ impl Keyring {
         let (&master, message) = body.split_first_chunk().ok_or_else(|| malformed(FrameError::Body))?;
         let plain = find(dir, masters, master)?.decrypt(&MAGIC, message).map_err(|_| malformed(FrameError::Body))?;
         let (data @ [_, ..], []) = plain.as_chunks() else { return Err(malformed(FrameError::Body)) };
-        Ok(Self(ArcSwap::from_pointee(Keys { master, data: data.iter().copied().map(Key::new).collect() })))
+        Ok(Self::of(Keys { master, data: data.iter().copied().map(Key::new).collect() }))
     }
 
     /// Re-encrypts the keyring with the first master key, unless it already uses that key. Returns whether it did. The
     /// current master key must be among `masters`: a key file that was overwritten by accident must not become the only
     /// way to decrypt the data.
     pub(super) fn rotate(&self, dir: &Path, masters: &MasterKeys) -> Result<bool, KeyringError> {
-        let keys = self.0.load_full();
+        let keys = self.keys.load_full();
         if masters.first().fingerprint() == keys.master {
             return Ok(false);
         }
         find(dir, masters, keys.master)?;
         let data = keys.data.iter().cloned().chain([Key::random()]).collect();
-        self.0.store(Arc::new(write(dir, masters.first(), data)?));
+        self.keys.store(Arc::new(write(dir, masters.first(), data)?));
         Ok(true)
     }
 
     /// The fingerprint of the master key, in hexadecimal.
     #[must_use]
     pub fn fingerprint(&self) -> String {
-        hex::encode(self.0.load().master)
+        hex::encode(self.keys.load().master)
     }
 
     /// Encrypts data. It can be decrypted only with the same `location`.
     #[must_use]
     pub fn encrypt(&self, location: &[u8], plain: &[u8]) -> Vec<u8> {
-        let keys = self.0.load();
+        let keys = self.keys.load();
         let newest = keys.data.len() - 1;
         let mut out = Vec::with_capacity(plain.len() + OVERHEAD_BYTES);
         out.extend_from_slice(&(newest as u32).to_be_bytes());
@@ -132,7 +149,7 @@ impl Keyring {
     /// [`NotAuthentic`].
     pub fn decrypt(&self, location: &[u8], stored: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
         let (number, message) = stored.split_first_chunk().ok_or(NotAuthentic)?;
-        self.0.load().data.get(u32::from_be_bytes(*number) as usize).ok_or(NotAuthentic)?.decrypt(location, message)
+        self.keys.load().data.get(u32::from_be_bytes(*number) as usize).ok_or(NotAuthentic)?.decrypt(location, message)
     }
 }
 

@@ -73,6 +73,7 @@ impl Rotation {
                 Ok(false) | Err(_) => {}
             }
             self.available.get_or_create(&[("fingerprint", fingerprint)]).set(reloaded.is_ok().into());
+            self.keyring.set_reload_failed(reloaded.is_err());
             last_error = reloaded.err();
             let Some(timer) = &mut timer else { return };
             timer.set_error(last_error.clone());

@@ -2,6 +2,7 @@
 //!
 //! The context refers to no part, so a part can reach only the parts that it was given.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -53,6 +54,8 @@ pub(super) struct Context {
     pub(super) local: Arc<LocalIdentity>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) fatal: Fatal,
+    /// Whether files of the log were deleted or moved while the node runs.
+    pub(super) is_log_missing: AtomicBool,
     pub(super) tasks: Tasks,
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
@@ -78,6 +81,7 @@ impl Context {
             split_guard: SplitGuard::new(local.clone()),
             local,
             transport,
+            is_log_missing: AtomicBool::new(false),
             fatal: Fatal::default(),
             tasks: Tasks::default(),
             removal: Removal::default(),

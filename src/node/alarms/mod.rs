@@ -14,6 +14,7 @@ mod disk;
 mod neighbours;
 pub(super) mod no_space;
 mod quorum;
+mod restart;
 mod stall;
 mod witness;
 
@@ -76,6 +77,8 @@ pub(super) enum AlarmSource {
     Certificates,
     /// The handshakes of `certificates`.
     Handshakes,
+    /// `restart`.
+    Restart,
     /// `trends`.
     Trends,
     /// `verify`.
@@ -147,6 +150,7 @@ impl AlarmChecks {
         });
         let mut witness = metrics.register(WitnessAlarms::register);
         let (context, mut stall) = (self.context.clone(), StallAlarm::default());
+        context.tasks.spawn_until_stopped(restart::watch(context.clone(), board.clone(), data_dir.to_owned()));
         context.tasks.spawn_until_stopped(async move {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);

@@ -74,6 +74,13 @@ impl Submitter {
                 return Err(Rejection::LevelTooLow { level, needed }.into());
             }
         }
+        // No other member would have the write. Signing in stays possible, so that the data can be saved.
+        if self.context.is_log_missing.load(Ordering::Relaxed)
+            && !matches!(command.operation, Operation::Users(_))
+            && raft.roster().voters.len() == 1
+        {
+            return Err(WriteError::NotReady("its log files were deleted or moved; see 'quorate alarms'".to_owned()));
+        }
         let admitted = self.space.admit(raft, &command, deadline).await;
         command.principal = command.principal.for_level(Level::CHECKED_APPLY);
         if let Err(WriteError::NoRoom { .. }) = admitted {

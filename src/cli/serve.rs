@@ -39,15 +39,17 @@ impl Serve {
     }
 }
 
-/// Merges the flags and variables over the file. Also returns the warnings about the file.
+/// Merges the flags and variables over the file. Also returns the warnings about the file and the JWT claim.
 pub(super) fn resolve(
     file: Option<&Path>,
     flags: NodeSettings,
     unknown: &[String],
 ) -> Result<(ResolvedConfig, Vec<String>), Failure> {
     let resolved = file.map(NodeSettings::from_file_with_warnings).transpose().and_then(|file| {
-        let (file, warnings) = file.unwrap_or_default();
-        Ok((ResolvedConfig::resolve(flags.or(file))?, warnings))
+        let (file, mut warnings) = file.unwrap_or_default();
+        let settings = flags.or(file);
+        warnings.extend(settings.jwt_claim.as_deref().and_then(super::warnings::of_jwt_claim));
+        Ok((ResolvedConfig::resolve(settings)?, warnings))
     });
     resolved.map_err(|error| match unknown {
         [] => Failure::from(error),

@@ -1,5 +1,5 @@
-//! Warnings about arguments that are accepted, but may not do what the user expects: ambiguous durations and sizes, and
-//! certificate files with blocks that are ignored.
+//! Warnings about arguments that are accepted, but may not do what the user expects: ambiguous durations and sizes,
+//! certificate files with blocks that are ignored, and JWT claims that users can edit.
 
 use std::path::PathBuf;
 
@@ -31,6 +31,17 @@ pub(super) fn of_arguments(definition: &Command, matches: &ArgMatches) -> Vec<St
     warnings.sort();
     warnings.dedup();
     warnings
+}
+
+/// The warning for a claim that does not identify a user for good.
+pub(super) fn of_jwt_claim(claim: &str) -> Option<String> {
+    let editable = ["preferred_username", "email", "name", "nickname", "given_name", "family_name", "upn"];
+    editable.contains(&claim).then(|| {
+        format!(
+            "--jwt-claim: '{claim}' can change at the provider, and a user who takes another user's name there gets that \
+             user's roles here; use 'sub' or 'oid'"
+        )
+    })
 }
 
 fn quantity(matches: &ArgMatches, id: &str) -> Option<Quantity> {

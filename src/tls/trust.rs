@@ -2,10 +2,12 @@
 //!
 //! A leaf that is itself in the CA file is trusted without an issuer, as in Go.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, DistinguishedName, Error, OtherError, RootCertStore};
 use webpki::VerifiedPath;
@@ -14,12 +16,17 @@ use super::leaf::{Leaf, Purpose};
 use super::{der, names, pem};
 use crate::types::InvalidValue;
 
+/// The most callers that are logged because their certificate can sign others.
+const SIGNING_CALLERS_MAX: usize = 100;
+
 /// The certificates of a CA file, or of the system.
 #[derive(Debug)]
 pub(super) struct TrustStore {
     pub(super) certificates: Vec<CertificateDer<'static>>,
     issuers: RootCertStore,
     checks_issuers: bool,
+    /// The Common Names that [`Self::warn_of_signing_caller`] has logged.
+    signing_callers: Mutex<BTreeSet<Option<String>>>,
     /// Sent to a client, so that it can choose among its certificates.
     pub(super) subjects: Vec<DistinguishedName>,
 }
@@ -29,7 +36,13 @@ impl TrustStore {
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
         let mut issuers = RootCertStore::empty();
         issuers.add_parsable_certificates(certificates.iter().cloned());
-        Self { subjects: issuers.subjects(), certificates, issuers, checks_issuers: false }
+        Self {
+            subjects: issuers.subjects(),
+            certificates,
+            issuers,
+            checks_issuers: false,
+            signing_callers: Mutex::default(),
+        }
     }
 
     pub(super) fn read(path: &Path) -> Result<Self, InvalidValue> {
@@ -61,6 +74,22 @@ impl TrustStore {
                 file = %file.display(),
                 common_name = names::common_name(issuer),
                 "a trusted certificate is not a CA, but its owner can sign for any name; replace it with a CA"
+            );
+        }
+    }
+
+    /// Logs a warning, once for each name, if a caller's verified certificate would be accepted as an issuer too.
+    pub(super) fn warn_of_signing_caller(&self, leaf: &[u8]) {
+        if !der::has_ca_flag(leaf) || !self.may_sign(leaf) {
+            return;
+        }
+        let common_name = names::common_name(leaf);
+        let mut logged = self.signing_callers.lock();
+        if logged.len() < SIGNING_CALLERS_MAX && logged.insert(common_name.clone()) {
+            tracing::warn!(
+                common_name,
+                "a caller's certificate has CA:TRUE, so its owner may sign for any name; issue one with CA:FALSE, and \
+                 revoke this one"
             );
         }
     }

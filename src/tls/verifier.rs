@@ -138,7 +138,11 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, intermediates, Purpose::Client, now).map(|()| ClientCertVerified::assertion())
+        self.verify(leaf, intermediates, Purpose::Client, now)?;
+        if let Some(trust) = &self.trust {
+            trust.warn_of_signing_caller(leaf);
+        }
+        Ok(ClientCertVerified::assertion())
     }
 
     handshake_signature_methods!();

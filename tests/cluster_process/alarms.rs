@@ -30,7 +30,7 @@ pub(crate) async fn await_alarm_output(node: &Member, what: &[&str]) {
 }
 
 /// Waits until all members respond and none has an alarm. Ignores disk alarms: the test machine's disk may be full.
-async fn await_no_alarms(node: &Member) {
+pub(crate) async fn await_no_alarms(node: &Member) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let output = alarms(node, &["--output", "json"]);

@@ -41,6 +41,7 @@ mod local_reads;
 mod long_values;
 mod membership;
 mod memory;
+mod mistakes;
 mod moving;
 mod old_data;
 mod old_data_11088eb;

@@ -11,7 +11,7 @@ use crate::types::NodeId;
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// A file system operation failed.
-    #[error("can't {action} {path}: {source}")]
+    #[error("can't {action} {path}: {source}{}", ownership_hint(.source))]
     Io {
         /// The operation.
         action: &'static str,
@@ -86,6 +86,15 @@ pub enum DirectoryError {
     },
 }
 
+fn ownership_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            "; the data directory and its files must belong to this user: run 'chown -R' on it"
+        }
+        _ => "",
+    }
+}
+
 impl DirectoryError {
     /// Whether the error means corrupt or missing data, as opposed to a wrong setting or environment.
     #[must_use]
@@ -104,5 +113,19 @@ impl DirectoryError {
             | Self::Exchanging { .. }
             | Self::Restoring { .. } => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_denied_access_suggests_changing_the_owner() {
+        let message = |kind: io::ErrorKind| {
+            DirectoryError::Io { action: "lock", path: "d".into(), source: kind.into() }.to_string()
+        };
+        assert!(message(io::ErrorKind::PermissionDenied).contains("chown -R"));
+        assert!(!message(io::ErrorKind::StorageFull).contains("chown"));
     }
 }

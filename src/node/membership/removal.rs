@@ -83,7 +83,8 @@ fn why_unreached(roster: &Roster, id: NodeId, me: &Member) -> String {
     let moved = MemberPatch { peer_addr: Some(address.to_owned()), ..MemberPatch::default() };
     let command = command(&me.name, &moved);
     format!(
-        "there is a leader, but it does not reach this node at {known}; if the address has changed, run '{command}'"
+        "there is a leader, but it does not reach this node at {known}; if the address has changed, run '{command}'. \
+         If another process runs as this member, as from a copy of its directory, stop this one instead"
     )
 }
 

@@ -1,0 +1,126 @@
+//! A node detects the mistakes that the manual warns of, and names the way out.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use tokio::time::{Instant, sleep};
+
+use crate::alarms::{await_alarm_output, await_no_alarms};
+use crate::process::{Member, PATIENCE, POLL, files, http};
+use crate::setup::alone;
+
+/// Runs a shell script in `dir`, and returns all its output. The script must succeed.
+fn shell(dir: &Path, script: &str) -> String {
+    let mut command = Command::new("sh");
+    let output =
+        command.args(["-ec", script]).env("Q", env!("CARGO_BIN_EXE_quorate")).current_dir(dir).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "{script}: {text}");
+    text
+}
+
+async fn put(node: &Member, key: &str, timeout: &str) -> u16 {
+    let request = http().put(node.url(&format!("/v1/kv/{key}"))).header("quorate-timeout", timeout);
+    request.timeout(PATIENCE).send().await.unwrap().status().as_u16()
+}
+
+#[apply(concurrent_test!)]
+async fn a_node_on_an_older_copy_of_its_data_leaves_the_archive_alone_and_acknowledges_nothing_as_off_site() {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    let dir = cluster.dir.path().to_owned();
+    shell(
+        &dir,
+        &format!("mkdir archive; \"$Q\" backup add main \"$PWD/archive\" --endpoint {}", cluster.nodes[0].url("")),
+    );
+    cluster.nodes[0].terminate().await;
+    shell(&dir, "cp -a n1 copy");
+    cluster.start_all().await;
+    for key in ["a", "b", "c?durability=offsite"] {
+        assert_eq!(put(&cluster.nodes[0], key, "60s").await, 201);
+    }
+    cluster.nodes[0].terminate().await;
+    shell(&dir, "rm -r n1; mv copy n1");
+    let manifests =
+        || files(&dir.join("archive")).iter().filter(|file| file.to_string_lossy().contains("/chain/")).count();
+    let before = manifests();
+
+    cluster.start_all().await;
+    await_alarm_output(&cluster.nodes[0], &["backup_broken", "which the cluster lacks", "quorate restore"]).await;
+    assert_eq!(put(&cluster.nodes[0], "d?durability=offsite", "1s").await, 504);
+
+    // The new log overtakes the archive, in the same term.
+    for number in 0..10 {
+        assert_eq!(put(&cluster.nodes[0], &format!("e{number}"), "60s").await, 201);
+    }
+    cluster.nodes[0].kill();
+    cluster.start_all().await;
+    await_alarm_output(&cluster.nodes[0], &["backup_broken", "differs from the cluster's"]).await;
+    assert_eq!(manifests(), before);
+}
+
+#[apply(concurrent_test!)]
+async fn a_sole_voter_without_its_log_files_rejects_writes_and_can_still_be_saved() {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    assert_eq!(put(node, "a", "60s").await, 201);
+    shell(cluster.dir.path(), "mv n1/log moved");
+    await_alarm_output(node, &["log_missing", "snapshot save"]).await;
+    assert_eq!(put(node, "b", "60s").await, 503);
+    shell(cluster.dir.path(), &format!("\"$Q\" snapshot save saved --endpoint {}; mv moved n1/log", node.url("")));
+    await_no_alarms(node).await;
+    assert_eq!(put(node, "b", "60s").await, 201);
+}
+
+#[apply(concurrent_test!)]
+async fn a_lost_encryption_key_raises_an_alarm_until_it_is_back() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&key, "5e".repeat(32)).unwrap();
+    let mut cluster = alone(&["--encryption-key-from", key.path().to_str().unwrap()]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    fs::write(&key, "6f".repeat(32)).unwrap();
+    await_alarm_output(node, &["encryption_key_unavailable"]).await;
+    assert!(
+        shell(cluster.dir.path(), &format!("\"$Q\" doctor --endpoint {}", node.url(""))).contains("do not restart")
+    );
+    fs::write(&key, "5e".repeat(32)).unwrap();
+    await_no_alarms(node).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_jwt_claim_that_users_can_edit_causes_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = "name = 'n1'\ndata_dir = 'data'\njwt_keys = 'keys'\njwt_issuer = 'i'\njwt_audience = 'a'";
+    for (claim, warns) in [("email", true), ("oid", false)] {
+        fs::write(dir.path().join("node.toml"), format!("{node}\njwt_claim = '{claim}'")).unwrap();
+        let output = shell(dir.path(), "\"$Q\" config check node.toml --settings-only");
+        assert_eq!(output.contains("warning: --jwt-claim"), warns, "{output}");
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_client_certificate_that_can_sign_others_is_logged_once() {
+    let mut cluster = alone(&[]).await;
+    let dir = cluster.dir.path().join("tls");
+    shell(cluster.dir.path(), "\"$Q\" tls init --node n1=127.0.0.1");
+    let node = &mut cluster.nodes[0];
+    for (flag, file) in [("cert", "n1.crt"), ("key", "n1.key"), ("ca", "ca.crt"), ("client-ca", "ca.crt")] {
+        node.settings.flags.push(format!("--tls-{flag}={}", dir.join(file).display()));
+    }
+    node.start();
+    let url = node.url("/healthz").replace("http:", "https:");
+    for (is_ca, warnings) in [("FALSE", 0), ("TRUE", 1), ("TRUE", 1)] {
+        let issue = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ada.key -out ada.crt";
+        shell(&dir, &format!("{issue} -subj /CN=ada -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:{is_ca}"));
+        let request = format!("curl -sk --noproxy '*' --cert ada.crt --key ada.key -w '%{{http_code}}' {url} || true");
+        let deadline = Instant::now() + PATIENCE;
+        while !shell(&dir, &request).ends_with("200") {
+            assert!(Instant::now() < deadline, "{}", node.logs());
+            sleep(POLL).await;
+        }
+        assert_eq!(node.logs().matches("has CA:TRUE").count(), warnings, "{}", node.logs());
+    }
+}

@@ -1005,6 +1005,18 @@ tests:
       - {alertname: QuorateOtherCluster, eval_time: 1m, exp_alerts: []}
       - {alertname: QuorateSecuritySettingsDiffer, eval_time: 25m, exp_alerts: []}
 
+  - name: log files that were deleted
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="log_missing", subject="log"}', values: 1x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateLogMissing", severity="critical", cluster="a"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateLogMissing, eval_time: 15s, exp_alerts: []}
+
   - name: an encryption key that cannot be read
     interval: 30s
     input_series:

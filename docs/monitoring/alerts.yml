@@ -137,6 +137,15 @@ groups:
       - record: instance:quorate_raft_log_flush_seconds:p99
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(quorate_raft_log_flush_seconds_bucket[2m])))
 
+      - alert: QuorateLogMissing
+        expr: group by (cluster) (quorate_alarm{name="log_missing"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The log files of a running node were deleted or moved.
+          description: A node of {{ $labels.cluster }} loses its data when it stops. "quorate alarms" names the node.
+          runbook_url: docs/runbooks.md#log-files-are-missing
+
       - alert: QuorateDiskStalled
         expr: group by (cluster) (quorate_alarm{name="disk_stalled"})
         for: 30s
@@ -358,8 +367,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Archiving has stopped, and the archive cannot be read.
-          description: A manifest of the backup target {{ $labels.subject }} of {{ $labels.cluster }} is missing or corrupt.
+          summary: Archiving has stopped, because the archive cannot be continued.
+          description: The backup target {{ $labels.subject }} of {{ $labels.cluster }} has a bad manifest, or newer data than the cluster.
           runbook_url: docs/runbooks.md#an-archive-is-corrupt-or-incomplete
 
       # The alarm allows for the target's flush interval. A fixed limit on quorate_backup_rpo_seconds would not.
@@ -763,6 +772,7 @@ groups:
             name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed|sync_unconfirmed",
             name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|disk_stalled",
             name!~"witness_engaged|witness_unreachable|other_cluster|security_differs",
+            name!~"log_missing|encryption_key_unavailable",
             name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
           }
         for: 5m

@@ -256,6 +256,8 @@ fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberRep
             "member_forgot",
             "certificate_rejected",
             "disk_stalled",
+            "encryption_key_unavailable",
+            "log_missing",
             "witness_engaged",
             "witness_unreachable",
         ] {

@@ -14,6 +14,7 @@ export const CRITICAL = new Set([
   "backup_broken",
   "disk_nearly_full",
   "disk_stalled",
+  "log_missing",
   "no_leader",
   "open_files_low",
   "quorum_lost",
@@ -38,6 +39,8 @@ export const RUNBOOKS = {
   "The disk is full": { disk_low: "Disk space is low", disk_nearly_full: "A disk is nearly full" },
   "A quota is full": { quota_nearly_full: "A quota is nearly full", quota_full: "A quota is full" },
   "A disk or a quota is filling up": { disk_filling: "A disk is filling up", quota_filling: "A quota is filling up" },
+  "Log files are missing": { log_missing: "Files of a running node were deleted or moved" },
+  "The encryption key is unavailable": { encryption_key_unavailable: "A node could not decrypt its data again" },
   "Replicas differ": { replica_mismatch: "Replicas differ" },
   "A replica is quarantined": {
     replica_quarantined: "A replica is quarantined",

@@ -20,6 +20,7 @@ mod worker;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use backon::BackoffBuilder as _;
@@ -101,6 +102,8 @@ impl From<CatalogueError> for AttemptError {
 pub struct Archiver<S> {
     context: Arc<JobContext<S>>,
     handle: Arc<ArchiverHandle>,
+    /// Whether the store was tested with concurrent writes. That test writes objects, so it runs once.
+    has_tested_races: AtomicBool,
 }
 
 impl<S: LogSource> Archiver<S> {
@@ -115,7 +118,11 @@ impl<S: LogSource> Archiver<S> {
         handle: Arc<ArchiverHandle>,
     ) -> Self {
         let bandwidth = ByteRateLimiter::new(settings.bandwidth);
-        Self { context: Arc::new(JobContext { cluster, author, settings, repository, source, bandwidth }), handle }
+        Self {
+            context: Arc::new(JobContext { cluster, author, settings, repository, source, bandwidth }),
+            handle,
+            has_tested_races: AtomicBool::new(false),
+        }
     }
 
     /// Archives whenever `active` is true, and returns once its sender is dropped. The future can be cancelled at any
@@ -222,6 +229,13 @@ impl<S: LogSource> Archiver<S> {
                 skew_ms,
                 "clock skew between this machine and the object store; synchronize the clock"
             );
+        }
+        // The probe has already tested a store without an archive.
+        if !self.has_tested_races.swap(true, Ordering::Relaxed)
+            && !probed.clusters.is_empty()
+            && let Err(error) = probe::check_atomic(&self.context.repository).await
+        {
+            tracing::warn!(backup, %error, "the object store failed the test of concurrent writes");
         }
         if probed.made {
             tracing::info!(backup, url = self.context.repository.url(), "created a new backup repository");

@@ -34,6 +34,7 @@ async fn a_node_on_an_older_copy_of_its_data_leaves_the_archive_alone_and_acknow
         &dir,
         &format!("mkdir archive; \"$Q\" backup add main \"$PWD/archive\" --endpoint {}", cluster.nodes[0].url("")),
     );
+    assert_eq!(put(&cluster.nodes[0], "first?durability=offsite", "60s").await, 201);
     cluster.nodes[0].terminate().await;
     shell(&dir, "cp -a n1 copy");
     cluster.start_all().await;
@@ -53,6 +54,13 @@ async fn a_node_on_an_older_copy_of_its_data_leaves_the_archive_alone_and_acknow
     // The new log overtakes the archive, in the same term.
     for number in 0..10 {
         assert_eq!(put(&cluster.nodes[0], &format!("e{number}"), "60s").await, 201);
+    }
+    let attempts = || cluster.nodes[0].logs().matches("which the cluster lacks").count();
+    let earlier = attempts();
+    let deadline = Instant::now() + PATIENCE;
+    while attempts() == earlier {
+        assert!(Instant::now() < deadline, "the next attempt has forgotten the finding");
+        sleep(POLL).await;
     }
     cluster.nodes[0].kill();
     cluster.start_all().await;

@@ -33,6 +33,7 @@ pub use status::{
 };
 
 use self::jobs::JobContext;
+use self::rollback::RollbackCheck;
 use self::worker::{MissingObject, Worker};
 use super::catalogue::{Catalogue, CatalogueError};
 use super::probe::{self, ProbeError, SKEW_MILLIS_MAX};
@@ -104,6 +105,7 @@ pub struct Archiver<S> {
     handle: Arc<ArchiverHandle>,
     /// Whether the store was tested with concurrent writes. That test writes objects, so it runs once.
     has_tested_races: AtomicBool,
+    rollback: RollbackCheck,
 }
 
 impl<S: LogSource> Archiver<S> {
@@ -122,6 +124,7 @@ impl<S: LogSource> Archiver<S> {
             context: Arc::new(JobContext { cluster, author, settings, repository, source, bandwidth }),
             handle,
             has_tested_races: AtomicBool::new(false),
+            rollback: RollbackCheck::default(),
         }
     }
 
@@ -194,7 +197,7 @@ impl<S: LogSource> Archiver<S> {
     }
 
     async fn check_for_rollback(&self, chain: &Catalogue) -> Result<(), AttemptError> {
-        let found = rollback::detect(&*self.context.source, chain).await;
+        let found = self.rollback.run(&*self.context.source, chain).await;
         found.map_or(Ok(()), |message| Err(AttemptError::RolledBack(message)))
     }
 

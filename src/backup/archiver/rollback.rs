@@ -5,6 +5,8 @@
 //!
 //! State hashes are not compared, because an archived hash may be wrong while the log is right.
 
+use parking_lot::Mutex;
+
 use super::source::LogSource;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::manifest::Object;
@@ -17,10 +19,28 @@ pub(crate) const ROLLED_BACK: &str = "the cluster's data was rolled back to an e
 /// How much of the log is read at a time.
 const READ_BYTES: u64 = 1 << 20;
 
-/// The error message if the archive has entries that the cluster lacks. If this node lags behind the archive, it waits
-/// for a quorum.
-pub(super) async fn detect(source: &impl LogSource, chain: &Catalogue) -> Option<String> {
-    let end = chain.objects().map(|object| object.last.index).max()?;
+/// Keeps a finding while the archive ends at the same entry, because new writes and log purges erase the evidence.
+#[derive(Default)]
+pub(super) struct RollbackCheck {
+    finding: Mutex<Option<(u64, String)>>,
+}
+
+impl RollbackCheck {
+    /// The error message if the archive has entries that the cluster lacks. If this node lags behind the archive, it
+    /// waits for a quorum.
+    pub(super) async fn run(&self, source: &impl LogSource, chain: &Catalogue) -> Option<String> {
+        let kept = self.finding.lock().take();
+        let end = chain.objects().map(|object| object.last.index).max()?;
+        let message = match kept {
+            Some((at, message)) if at == end => message,
+            _ => detect(source, chain, end).await?,
+        };
+        *self.finding.lock() = Some((end, message.clone()));
+        Some(message)
+    }
+}
+
+async fn detect(source: &impl LogSource, chain: &Catalogue, end: u64) -> Option<String> {
     let applied = || source.reached().map(|reached| reached.position.index.get());
     if applied() < Some(end) && source.catch_up().await && applied()? < end {
         return Some(format!("{ROLLED_BACK}: the archive reaches entry {end}, which the cluster lacks"));

@@ -363,11 +363,16 @@ impl RaftNode {
         self.snapshot_of(wanted, deadline).await
     }
 
-    /// Like [`Self::snapshot`], but returns `None` before the deadline if the build is stuck.
+    /// Like [`Self::snapshot`], but returns `None` before the deadline if the build is stuck or has no directory.
     pub(crate) async fn snapshot_unless_stuck(
         &self,
         deadline: Instant,
     ) -> Option<Result<SnapshotHandle, BarrierError>> {
+        // A failed build ends the process, whose open files may be all that is left of a deleted directory.
+        let dir = self.0.state.snapshots.dir().to_owned();
+        if matches!(crate::host::blocking(move || dir.try_exists()).await, Ok(Ok(false))) {
+            return None;
+        }
         tokio::select! {
             biased;
             built = self.snapshot(deadline) => Some(built),

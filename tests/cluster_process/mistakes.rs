@@ -55,14 +55,13 @@ async fn a_node_on_an_older_copy_of_its_data_leaves_the_archive_alone_and_acknow
     for number in 0..10 {
         assert_eq!(put(&cluster.nodes[0], &format!("e{number}"), "60s").await, 201);
     }
-    let attempts = || cluster.nodes[0].logs().matches("which the cluster lacks").count();
-    let earlier = attempts();
-    let deadline = Instant::now() + PATIENCE;
-    while attempts() == earlier {
-        assert!(Instant::now() < deadline, "the next attempt has forgotten the finding");
-        sleep(POLL).await;
-    }
     cluster.nodes[0].kill();
+    cluster.start_all().await;
+    await_alarm_output(&cluster.nodes[0], &["backup_broken", "which the cluster lacks"]).await;
+
+    // A member that has not recorded the rollback finds it in its log.
+    cluster.nodes[0].kill();
+    shell(&dir, "rm n1/main.rolled-back");
     cluster.start_all().await;
     await_alarm_output(&cluster.nodes[0], &["backup_broken", "differs from the cluster's"]).await;
     assert_eq!(manifests(), before);
@@ -80,6 +79,10 @@ async fn a_sole_voter_without_its_log_files_rejects_writes_and_can_still_be_save
     shell(cluster.dir.path(), &format!("\"$Q\" snapshot save saved --endpoint {}; mv moved n1/log", node.url("")));
     await_no_alarms(node).await;
     assert_eq!(put(node, "b", "60s").await, 201);
+
+    shell(cluster.dir.path(), "mv n1/snapshots moved");
+    assert_eq!(http().get(node.url("/v1/snapshot")).timeout(PATIENCE).send().await.unwrap().status(), 503);
+    assert_eq!(put(node, "c", "60s").await, 201, "the request for a snapshot has ended the node");
 }
 
 #[apply(concurrent_test!)]

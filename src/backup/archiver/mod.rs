@@ -19,6 +19,7 @@ mod worker;
 
 use std::convert::Infallible;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -126,6 +127,13 @@ impl<S: LogSource> Archiver<S> {
             has_tested_races: AtomicBool::new(false),
             rollback: RollbackCheck::default(),
         }
+    }
+
+    /// Records a detected rollback in this folder, so that a restart does not forget it.
+    pub(crate) fn recording_rollback_in(mut self, folder: Option<&Path>) -> Self {
+        let name = format!("{}.rolled-back", self.context.settings.name);
+        self.rollback.file = folder.map(|folder| (folder.to_owned(), name));
+        self
     }
 
     /// Archives whenever `active` is true, and returns once its sender is dropped. The future can be cancelled at any

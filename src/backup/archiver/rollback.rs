@@ -5,12 +5,15 @@
 //!
 //! State hashes are not compared, because an archived hash may be wrong while the log is right.
 
+use std::path::PathBuf;
+
 use parking_lot::Mutex;
 
 use super::source::LogSource;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::manifest::Object;
 use crate::backup::point_in_time;
+use crate::host;
 use crate::types::LogPosition;
 
 /// How the error of a rolled-back cluster begins.
@@ -19,24 +22,44 @@ pub(crate) const ROLLED_BACK: &str = "the cluster's data was rolled back to an e
 /// How much of the log is read at a time.
 const READ_BYTES: u64 = 1 << 20;
 
-/// Keeps a finding while the archive ends at the same entry, because new writes and log purges erase the evidence.
+/// Keeps a finding while the archive ends with the same object, because new writes and log purges erase the evidence.
 #[derive(Default)]
 pub(super) struct RollbackCheck {
-    finding: Mutex<Option<(u64, String)>>,
+    /// The name of that object, a line feed, and the error message.
+    finding: Mutex<Option<String>>,
+    /// The folder and the name of the file that keeps the finding across restarts.
+    pub(super) file: Option<(PathBuf, String)>,
 }
 
 impl RollbackCheck {
     /// The error message if the archive has entries that the cluster lacks. If this node lags behind the archive, it
     /// waits for a quorum.
     pub(super) async fn run(&self, source: &impl LogSource, chain: &Catalogue) -> Option<String> {
-        let kept = self.finding.lock().take();
-        let end = chain.objects().map(|object| object.last.index).max()?;
-        let message = match kept {
-            Some((at, message)) if at == end => message,
-            _ => detect(source, chain, end).await?,
-        };
-        *self.finding.lock() = Some((end, message.clone()));
+        let last = chain.objects().max_by_key(|object| object.last.index)?;
+        let heading = format!("{}\n", last.name);
+        if let Some(message) = self.load().await.as_deref().and_then(|finding| finding.strip_prefix(&heading)) {
+            return Some(message.to_owned());
+        }
+        let message = detect(source, chain, last.last.index).await?;
+        self.save(heading + &message).await;
         Some(message)
+    }
+
+    async fn load(&self) -> Option<String> {
+        let kept = self.finding.lock().clone();
+        if kept.is_some() {
+            return kept;
+        }
+        let (folder, name) = self.file.clone()?;
+        host::blocking(move || std::fs::read_to_string(folder.join(name))).await.ok()?.ok()
+    }
+
+    async fn save(&self, finding: String) {
+        *self.finding.lock() = Some(finding.clone());
+        let Some((folder, name)) = self.file.clone() else { return };
+        if let Ok(Err(error)) = host::blocking(move || host::replace_file(&folder, &name, finding.as_bytes())).await {
+            tracing::warn!(%error, "can't record the rollback; archiving may resume after a restart");
+        }
     }
 }
 

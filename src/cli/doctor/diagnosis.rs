@@ -255,6 +255,7 @@ fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberRep
             OTHER_CLUSTER,
             "member_forgot",
             "certificate_rejected",
+            "backup_broken",
             "disk_stalled",
             "encryption_key_unavailable",
             "log_missing",

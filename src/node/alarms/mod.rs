@@ -150,7 +150,8 @@ impl AlarmChecks {
         });
         let mut witness = metrics.register(WitnessAlarms::register);
         let (context, mut stall) = (self.context.clone(), StallAlarm::default());
-        context.tasks.spawn_until_stopped(restart::watch(context.clone(), board.clone(), data_dir.to_owned()));
+        let restart = restart::watch(context.clone(), self.raft.clone(), board.clone(), data_dir.to_owned());
+        context.tasks.spawn_until_stopped(restart);
         context.tasks.spawn_until_stopped(async move {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);

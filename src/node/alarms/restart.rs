@@ -1,7 +1,9 @@
 //! Alarms for a node that serves, but could not start again: its log files or its encryption key are gone.
 //!
-//! The node does not exit, because its open files and its key in memory may be the last way to read the data.
+//! Neither alarm ends the process, because its open files and its key in memory may be the last way to read the data.
 
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,68 +14,53 @@ use super::{AlarmSource, Board, INTERVAL};
 use crate::encryption::{self, Keyring};
 use crate::host;
 use crate::node::context::Context;
-use crate::raft::LOG_CHUNK_EXTENSION;
+use crate::raft::RaftNode;
 
 /// Updates the alarms until it is cancelled. It is a task of its own, so that a disk that hangs delays no other alarm.
-pub(super) async fn watch(context: Arc<Context>, board: Board, data_dir: PathBuf) {
+pub(super) async fn watch(context: Arc<Context>, raft: RaftNode, board: Board, data_dir: PathBuf) {
     let keyring = encryption::keyring_of(&data_dir);
-    let mut log = LogFiles { dir: data_dir.join("log"), newest: None, is_missing: false };
+    let mut log = LogFiles::default();
     loop {
-        let Ok(checked) = host::blocking(move || log.checked()).await else { return };
+        let raft = raft.clone();
+        let check = move || (log.first_missing(|| raft.log_files()), log);
+        let Ok((missing, checked)) = host::blocking(check).await else { return };
         log = checked;
-        context.is_log_missing.store(log.is_missing, Ordering::Relaxed);
-        let causes = log.cause().into_iter().chain(keyring.as_deref().and_then(key_unavailable));
+        context.is_log_missing.store(missing.is_some(), Ordering::Relaxed);
+        let causes =
+            missing.as_deref().map(log_missing).into_iter().chain(keyring.as_deref().and_then(key_unavailable));
         board.update(AlarmSource::Restart, causes.collect());
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
-/// The newest file of the log. The node removes that file only after it has created a newer one.
-struct LogFiles {
-    dir: PathBuf,
-    newest: Option<PathBuf>,
-    is_missing: bool,
-}
+/// The device and inode of each log file. A copy under the same name is not the file that the node writes to.
+#[derive(Default)]
+struct LogFiles(BTreeMap<PathBuf, (u64, u64)>);
 
 impl LogFiles {
-    fn checked(mut self) -> Self {
-        // A newer file does not bring back the entries of a missing one.
-        if self.is_missing && self.newest.as_ref().is_some_and(|file| !file.exists()) {
-            return self;
-        }
-        // A listing can miss a file that is created meanwhile, so a second one must confirm the loss.
-        for _ in 0..2 {
-            match newest_chunk(&self.dir) {
-                Ok(Some(file)) if Some(&file) >= self.newest.as_ref() => {
-                    return Self { newest: Some(file), is_missing: false, ..self };
-                }
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return self,
-                _ => {}
-            }
-        }
-        self.is_missing = true;
-        self
-    }
-
-    fn cause(&self) -> Option<(String, Cause)> {
-        let cause = || Cause {
-            name: "log_missing",
-            since: None,
-            detail: format!(
-                "files in {} were deleted or moved, so this node loses its data when it stops",
-                self.dir.display()
-            ),
-            action: "move the files back if you can. Otherwise run 'quorate snapshot save' or 'quorate export' before you \
-                     stop the node; then let it rejoin with an empty directory, or restore a single node",
-        };
-        self.is_missing.then(|| ("log".to_owned(), cause()))
+    /// The first of the `needed` files, which are sorted, that is gone or was replaced. Blocks on the disk.
+    fn first_missing(&mut self, needed: impl Fn() -> Vec<PathBuf>) -> Option<PathBuf> {
+        let mut missing = needed();
+        missing.retain(|file| match fs::metadata(file).map(|found| (found.dev(), found.ino())) {
+            Ok(inode) => *self.0.entry(file.clone()).or_insert(inode) != inode,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        });
+        // A file may have been purged meanwhile.
+        let needed = needed();
+        self.0.retain(|file, _| needed.binary_search(file).is_ok());
+        missing.into_iter().find(|file| needed.binary_search(file).is_ok())
     }
 }
 
-/// The names of log files sort by their offset in the log.
-fn newest_chunk(dir: &Path) -> io::Result<Option<PathBuf>> {
-    let files = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    Ok(files.into_iter().filter(|file| file.extension().is_some_and(|found| found == LOG_CHUNK_EXTENSION)).max())
+fn log_missing(file: &Path) -> (String, Cause) {
+    let cause = Cause {
+        name: "log_missing",
+        since: None,
+        detail: format!("{} was deleted, moved or replaced, so this node loses data when it stops", file.display()),
+        action: "if it was renamed, rename it back; a copy does not help. Otherwise run 'quorate export' now, and then \
+                 'quorate snapshot save'. Then let the node rejoin with an empty directory, or restore a single node",
+    };
+    ("log".to_owned(), cause)
 }
 
 fn key_unavailable(keyring: &Keyring) -> Option<(String, Cause)> {
@@ -91,18 +78,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_purged_log_file_is_not_missing_but_the_newest_is_until_it_is_back() {
+    fn a_moved_or_copied_log_file_is_missing_until_it_is_back_or_purged() {
         let dir = tempfile::tempdir().unwrap();
-        let mut log = LogFiles { dir: dir.path().join("log"), newest: None, is_missing: false };
-        for (files, is_missing) in [("1", false), ("23", false), ("2", true), ("24", true), ("234", false), ("", true)]
-        {
-            fs::create_dir(&log.dir).unwrap();
-            files
-                .chars()
-                .for_each(|name| fs::write(log.dir.join(format!("{name}.{LOG_CHUNK_EXTENSION}")), "").unwrap());
-            log = log.checked();
-            assert_eq!(log.is_missing, is_missing, "with the files {files:?}");
-            fs::remove_dir_all(&log.dir).unwrap();
-        }
+        let [old, new, moved] = ["1", "2", "moved"].map(|name| dir.path().join(name));
+        let both = || vec![old.clone(), new.clone()];
+        both().iter().for_each(|file| fs::write(file, "").unwrap());
+        let mut log = LogFiles::default();
+        assert_eq!(log.first_missing(both), None);
+        fs::rename(&old, &moved).unwrap();
+        assert_eq!(log.first_missing(both), Some(old.clone()));
+        fs::copy(&moved, &old).unwrap();
+        assert_eq!(log.first_missing(both), Some(old.clone()));
+        fs::rename(&moved, &old).unwrap();
+        assert_eq!(log.first_missing(both), None);
+        fs::remove_file(&old).unwrap();
+        assert_eq!(log.first_missing(|| vec![new.clone()]), None);
     }
 }

@@ -134,8 +134,9 @@ fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, 
             name: "backup_broken",
             since: Some(*since),
             detail: format!("archiving to {url} has stopped, because {error}"),
-            action: "the archive has writes that the cluster has lost; get them back with 'quorate restore'. To keep \
-                     the cluster's present data instead, archive to another prefix",
+            action: "the archive has writes that the cluster has lost; get them back with 'quorate restore'. Export \
+                     the writes since the rollback first: they are not archived. To keep the cluster's present data \
+                     instead, archive to another prefix",
         });
     }
     if let Some(ArchiverFailure { since, error }) = broken {

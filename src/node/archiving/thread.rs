@@ -186,7 +186,8 @@ async fn archive(
             repository.clone(),
             Arc::clone(source),
             handle,
-        );
+        )
+        .recording_rollback_in(context.scratch.parent());
         let active: latest_value::Receiver<bool> = target.active.subscribe();
         tokio::select! {
             biased;

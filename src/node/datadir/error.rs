@@ -89,7 +89,7 @@ pub enum DirectoryError {
 fn ownership_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            "; the data directory and its files must belong to this user: run 'chown -R' on it"
+            "; run this as the node's user; if root has left files there, give them to that user with 'chown -R'"
         }
         _ => "",
     }

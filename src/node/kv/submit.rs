@@ -77,7 +77,7 @@ impl Submitter {
         // No other member would have the write. Signing in stays possible, so that the data can be saved.
         if self.context.is_log_missing.load(Ordering::Relaxed)
             && !matches!(command.operation, Operation::Users(_))
-            && raft.roster().voters.len() == 1
+            && raft.storing_roster().voters.len() == 1
         {
             return Err(WriteError::NotReady("its log files were deleted or moved; see 'quorate alarms'".to_owned()));
         }

@@ -191,6 +191,14 @@ impl Journal {
         }
     }
 
+    /// The files of the unpurged chunks that start before the offset `end`.
+    pub(super) fn files_before(&self, end: u64) -> Vec<PathBuf> {
+        let Self::Disk(log) = self else { return Vec::new() };
+        let stat = log.stat();
+        let ids = stat.closed_chunks.iter().chain([&stat.open_chunk]).map(|chunk| chunk.chunk_id);
+        ids.filter(|id| id.offset() < end).map(|id| log.config().wal.chunk_path(id).into()).collect()
+    }
+
     pub(super) fn stats(&self) -> JournalStats {
         match self {
             Self::Disk(log) => {

@@ -28,6 +28,12 @@ pub(crate) struct LogScrub {
 }
 
 impl LogStore {
+    /// The files with fsynced records that are not purged.
+    pub(in crate::raft) fn needed_files(&self) -> Vec<PathBuf> {
+        let end = self.inner.context.origins.synced().max(self.inner.found_end);
+        self.inner.wal.read().log.files_before(end)
+    }
+
     /// Starts a scrub. Blocks on the disk.
     pub(in crate::raft) fn scrub(&self) -> Result<LogScrub, LogError> {
         // Read the fsynced offset first, so that the listing has every chunk up to it. It is a record boundary.

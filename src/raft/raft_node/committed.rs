@@ -82,6 +82,11 @@ impl RaftNode {
         self.0.log.purged()
     }
 
+    /// The log files that the next start needs.
+    pub(crate) fn log_files(&self) -> Vec<std::path::PathBuf> {
+        self.0.log.needed_files()
+    }
+
     /// Bytes of the entries appended to the log since startup.
     #[must_use]
     pub fn log_written_bytes(&self) -> u64 {

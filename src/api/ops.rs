@@ -18,11 +18,12 @@ use super::call::Call;
 use super::context::Api;
 use super::problem::{Failure, HttpError};
 use crate::host;
-use crate::service::{Request, TIMEOUT_MAX};
+use crate::service::{Request, SnapshotExport, SnapshotOptions, TIMEOUT_MAX};
 use crate::telemetry;
 use crate::wire::{Problem, RawBytes};
 
 const SNAPSHOT_REVISION: HeaderName = HeaderName::from_static("quorate-snapshot-revision");
+const MAY_BE_STALE: HeaderName = HeaderName::from_static("quorate-snapshot-may-be-stale");
 const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const OPEN_METRICS: HeaderValue = HeaderValue::from_static(telemetry::Metrics::CONTENT_TYPE);
@@ -109,21 +110,24 @@ fn metrics_response(call: &Call, metrics: String) -> Response {
 /// Download a current snapshot
 ///
 /// `Repr-Digest` is the SHA-256 of the file (RFC 9530). `Quorate-Snapshot-Revision` is its revision.
+/// `Quorate-Snapshot-May-Be-Stale` is `true` if no quorum confirmed that the node has all acknowledged writes.
 #[utoipa::path(get, path = "/v1/snapshot", tag = "operations", params(
+    ("require_current" = Option<bool>, Query, description = "fail with 503 instead of sending a snapshot that may be stale"),
     ("Quorate-Timeout" = Option<String>, Header,
         description = "how long to wait for the file to be made; an hour by default"),
 ), responses(
     (status = 200, description = "the snapshot file", body = RawBytes, content_type = "application/octet-stream"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready, no_leader, no_quorum", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    call.query(&[])?;
+    let must_be_current = call.query(&["require_current"])?.flag("require_current")?.unwrap_or(false);
     let timeout = call.timeout()?;
     let deadline = api.service().deadline(timeout.or(Some(TIMEOUT_MAX)));
-    let request = Request { caller: call.caller.clone(), deadline, operation: () };
-    let (snapshot, permit) = api.service().backups.snapshot_by(request, timeout.map(|_| deadline)).await?;
+    let operation = SnapshotOptions { built_by: timeout.map(|_| deadline), must_be_current };
+    let request = Request { caller: call.caller.clone(), deadline, operation };
+    let SnapshotExport { snapshot, permit, may_be_stale } = api.service().backups.snapshot(request).await?;
     let unreadable = |error: io::Error| {
         HttpError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
@@ -144,6 +148,7 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, size.into());
     headers.insert(SNAPSHOT_REVISION, revision.get().into());
+    headers.insert(MAY_BE_STALE, HeaderValue::from_static(if may_be_stale { "true" } else { "false" }));
     if let Ok(digest) = HeaderValue::try_from(digest) {
         headers.insert(REPR_DIGEST, digest);
     }

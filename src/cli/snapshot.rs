@@ -11,8 +11,10 @@ use serde_json::{Value, json};
 use super::Failure;
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
+use super::failure::note;
 use super::output::Format;
 use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
+use crate::types::Revision;
 
 /// Save, inspect and verify snapshot files
 #[derive(Debug, clap::Subcommand)]
@@ -27,6 +29,9 @@ pub(super) enum SnapshotCommand {
 ///
 /// The file gets its name only after it is complete and its digest is checked. An existing file is replaced. A snapshot
 /// on standard output is complete only if the exit code is 0.
+///
+/// The first endpoint that has a quorum is used. If there is none, the command saves the highest revision that it can
+/// reach, and warns that the snapshot may be stale.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate snapshot save backup.snapshot\n  \
                         set -o pipefail; quorate snapshot save - | gzip > backup.snapshot.gz")]
@@ -60,12 +65,14 @@ impl SnapshotCommand {
         let fields = match self {
             Self::Save(Save { file }) if file.as_os_str() == "-" => return pipe(global).await,
             Self::Save(Save { file }) => {
-                let saved = global.client()?.save_snapshot(&file).await?;
+                let (saved, may_be_stale) = global.client()?.save_snapshot_with_staleness(&file).await?;
+                warn_if_stale(may_be_stale, saved.revision);
                 vec![
                     ("file", json!(file.display().to_string())),
                     ("revision", json!(saved.revision.get())),
                     ("file_bytes", json!(saved.bytes)),
                     ("sha256", json!(hex(&saved.sha256))),
+                    ("may_be_stale", json!(may_be_stale)),
                 ]
             }
             Self::Inspect(Inspect { file, encryption }) => {
@@ -108,11 +115,21 @@ async fn pipe(global: &Global) -> Result<(), Failure> {
         return Err(Failure::usage("refusing to write a snapshot to a terminal; give a file name, or use a pipe"));
     }
     let mut download = global.client()?.snapshot().await?;
+    warn_if_stale(download.may_be_stale, download.revision);
     let mut out = global.out();
     while let Some(chunk) = download.chunk().await? {
         out.raw(&chunk)?;
     }
     out.finish()
+}
+
+fn warn_if_stale(may_be_stale: Option<bool>, revision: Revision) {
+    if may_be_stale == Some(true) {
+        note(&format!(
+            "warning: the snapshot may be stale: no quorum confirmed that revision {revision} is the newest; give the \
+             endpoints of all members, or try again when the cluster has a quorum"
+        ));
+    }
 }
 
 /// The path to read; `-` is standard input.

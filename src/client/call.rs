@@ -384,6 +384,14 @@ impl Client {
         matches!(tokio::time::timeout(self.inner.timeout, probe).await, Ok(Ok(_)))
     }
 
+    /// Whether a node can serve linearizable reads, and its revision; `None` if it does not respond in time.
+    pub(super) async fn readiness(&self, endpoint: &str, timeout: Duration) -> Option<(bool, u64)> {
+        let request = self.inner.http.get(format!("{endpoint}/readyz"));
+        let probe = self.send(request.header(TIMEOUT_HEADER, format!("{}ms", timeout.as_millis().max(1))));
+        let response = tokio::time::timeout(timeout + RESPONSE_GRACE, probe).await.ok()?.ok()?;
+        Some((response.status().is_success(), number(response.headers(), REVISION_HEADER.as_str())?))
+    }
+
     /// Sends the request once. Attempts are numbered from 1.
     async fn attempt(
         &self,

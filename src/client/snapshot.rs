@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
 use http::{HeaderMap, Method};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
@@ -25,12 +27,17 @@ const DOWNLOADS_MAX: u32 = 3;
 /// For this long, the request is repeated if a node is lost while it builds the snapshot.
 const BUILD_RETRY_TIME: Duration = Duration::from_secs(300);
 
+/// How long the endpoints get to show that they are current.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A snapshot that is being downloaded.
 pub struct SnapshotDownload {
     /// The revision it holds.
     pub revision: Revision,
     /// The SHA-256 that the node announced.
     pub sha256: [u8; 32],
+    /// Whether it may lack acknowledged writes, because no quorum confirmed it. `None` if the node is too old to say.
+    pub may_be_stale: Option<bool>,
     received: u64,
     hash: Sha256,
     response: reqwest::Response,
@@ -89,9 +96,12 @@ impl Client {
     /// Starts to download a current snapshot. The client's timeout covers reaching a node. The client then waits for
     /// the snapshot for as long as that node responds to probes.
     ///
+    /// If no endpoint has a quorum, the one with the highest revision is used: see [`SnapshotDownload::may_be_stale`].
+    ///
     /// # Errors
     /// [`Error`]; [`Error::Integrity`] if the answer has no digest to check it by.
     pub async fn snapshot(&self) -> Result<SnapshotDownload, Error> {
+        let lacks_quorum = self.inner.endpoints.len() > 1 && !self.prefer_current_endpoint().await;
         let call = Call::read(Method::GET, "/v1/snapshot".to_owned()).work_timeout(BUILD_RETRY_TIME);
         let (headers, response) = self.open(call).await?;
         let sha256 = announced_sha256(&headers).ok_or_else(|| {
@@ -99,15 +109,53 @@ impl Client {
         })?;
         let revision = number(&headers, "quorate-snapshot-revision")
             .ok_or_else(|| Error::Integrity("the snapshot does not say which revision it holds".to_owned()))?;
-        Ok(SnapshotDownload { revision: Revision::new(revision), sha256, received: 0, hash: Sha256::new(), response })
+        let announced = headers.get("quorate-snapshot-may-be-stale").map(|value| value != "false");
+        let may_be_stale = announced.or(lacks_quorum.then_some(true));
+        Ok(SnapshotDownload {
+            revision: Revision::new(revision),
+            sha256,
+            may_be_stale,
+            received: 0,
+            hash: Sha256::new(),
+            response,
+        })
+    }
+
+    /// Prefers the first endpoint that has a quorum. If there is none, prefers the highest revision and returns `false`.
+    async fn prefer_current_endpoint(&self) -> bool {
+        let endpoints = &self.inner.endpoints;
+        let timeout = READINESS_TIMEOUT.min(self.inner.timeout);
+        let probe = |index| async move { (index, self.readiness(endpoints.at(index), timeout).await) };
+        let mut probes: FuturesOrdered<_> = (endpoints.preferred()..).take(endpoints.len()).map(probe).collect();
+        let mut highest = None;
+        while let Some((index, readiness)) = probes.next().await {
+            let Some((is_ready, revision)) = readiness else { continue };
+            if is_ready || Some(revision) > highest {
+                highest = Some(revision);
+                endpoints.prefer(index);
+            }
+            if is_ready {
+                return true;
+            }
+        }
+        false
     }
 
     /// Downloads a current snapshot into a file with mode 0600, replacing an existing file. An interrupted download is
-    /// restarted a few times.
+    /// restarted a few times. Without a quorum the snapshot may be stale, which
+    /// [`Self::save_snapshot_with_staleness`] reports.
     ///
     /// # Errors
     /// [`Error`]; whatever it is, a file that was there is untouched.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, Error> {
+        Ok(self.save_snapshot_with_staleness(path).await?.0)
+    }
+
+    /// Like [`Self::save_snapshot`], and also returns [`SnapshotDownload::may_be_stale`].
+    ///
+    /// # Errors
+    /// As [`Self::save_snapshot`].
+    pub async fn save_snapshot_with_staleness(&self, path: &Path) -> Result<(SavedSnapshot, Option<bool>), Error> {
         let part = partial_path(path);
         let saved = self.download(&part).await;
         let saved = match saved {
@@ -124,16 +172,17 @@ impl Client {
         saved
     }
 
-    async fn download(&self, part: &Path) -> Result<SavedSnapshot, Error> {
+    async fn download(&self, part: &Path) -> Result<(SavedSnapshot, Option<bool>), Error> {
         let mut downloads = 0;
         loop {
             downloads += 1;
             let mut file = create_private(part).await.map_err(|error| local_error(part, error))?;
             // No retry here: `snapshot` has already retried until its deadline.
             let download = self.snapshot().await?;
+            let may_be_stale = download.may_be_stale;
             match write_download(&mut file, part, download).await {
                 Err(Error::Unavailable { .. }) if downloads < DOWNLOADS_MAX => {}
-                result => return result,
+                result => return result.map(|saved| (saved, may_be_stale)),
             }
         }
     }

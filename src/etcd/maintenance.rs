@@ -17,7 +17,7 @@ use crate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::etcd_proto::etcdserverpb::{self as pb, AlarmType};
 use crate::host;
 use crate::node::{Role, SnapshotFile};
-use crate::service::{Permit, Request, RequestKind, ServiceError, TIMEOUT_MAX};
+use crate::service::{Permit, Request, RequestKind, ServiceError, SnapshotExport, SnapshotOptions, TIMEOUT_MAX};
 use crate::state::snapshot::etcd_padding;
 use crate::types::{NodeId, Revision};
 
@@ -136,8 +136,9 @@ async fn downgrade(call: Arc<Call>, _: pb::DowngradeRequest) -> Result<pb::Downg
 }
 
 async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<Messages<Bytes>, Error> {
-    let request = Request { deadline: call.service.deadline(Some(TIMEOUT_MAX)), ..call.request(()) };
-    let (snapshot, permit) = call.service.backups.snapshot(request).await?;
+    let request =
+        Request { deadline: call.service.deadline(Some(TIMEOUT_MAX)), ..call.request(SnapshotOptions::default()) };
+    let SnapshotExport { snapshot, permit, .. } = call.service.backups.snapshot(request).await?;
     let opening = snapshot.clone();
     let file = host::blocking(move || opening.reader()).await.map_err(io::Error::from).flatten();
     let download = Download {

@@ -8,12 +8,33 @@ use super::{Caller, Permit, Request, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{
     ArchiveWindows, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus,
-    SnapshotFile,
+    Consistency, ReadError, ReadOptions, SnapshotFile,
 };
 use crate::types::NodeId;
 
 /// How long a download waits for a new snapshot by default. The pass that computes its digest has no limit.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// How long a download waits for a quorum to confirm that this node is current.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The options of a snapshot download.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SnapshotOptions {
+    /// The deadline for building the snapshot.
+    pub(crate) built_by: Option<Instant>,
+    /// Whether to fail instead of returning a snapshot that may be stale.
+    pub(crate) must_be_current: bool,
+}
+
+/// A snapshot that is ready to be sent.
+pub(crate) struct SnapshotExport {
+    pub(crate) snapshot: SnapshotFile,
+    /// Hold it while the snapshot is sent.
+    pub(crate) permit: Permit,
+    /// Whether the snapshot may lack writes that were acknowledged before the request.
+    pub(crate) may_be_stale: bool,
+}
 
 /// The operations on backup targets and snapshots.
 pub(crate) struct BackupService {
@@ -69,25 +90,38 @@ impl BackupService {
         Ok(self.context.node.send_full(name, deadline).await?)
     }
 
-    /// A snapshot file of this moment, and the permit to hold while it is sent. The time grows with the store, so the
-    /// request's deadline limits only the authorization.
-    pub(crate) async fn snapshot(&self, request: Request<()>) -> Result<(SnapshotFile, Permit), ServiceError> {
-        self.snapshot_by(request, None).await
-    }
-
-    /// Like [`Self::snapshot`], with an optional deadline for building the snapshot.
-    pub(crate) async fn snapshot_by(
-        &self,
-        request: Request<()>,
-        built_by: Option<Instant>,
-    ) -> Result<(SnapshotFile, Permit), ServiceError> {
+    /// A snapshot file of this moment. Without a quorum it holds what this node has applied, unless it must be current.
+    /// The time grows with the store, so the request's deadline does not limit the build.
+    pub(crate) async fn snapshot(&self, request: Request<SnapshotOptions>) -> Result<SnapshotExport, ServiceError> {
+        let SnapshotOptions { built_by, must_be_current } = request.operation;
         let permit = self.context.admission.streams.enter(1)?;
         self.context.authorize_export(&request.caller, request.deadline).await?;
+        let may_be_stale = match self.catch_up(request.deadline).await {
+            Ok(()) => false,
+            Err(error) if must_be_current => return Err(error.into()),
+            Err(error) => {
+                tracing::warn!(%error, "serving a snapshot that may be stale");
+                true
+            }
+        };
         let began = clock::now();
         let snapshot = self.context.node.streamed_snapshot(built_by.unwrap_or(began + BUILD_TIMEOUT)).await?;
         // Authorize again: the snapshot may include writes made after the caller lost the permission.
         self.context.authorize_export(&request.caller, request.deadline + (clock::now() - began)).await?;
-        Ok((snapshot, permit))
+        Ok(SnapshotExport { snapshot, permit, may_be_stale })
+    }
+
+    /// Waits until all acknowledged writes are applied here. Leaves half of the time for building the snapshot.
+    async fn catch_up(&self, deadline: Instant) -> Result<(), ReadError> {
+        let now = clock::now();
+        let options = ReadOptions {
+            consistency: Consistency::Linearizable,
+            min_revision: None,
+            at_revision: None,
+            local_only: false,
+            deadline: now + CATCH_UP_TIMEOUT.min(deadline.saturating_duration_since(now) / 2),
+        };
+        self.context.node.read(options).await.map(drop)
     }
 
     /// Whether a snapshot download may send its next piece. Stale permissions are accepted: the snapshot predates the

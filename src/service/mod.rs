@@ -53,6 +53,7 @@ pub(crate) use admit::RequestKind;
 pub(crate) use audit::search::{AuditPage, AuditSearch};
 pub(crate) use audit::writers::WriterSearch;
 pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
+pub(crate) use backups::{SnapshotExport, SnapshotOptions};
 pub(crate) use caller::Caller;
 pub(crate) use credentials::Credentials;
 pub(crate) use error::ServiceError;

@@ -11,6 +11,7 @@ pub mod archiver;
 mod aws_profile;
 mod bucket;
 pub mod catalogue;
+pub(crate) mod catch_up;
 pub mod copy;
 pub mod credentials;
 pub mod layout;

@@ -15,6 +15,8 @@ use backon::{ExponentialBuilder, Retryable as _};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
+use super::catch_up::CatchUpPlan;
+use super::layout::Kind;
 use super::manifest::Object;
 use super::plan::{Plan, RestorePoint};
 use super::point_in_time::{self, TimeLocator};
@@ -110,6 +112,15 @@ pub enum Progress {
     Kept(u64),
 }
 
+impl Progress {
+    pub(crate) fn bytes(self) -> u64 {
+        match self {
+            Self::Fetched(bytes) => bytes as u64,
+            Self::Kept(bytes) => bytes,
+        }
+    }
+}
+
 /// The staging directory.
 #[derive(Debug, Clone)]
 pub struct Stage(PathBuf);
@@ -126,6 +137,22 @@ pub struct StagedFiles {
     pub(super) segments: Vec<(Object, PathBuf)>,
     /// The requested time, for a restore to a time.
     pub(super) time: Option<WallTime>,
+}
+
+/// The downloaded and unpacked files of a [`CatchUpPlan`].
+pub(crate) struct StagedCatchUp {
+    cluster: ClusterId,
+    pub(crate) snapshot: Option<PathBuf>,
+    pub(crate) after: LogPosition,
+    pub(crate) end: LogPosition,
+    segments: Vec<(Object, PathBuf)>,
+}
+
+impl StagedCatchUp {
+    /// As [`StagedFiles::steps`].
+    pub(crate) fn steps(self) -> impl Iterator<Item = Result<Step, StageError>> + Send {
+        Steps { cluster: self.cluster, last: self.after, left: self.segments.into_iter(), open: None }
+    }
 }
 
 impl Stage {
@@ -163,9 +190,49 @@ impl Stage {
         snapshot: Option<GrowingFile>,
         on_progress: impl Fn(Progress),
     ) -> Result<StagedFiles, StageError> {
-        let missing = self.remove_unneeded(plan)?;
-        self.check_free_space(plan, &missing)?;
-        let (on_progress, cluster, snapshot) = (&on_progress, plan.cluster, &Mutex::new(snapshot));
+        let objects = plan.objects().cloned().collect();
+        self.download(repository, plan.cluster, objects, identities, snapshot, on_progress).await?;
+        Ok(StagedFiles {
+            cluster: plan.cluster,
+            snapshot: self.local_path(&plan.full),
+            begin: plan.full.last.into(),
+            segments: plan.segments.iter().map(|object| (object.clone(), self.local_path(object))).collect(),
+            time: if let RestorePoint::Time(time) = plan.target { Some(time) } else { None },
+        })
+    }
+
+    /// Like [`Self::fill`], for a recovery that continues from the archive.
+    pub(crate) async fn fill_catch_up(
+        &self,
+        repository: &Repository,
+        plan: &CatchUpPlan,
+        identities: &Identities,
+        on_progress: impl Fn(Progress),
+    ) -> Result<StagedCatchUp, StageError> {
+        let objects = plan.objects().cloned().collect();
+        self.download(repository, plan.cluster, objects, identities, None, on_progress).await?;
+        Ok(StagedCatchUp {
+            cluster: plan.cluster,
+            snapshot: plan.full.as_ref().map(|full| self.local_path(full)),
+            after: plan.after,
+            end: plan.end,
+            segments: plan.segments.iter().map(|object| (object.clone(), self.local_path(object))).collect(),
+        })
+    }
+
+    async fn download(
+        &self,
+        repository: &Repository,
+        cluster: ClusterId,
+        objects: Vec<Object>,
+        identities: &Identities,
+        snapshot: Option<GrowingFile>,
+        on_progress: impl Fn(Progress),
+    ) -> Result<(), StageError> {
+        let missing = self.remove_unneeded(&objects)?;
+        self.check_free_space(&objects, &missing)?;
+        let on_progress = &on_progress;
+        let snapshot = &Mutex::new(snapshot);
         let download = |object: Object| async move {
             let path = self.local_path(&object);
             if path.exists() && keep_if_intact(&object, &path, cluster).await? {
@@ -173,7 +240,7 @@ impl Stage {
                 return Ok(());
             }
             let attempt = || async {
-                let growing = snapshot.lock().take_if(|_| object.name == plan.full.name);
+                let growing = snapshot.lock().take_if(|_| object.kind == Kind::Full);
                 let to = Destination { path: path.clone(), is_synced: false, growing };
                 fetch_to(repository, &object, identities, to, |bytes| on_progress(Progress::Fetched(bytes))).await
             };
@@ -188,16 +255,9 @@ impl Stage {
                 .await?;
             Ok::<_, StageError>(())
         };
-        let objects: Vec<Object> = plan.objects().cloned().collect();
         stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE).try_collect::<()>().await?;
         File::open(&self.0).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.0))?;
-        Ok(StagedFiles {
-            cluster,
-            snapshot: self.local_path(&plan.full),
-            begin: plan.full.last.into(),
-            segments: plan.segments.iter().map(|object| (object.clone(), self.local_path(object))).collect(),
-            time: if let RestorePoint::Time(time) = plan.target { Some(time) } else { None },
-        })
+        Ok(())
     }
 
     /// Removes the folder and all that is in it.
@@ -216,24 +276,25 @@ impl Stage {
     }
 
     /// Removes the files that the plan does not need, and returns the objects that are still missing.
-    fn remove_unneeded(&self, plan: &Plan) -> Result<Vec<Object>, StageError> {
-        let wanted: Vec<PathBuf> = plan.objects().map(|object| self.local_path(object)).collect();
+    fn remove_unneeded(&self, objects: &[Object]) -> Result<Vec<Object>, StageError> {
+        let wanted: Vec<PathBuf> = objects.iter().map(|object| self.local_path(object)).collect();
         for entry in fs::read_dir(&self.0).map_err(failed("list", &self.0))? {
             let path = entry.map_err(failed("list", &self.0))?.path();
             if !wanted.contains(&path) {
                 fs::remove_file(&path).map_err(failed("remove", &path))?;
             }
         }
-        Ok(plan.objects().filter(|object| !self.local_path(object).exists()).cloned().collect())
+        Ok(objects.iter().filter(|object| !self.local_path(object).exists()).cloned().collect())
     }
 
-    fn check_free_space(&self, plan: &Plan, missing: &[Object]) -> Result<(), StageError> {
+    fn check_free_space(&self, objects: &[Object], missing: &[Object]) -> Result<(), StageError> {
         let free = rustix::fs::statvfs(&self.0)
             .map_err(|error| failed("determine the free disk space of", &self.0)(error.into()))?;
         let free = free.f_bavail.saturating_mul(free.f_frsize);
-        let needed = plain_bytes(missing).saturating_add(STATE_COPIES.saturating_mul(plan.full.plain_bytes));
+        let snapshot_bytes = plain_bytes(objects.iter().filter(|object| object.kind == Kind::Full));
+        let needed = plain_bytes(missing).saturating_add(STATE_COPIES.saturating_mul(snapshot_bytes));
         if free < needed {
-            return Err(StageError::NoRoom { path: self.0.clone(), free, needed, plain: plain_bytes(plan.objects()) });
+            return Err(StageError::NoRoom { path: self.0.clone(), free, needed, plain: plain_bytes(objects) });
         }
         Ok(())
     }
@@ -257,9 +318,9 @@ async fn keep_if_intact(object: &Object, path: &Path, cluster: ClusterId) -> Res
             return false;
         }
         match object.kind {
-            super::layout::Kind::Full => snapshot::verify(&file)
+            Kind::Full => snapshot::verify(&file)
                 .is_ok_and(|found| found.meta.position == Some(object.last.into()) && found.meta.cluster_id == cluster),
-            super::layout::Kind::Log => Segment::open(&object, &file, cluster).and_then(Segment::read_to_end).is_ok(),
+            Kind::Log => Segment::open(&object, &file, cluster).and_then(Segment::read_to_end).is_ok(),
         }
     });
     let is_intact = check.await.map_err(|panic| failed("read", path)(panic.into()))?;

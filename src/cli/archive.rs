@@ -26,7 +26,7 @@ use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, WallTime};
 
 /// The object store's options and credentials.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct StoreArgs {
     /// Object store option, such as aws_region=eu-central-1; the environment is read too
     #[arg(long, value_name = "NAME=VALUE")]
@@ -43,7 +43,7 @@ pub(super) struct StoreArgs {
 }
 
 /// The private keys that decrypt an archive.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct KeyArgs {
     /// File with a private key that decrypts the archive, as age-keygen writes it; can be repeated
     #[arg(long, value_name = "FILE")]
@@ -312,10 +312,7 @@ pub(super) async fn fetch_and_share(
     let failed = |error| stage_failure(repository, &error);
     let bar = bytes_bar("fetching", plan.bytes());
     let stage = Stage::open(folder).map_err(failed)?;
-    let seen = |progress| match progress {
-        Progress::Fetched(bytes) => bar.inc(bytes as u64),
-        Progress::Kept(bytes) => bar.inc(bytes),
-    };
+    let seen = |progress: Progress| bar.inc(progress.bytes());
     let staged = stage.fill_and_share(repository, plan, identities, snapshot, seen).await.map_err(failed)?;
     bar.finish_and_clear();
     Ok(staged)

@@ -19,9 +19,9 @@ pub(super) struct EncryptionArg {
     /// new data directory with it
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
     encryption_key_from: Option<KeyFrom>,
-    /// Configuration file of the node; only its encryption_key_from is used
+    /// Configuration file of the node; only its encryption_key_from is used, and by 'recover' its backup settings
     #[arg(long, env = "QUORATE_CONFIG", hide_env_values = true, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
 }
 
 impl EncryptionArg {

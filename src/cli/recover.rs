@@ -3,21 +3,34 @@
 //! Without `--as-new-cluster` it only reports. With it, it reports first and asks for confirmation; declining changes
 //! nothing.
 
+mod archives;
+mod report;
+mod stores;
+mod witness;
+
 use std::io::{BufRead, IsTerminal as _};
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
-
+pub(super) use self::archives::ArchiveArgs;
+use self::archives::Archives;
+pub(super) use self::report::result;
+use self::report::{consequences, fields, needs_no_recovery, text};
+use self::witness::{OldWitness, warn_unfenced};
+use super::archive::restore_failure;
 use super::connect::Global;
-use super::encryption_key::EncryptionArg;
+use super::encryption_key::{Encryption, EncryptionArg};
 use super::etcd_data::node_directory;
-use super::fields::{self, Field, object, time};
+use super::failure::note;
+use super::fields::{Field, object};
 use super::output::Format;
 use super::{Failure, next_steps};
-use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{NewCluster, RecoverOptions, RecoverySource, Survivor};
-use crate::raft::{LogConfig, WitnessLocation};
-use crate::types::{ClusterId, LogPosition, Member, NodeId};
+use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, archive_config};
+use crate::node::{
+    ConfiguredArchives, DeclarationParser, NewCluster, PendingRecovery, RecoverError, RecoverOptions, RecoverySource,
+    Survivor,
+};
+use crate::raft::{LogConfig, RecoveredState, RevisionBump, WitnessLocation};
+use crate::types::{ClusterId, Revision};
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
 ///
@@ -25,9 +38,13 @@ use crate::types::{ClusterId, LogPosition, Member, NodeId};
 /// --as-new-cluster, the command only reports what a stopped node has. Run it on each node, and choose the one with the
 /// greatest last_log, comparing the numbers from left to right.
 ///
-/// With --as-new-cluster, that node becomes the only member of a new cluster. Everything in its log is kept, and writes
-/// that it never received are lost. The new cluster rejects the data of all other nodes, which must join again with
-/// empty directories. The previous contents of the directory are moved aside, not deleted.
+/// With --as-new-cluster, that node becomes the only member of a new cluster. The new cluster rejects the data of all
+/// other nodes, which must join again with empty directories. The previous contents of the directory are moved aside,
+/// not deleted.
+///
+/// The node's log is compared with the cluster's archives, and the recovery continues from the newest data. Writes that
+/// neither has are lost. An encrypted archive that is newer needs --identity. A snapshot file is continued only from
+/// the repositories in --archive.
 ///
 /// If the end of the log is corrupt or missing, so that the node does not start, the log is read up to that point.
 /// lost_end_bytes shows how much is missing, and --accept-lost-end accepts the loss.
@@ -49,6 +66,10 @@ pub(super) struct Recover {
     /// more
     #[arg(long, requires = "as_new_cluster", conflicts_with = "from")]
     pub(super) accept_lost_end: bool,
+    /// Make the old cluster's witness refuse all elections, so that its other site can't serve alone; never use it to
+    /// rehearse on a copy
+    #[arg(long)]
+    pub(super) fence_witness: bool,
     /// Recover from this snapshot file instead of a node's data
     #[arg(long, value_name = "FILE", requires_all = ["name", "peer_addr"])]
     pub(super) from: Option<PathBuf>,
@@ -64,6 +85,8 @@ pub(super) struct Recover {
     /// Skip this many revisions, instead of all that clients may have seen, and compact the history; 0 does neither
     #[arg(long, value_name = "COUNT")]
     pub(super) bump_revision: Option<u64>,
+    #[command(flatten)]
+    pub(super) archives: ArchiveArgs,
     #[command(flatten)]
     pub(super) encryption: EncryptionArg,
     /// Do not ask for confirmation
@@ -102,12 +125,23 @@ impl Recover {
             }
             RecoverySource::Unfinished(unfinished) => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
+                if self.fence_witness {
+                    note("warning: the witness is fenced only if the interrupted command had --fence-witness too");
+                }
                 let created = unfinished.finish().map_err(Failure::of_recovery)?;
-                return self.print(global, Vec::new(), &created, &[]);
+                return self.print(global, Vec::new(), result(&created), &created, &[]);
             }
         };
+        Box::pin(self.recover(global, &survivor, encryption)).await
+    }
+
+    async fn recover(&self, global: &Global, survivor: &Survivor, encryption: Encryption<'_>) -> Result<(), Failure> {
+        let ConfiguredArchives { targets, allow } = self.configured_archives()?;
+        let parser = DeclarationParser { allow, ..DECLARE };
+        let mut archives = Archives::compare(&self.archives, survivor, targets, &parser).await?;
+        self.check_witness(survivor, &archives, &parser).await?;
         if !self.as_new_cluster {
-            return report_only(global, &survivor);
+            return report_only(global, survivor, &archives);
         }
         let options = RecoverOptions {
             name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -116,38 +150,107 @@ impl Recover {
             skipped_revisions: self.bump_revision.unwrap_or_default(),
             accept_lost_end: self.accept_lost_end,
         };
-        survivor.permits(&options).map_err(Failure::of_recovery)?;
-        let report = fields(&survivor);
+        match survivor.permits(&options) {
+            // A sole voter that is behind its archive is an old copy, and must not be started as it is.
+            Err(RecoverError::HasQuorum(_)) if archives.newest().is_some() => {}
+            checked => checked.map_err(Failure::of_recovery)?,
+        }
+        archives.check()?;
         let notice = if self.from.is_some() { encryption.notice() } else { "" };
-        if asks {
-            ask(&survivor, notice)?;
+        let fencing =
+            if self.fence_witness { "The witness will be fenced: the old cluster loses its failover.\n" } else { "" };
+        let report = text(&fields(survivor, &archives)) + &consequences(survivor, &archives) + fencing + notice;
+        if !self.yes {
+            ask(survivor.survey().cluster, &report)?;
         } else if matches!(global.output, Format::Text) {
             let mut out = global.out();
-            out.text(&text(&report))?;
-            out.text(&consequences(&survivor))?;
-            out.text(notice)?;
+            out.text(&report)?;
             out.finish()?;
         }
         encryption.begin()?;
+        let (recovery, state) = build(survivor, &options, &mut archives).await?;
+        let raise = self.revision_bump(&state, archives.revision_floor());
+        // The archived entries may have added or replaced the witness.
+        let witness = state.witness();
+        if self.fence_witness {
+            OldWitness::open(witness.clone(), &parser, &self.archives.store).await?.fence().await?;
+        } else if witness != survivor.witness() {
+            witness.iter().for_each(warn_unfenced);
+        }
+        let created = recovery.finish(state, raise).await.map_err(Failure::of_recovery)?;
         let others: Vec<String> = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
-        let created = survivor.recover_with(&options, self.bump_revision).await.map_err(Failure::of_recovery)?;
-        self.print(global, report, &created, &others)
+        let mut outcome = result(&created);
+        if let Some(WitnessLocation { url, folder, .. }) = witness {
+            outcome.push(("witness", format!("{url}/{folder}").into()));
+            outcome.push(("witness_fenced", self.fence_witness.into()));
+        }
+        self.print(global, fields(survivor, &archives), outcome, &created, &others)
+    }
+
+    /// Checks that the survivor's witness can be fenced, or warns that it will not be.
+    async fn check_witness(
+        &self,
+        survivor: &Survivor,
+        archives: &Archives<'_>,
+        parser: &DeclarationParser,
+    ) -> Result<(), Failure> {
+        if !self.fence_witness {
+            survivor.witness().iter().for_each(warn_unfenced);
+        } else if let Err(error) = OldWitness::open(survivor.witness(), parser, &self.archives.store).await {
+            if archives.newest().is_none() {
+                return Err(error);
+            }
+            note(&format!("warning: the recovery fails unless the archive names a newer witness: {error}"));
+        }
+        Ok(())
+    }
+
+    /// The backup settings of `--config`, followed by the targets that the node recorded at its last start.
+    fn configured_archives(&self) -> Result<ConfiguredArchives, Failure> {
+        let recorded = ConfiguredArchives::read(&self.data_dir);
+        let Some(file) = self.encryption.config.as_ref().filter(|_| !self.archives.is_disabled) else {
+            return Ok(recorded);
+        };
+        match archive_config(&NodeSettings::from_file(file)?) {
+            Ok(config) => {
+                let mut configured = ConfiguredArchives::of(&config);
+                configured.targets.extend(recorded.targets);
+                Ok(configured)
+            }
+            Err(error) => {
+                note(&format!("warning: the backup targets in {} can't be used: {error}", file.display()));
+                Ok(recorded)
+            }
+        }
+    }
+
+    /// `archived` bounds the archived revisions that the state does not include.
+    fn revision_bump(&self, state: &RecoveredState, archived: Revision) -> RevisionBump {
+        let Some(skipped) = self.bump_revision else { return RevisionBump::To(state.unseen_revision(archived)) };
+        if state.machine.applied().revision.get().saturating_add(skipped) < archived.get() {
+            note(&format!(
+                "warning: an archive has revisions up to {archived}, so revisions and fencing tokens go back for \
+                 clients that saw them; omit --bump-revision to prevent that"
+            ));
+        }
+        RevisionBump::By(skipped)
     }
 
     fn print(
         &self,
         global: &Global,
         report: Vec<Field>,
+        outcome: Vec<Field>,
         created: &NewCluster,
         others: &[String],
     ) -> Result<(), Failure> {
         next_steps::warn_of_clock(created);
         let mut out = global.out();
         match out.format {
-            Format::Json => out.json(&object(report.into_iter().chain(result(created))))?,
+            Format::Json => out.json(&object(report.into_iter().chain(outcome)))?,
             Format::Text => {
                 out.line("")?;
-                out.text(&text(&result(created)))?;
+                out.text(&text(&outcome))?;
                 out.text(&next_steps::describe(created, &self.data_dir, others))?;
             }
         }
@@ -155,15 +258,44 @@ impl Recover {
     }
 }
 
+/// Builds the newest state that the survivor and the archives have.
+async fn build<'a>(
+    survivor: &'a Survivor,
+    options: &RecoverOptions,
+    archives: &mut Archives<'_>,
+) -> Result<(PendingRecovery<'a>, RecoveredState), Failure> {
+    loop {
+        let recovery = PendingRecovery::begin(survivor, options).map_err(Failure::of_recovery)?;
+        let Some(archive) = archives.newest() else {
+            let state = recovery.load(None).await.map_err(Failure::of_recovery)?;
+            return Ok((recovery, state));
+        };
+        let staged = archive.download(&recovery).await?;
+        let loaded = recovery.load(Some(&staged)).await;
+        let mut state = loaded.map_err(|error| archive.with_override(Failure::of_recovery(error)))?;
+        let replayed = recovery.catch_up(&mut state, staged);
+        let mismatches = replayed.map_err(|error| archive.with_override(restore_failure(error.into())))?;
+        if mismatches.count() > 0 && !mismatches.is_resolved() {
+            note(&format!("warning: {mismatches}. Check the data, or compare it with a 'quorate restore'"));
+        }
+        // The archived entries may declare a target that the survivor does not know.
+        if !archives.add_declared(state.machine.applied().targets.iter()).await? {
+            return Ok((recovery, state));
+        }
+        let name = archives.newest().map_or("", |archive| &archive.location.name);
+        note(&format!("continuing from archive {name}, which was declared later and reaches {}", archives.end()));
+    }
+}
+
 /// Reports the data that was found, and changes nothing.
-fn report_only(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
+fn report_only(global: &Global, survivor: &Survivor, archives: &Archives<'_>) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&object(fields(survivor)))?,
+        Format::Json => out.json(&object(fields(survivor, archives)))?,
         Format::Text => {
-            out.text(&text(&fields(survivor)))?;
-            out.text(&consequences(survivor))?;
-            if !survivor.has_quorum() {
+            out.text(&text(&fields(survivor, archives)))?;
+            out.text(&consequences(survivor, archives))?;
+            if !needs_no_recovery(survivor, archives) {
                 let accepting = survivor.survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
                 out.text(&format!(
                     "\nNothing was changed. With --as-new-cluster{accepting} this becomes a new cluster.\n"
@@ -175,10 +307,8 @@ fn report_only(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
 }
 
 /// Reports the data that was found, and asks for confirmation.
-fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
-    let cluster = survivor.survey().cluster;
+fn ask(cluster: ClusterId, report: &str) -> Result<(), Failure> {
     // Use standard error, because a script may read standard output.
-    let report = format!("{}{}{notice}", text(&fields(survivor)), consequences(survivor));
     super::terminal::write_stderr(&format!(
         "{report}\nNo command can undo this. To proceed, type the cluster id {cluster}: "
     ))?;
@@ -196,151 +326,12 @@ fn confirmed(cluster: ClusterId, input: &mut impl BufRead) -> Result<(), Failure
     Err(Failure::refused("that is not the cluster id; nothing was changed"))
 }
 
-/// The report on the surviving data, from which the operator chooses a node.
-fn fields(survivor: &Survivor) -> Vec<Field> {
-    let survey = survivor.survey();
-    let position = |position: LogPosition| json!(position.to_string());
-    let mut fields = vec![("cluster_id", json!(survey.cluster.get()))];
-    if let Some(identity) = survivor.identity() {
-        let role = survivor.member().map(|(.., voter)| if *voter { "voter" } else { "learner" });
-        fields.push(("name", json!(identity.name)));
-        fields.push(("id", json!(identity.id.get())));
-        fields.push(("role", json!(role.unwrap_or("removed"))));
-    }
-    let snapshot = survey.snapshot.as_ref();
-    fields.extend([
-        ("snapshot", json!(snapshot.map(|file| file.path.display().to_string()))),
-        ("snapshot_at", json!(snapshot.map(|file| time(file.created_at)))),
-        ("snapshot_index", json!(snapshot.map(|file| file.position.index.get()))),
-        ("snapshot_revision", json!(snapshot.map(|file| file.revision.get()))),
-    ]);
-    fields.extend([
-        ("log_entries", json!(survey.logged.entries)),
-        ("log_writes", json!(survey.logged.commands)),
-        ("committed", survey.committed.map_or(Value::Null, position)),
-        ("uncommitted_entries", json!(survey.doubtful.entries)),
-        ("uncommitted_writes", json!(survey.doubtful.commands)),
-        ("last_log", position(survey.last)),
-        ("revision_max", json!(survey.revision_max().get())),
-        ("last_write_at", json!(survey.last_command_at.map(time))),
-    ]);
-    if survivor.identity().is_some() {
-        let lost = survey.lost_end.as_ref();
-        fields.extend([
-            ("lost_end_bytes", json!(lost.map_or(0, |end| end.missing_bytes))),
-            ("lost_end_file", json!(lost.map(|end| end.file.display().to_string()))),
-            ("lost_end_offset", json!(lost.map(|end| end.offset))),
-        ]);
-    }
-    let others: Vec<Value> = survivor.cut_off().map(member_json).collect();
-    fields.extend(survivor.witness().map(|at| ("witness", json!(format!("{}/{}", at.url, at.folder)))));
-    fields.push(("cut_off", Value::Array(others)));
-    fields
-}
-
-fn member_json((id, member, voter): &(NodeId, Member, bool)) -> Value {
-    let role = if *voter { "voter" } else { "learner" };
-    json!({ "id": id.get(), "name": member.name, "role": role, "peer_addr": member.peer_addr })
-}
-
-/// The report on the new cluster.
-pub(super) fn result(created: &NewCluster) -> Vec<Field> {
-    let mut fields = vec![
-        ("new_cluster_id", json!(created.founder.cluster.get())),
-        ("new_name", json!(created.founder.member.name)),
-        ("new_id", json!(created.founder.id.get())),
-    ];
-    if let Some(made) = &created.made {
-        fields.extend([
-            ("peer_addr", json!(created.founder.member.peer_addr)),
-            ("client_url", json!(created.founder.member.client_url)),
-            ("keys", json!(made.keys)),
-            ("revision_before", json!(made.revision_before.get())),
-            ("revision", json!(made.revision.get())),
-        ]);
-    }
-    fields.push(("old_data", json!(created.aside.as_ref().map(|path| path.display().to_string()))));
-    fields
-}
-
-fn text(fields: &[Field]) -> String {
-    fields::lines(fields, |value| match value {
-        Value::Array(others) if others.is_empty() => "nobody".to_owned(),
-        Value::Array(others) => others.iter().map(member_text).collect::<Vec<_>>().join(", "),
-        other => other.to_string(),
-    })
-}
-
-fn member_text(member: &Value) -> String {
-    let text = |name: &str| member[name].as_str().unwrap_or_default().to_owned();
-    format!("{} (id {}, {}, {})", text("name"), member["id"], text("role"), text("peer_addr"))
-}
-
-/// Explains what a recovery would keep and lose.
-fn consequences(survivor: &Survivor) -> String {
-    let survey = survivor.survey();
-    if survivor.has_quorum() {
-        return "\nIt is the only voter: its quorum is not lost, and it can be started as it is.\n".to_owned();
-    }
-    let mut lines = Vec::new();
-    if survivor.identity().is_some() && survivor.member().is_none_or(|(.., voter)| !voter) {
-        lines.push(
-            "It is not a voter, so acknowledged writes may not have reached it. Look for a voter first.".to_owned(),
-        );
-    }
-    if let Some(end) = &survey.lost_end {
-        lines.push(format!(
-            "The log has lost its end: at byte {} of {} {}. It is intact up to {}. Writes \
-             that were acknowledged after that are lost, unless another node has them.",
-            end.offset,
-            end.file.display(),
-            end.reason,
-            survey.last
-        ));
-    }
-    let doubtful = survey.doubtful;
-    lines.push(match doubtful.entries {
-        0 => format!("Kept: everything up to {}.", survey.last),
-        entries => format!(
-            "Kept: everything up to {}. Of that, {entries} entries with {} writes are not marked as committed here: they \
-             may or may not have been acknowledged.",
-            survey.last, doubtful.commands
-        ),
-    });
-    lines.push(match (survey.last_command_at, &survey.snapshot) {
-        (Some(at), _) => format!(
-            "Lost: writes that were acknowledged without this node. Writes after {} (by the leader's clock) may be missing; \
-             their number is unknown.",
-            time(at)
-        ),
-        (None, Some(snapshot)) => format!(
-            "Lost: writes that are not in the snapshot. It was taken at {}, by a node that may have been lagging; the \
-             number of missing writes is unknown.",
-            time(snapshot.created_at)
-        ),
-        (None, None) => "Lost: writes that were acknowledged without this node; their number is unknown.".to_owned(),
-    });
-    lines.extend(survivor.witness().filter(|_| survivor.cut_off().next().is_some()).map(|WitnessLocation { url, folder, .. }| {
-        format!(
-            "Witness: the other site can serve as a second cluster. Make sure that its members are stopped, not paused or \
-             cut off. Then delete {url}/{folder}, so that they can't be elected. The new cluster has no witness."
-        )
-    }));
-    let others = survivor.cut_off().count();
-    if others > 0 {
-        lines.push(format!("Cut off: {others} members. The new cluster rejects their data."));
-    }
-    if others > 0 && survivor.identity().is_some() {
-        let advice = "If another node survives, run this command there too, and choose the node with the greatest last_log, comparing \
-         the numbers from left to right.";
-        lines.push(advice.to_owned());
-    }
-    lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::cli::fields::time;
     use crate::types::WallTime;
 
     #[test]

@@ -256,6 +256,8 @@ impl Restore {
             data_dir,
             as_new_cluster: folder.is_none(),
             accept_lost_end: false,
+            fence_witness: false,
+            archives: recover::ArchiveArgs::disabled(),
             from: Some(PathBuf::from(self.from)),
             name: self.name,
             peer_addr: self.peer_addr,

@@ -31,7 +31,7 @@ pub(super) enum SnapshotCommand {
 /// on standard output is complete only if the exit code is 0.
 ///
 /// The first endpoint that has a quorum is used. If there is none, the command saves the highest revision that it can
-/// reach, and warns that the snapshot may be stale.
+/// reach, and warns that the snapshot may be stale. With authentication, a member without a quorum refuses.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate snapshot save backup.snapshot\n  \
                         set -o pipefail; quorate snapshot save - | gzip > backup.snapshot.gz")]
@@ -126,8 +126,8 @@ async fn pipe(global: &Global) -> Result<(), Failure> {
 fn warn_if_stale(may_be_stale: Option<bool>, revision: Revision) {
     if may_be_stale == Some(true) {
         note(&format!(
-            "warning: the snapshot may be stale: no quorum confirmed that revision {revision} is the newest; give the \
-             endpoints of all members, or try again when the cluster has a quorum"
+            "warning: the snapshot may be stale: no quorum confirmed that revision {revision} is the newest; try again \
+             with an endpoint that has a quorum"
         ));
     }
 }

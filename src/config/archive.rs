@@ -16,13 +16,22 @@ const BACKUPS_MAX: usize = 16;
 
 /// Validates all backup settings.
 pub(super) fn archive(settings: &NodeSettings) -> Result<ArchiveConfig, ConfigError> {
+    validate(settings, Lookup::Now)
+}
+
+/// Like [`archive`], but does not resolve credentials, so that missing ones affect only their own target.
+pub(crate) fn archive_config(settings: &NodeSettings) -> Result<ArchiveConfig, ConfigError> {
+    validate(settings, Lookup::Later)
+}
+
+fn validate(settings: &NodeSettings, lookup: Lookup) -> Result<ArchiveConfig, ConfigError> {
     let blocks = settings.backup.as_deref().unwrap_or_default();
     if blocks.len() > BACKUPS_MAX {
         return invalid(format!("{} [[backup]] blocks are given; the maximum is {BACKUPS_MAX}", blocks.len()));
     }
     let mut targets: Vec<TargetSettings> = Vec::new();
     for block in blocks {
-        let target = target_settings(block, Lookup::Now)?;
+        let target = target_settings(block, lookup)?;
         let same = |other: &&TargetSettings| other.name == target.name || normal(&other.url) == normal(&target.url);
         if let Some(other) = targets.iter().find(same) {
             return invalid(format!(

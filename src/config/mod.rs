@@ -28,6 +28,7 @@ use std::time::Duration;
 pub(crate) use crate::backup::credentials::read as credentials;
 #[doc(hidden)]
 pub use crate::compat::names::config::*;
+pub(crate) use archive::archive_config;
 pub(crate) use backup::{BackupBlock, KeepSettings};
 pub use backup::{Data, Direction, StoreOptions};
 pub use declared::DECLARE;

@@ -45,7 +45,7 @@ pub use archiving::{
     BackupChangeResult, BackupError, BackupOrigin, BackupTargetStatus, DeclarationParser, DrillSettings, OffsiteRule,
     VerificationStatus,
 };
-pub(crate) use archiving::{ArchivePoint, ArchiveWindows};
+pub(crate) use archiving::{ArchiveLocation, ArchivePoint, ArchiveWindows, ConfiguredArchives};
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
 pub(crate) use changes::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot, SetUpdate, WatchSet};
@@ -68,6 +68,7 @@ pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::config::{NodeConfig, Origin};
 pub(crate) use lifecycle::etcd_origin::{EtcdMember, EtcdOrigin};
+pub(crate) use lifecycle::recover::PendingRecovery;
 pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,

@@ -43,6 +43,7 @@ mod membership;
 mod memory;
 mod mistakes;
 mod moving;
+mod newest_data;
 mod old_data;
 mod old_data_11088eb;
 mod old_data_49956c25;
@@ -76,6 +77,7 @@ mod tls;
 mod trace;
 mod verification;
 mod witness;
+mod witness_fencing;
 mod zones;
 
 /// Modules whose tests check a time limit, or run five members under load.

@@ -12,7 +12,7 @@ use crate::operator::quorate;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files};
 
 /// Repeats a command until its output or its error has these words.
-async fn until(node: &Member, line: &str, words: &str) {
+pub(crate) async fn until(node: &Member, line: &str, words: &str) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let output = quorate(node, "", line).unwrap_or_else(|(_, error)| error);
@@ -49,7 +49,7 @@ async fn redundant(node: &Member) {
     until(node, "doctor", "on standby; east or west can fail").await;
 }
 
-async fn with_witness() -> Cluster {
+pub(crate) async fn with_witness() -> Cluster {
     let cluster = two_sites().await;
     until(&cluster.nodes[0], &add(&cluster, "witness"), "is a voter").await;
     redundant(&cluster.nodes[0]).await;

@@ -54,6 +54,11 @@ pub struct DeclarationParser {
 }
 
 impl DeclarationParser {
+    /// Parses a declaration as it is stored in the replicated state.
+    pub(crate) fn parse_stored(&self, declaration: &[u8]) -> Result<TargetSettings, String> {
+        self.settings(&Declaration::decode(declaration)?.json())
+    }
+
     fn settings(&self, block: &str) -> Result<TargetSettings, String> {
         (self.read)(block, &self.allow)
     }

@@ -31,6 +31,6 @@ pub(in crate::node) fn sync(folder: &Path) -> Result<(), DirectoryError> {
 }
 
 /// Durably creates or replaces a small file.
-pub(super) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
+pub(in crate::node) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
     host::replace_file(folder, name, bytes).map_err(failed("write", &folder.join(name)))
 }

@@ -6,15 +6,20 @@
 //! The old data is untouched until the new data is complete on disk, and is never removed. After a crash, either the
 //! old member is unchanged or [`RecoverySource::Unfinished`] completes the recovery.
 
+mod pending;
+
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::pending::PendingRecovery;
 use super::bootstrap::random_cluster_id;
-use crate::node::datadir::directory::{Directory, Identity, write_restored_identity};
+use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Swap};
 use crate::node::verify;
-use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey, WitnessLocation};
+use crate::raft::{
+    self, DataSource, InitialMember, LogConfig, LogOutline, LostEnd, Recovered, RevisionBump, Survey, WitnessLocation,
+};
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
 
 /// The id of a member restored from a snapshot file: that of the first member of any cluster. The ids of later members
@@ -251,23 +256,13 @@ impl Survivor {
         }
     }
 
-    /// Creates the new cluster. The time grows with the size of the data.
+    /// Creates the new cluster from this data alone, without reading any archive. The time grows with the size of the data.
     ///
     /// # Errors
     /// [`RecoverError`]. With [`RecoverError::Directory`] the swap may have begun; open the directory again to find
     /// out.
     pub async fn recover(&self, options: &RecoverOptions) -> Result<NewCluster, RecoverError> {
-        self.recover_with(options, Some(options.skipped_revisions)).await
-    }
-
-    /// Like [`Self::recover`], but `skipped` overrides `skipped_revisions`. `None` skips all revisions that clients can
-    /// have seen.
-    pub(crate) async fn recover_with(
-        &self,
-        options: &RecoverOptions,
-        skipped: Option<u64>,
-    ) -> Result<NewCluster, RecoverError> {
-        let (founder, made, swap) = self.prepare(options, skipped).await?;
+        let (founder, made, swap) = self.prepare(options).await?;
         swap.finish()?;
         Ok(NewCluster { founder, made: Some(made), aside: old_data_folder(&swap) })
     }
@@ -281,24 +276,16 @@ impl Survivor {
     }
 
     /// Builds the new data without touching the old.
-    async fn prepare(
-        &self,
-        options: &RecoverOptions,
-        skipped: Option<u64>,
-    ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
+    async fn prepare(&self, options: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         self.permits(options)?;
-        let founder = self.founder(options)?;
-        let preparation = swap::begin(self.directory.path())?;
-        let member_dir = preparation.path();
-        let may_link = swap::keeps_links(self.directory.path());
-        let made = raft::recover_with(&self.survey, &founder, skipped, &member_dir, may_link, self.log.clone());
-        let made = made.await.inspect_err(|_| {
-            // Best effort, to free disk space. The next attempt also removes this folder.
-            let _ = std::fs::remove_dir_all(&member_dir);
-        })?;
-        let (cluster, id, name) = (founder.cluster, founder.id, founder.member.name.clone());
-        write_restored_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, self.survey.cluster)?;
-        Ok((founder, made, preparation.complete()?))
+        let recovery = PendingRecovery::begin(self, options)?;
+        let state = recovery.load(None).await?;
+        recovery.complete(state, RevisionBump::By(options.skipped_revisions)).await
+    }
+
+    /// Reads what is needed to compare the data with archives.
+    pub(crate) async fn outline(&self) -> Result<LogOutline, RecoverError> {
+        Ok(LogOutline::read(&self.survey, self.log.clone()).await?)
     }
 
     fn name<'a>(&'a self, options: &'a RecoverOptions) -> &'a str {

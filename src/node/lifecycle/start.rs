@@ -17,7 +17,7 @@ use crate::audit::AuditLog;
 use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
-use crate::node::archiving::Archiving;
+use crate::node::archiving::{Archiving, ConfiguredArchives};
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
@@ -175,10 +175,10 @@ impl Node {
         let peers = parts.context.peers(raft);
         let (cluster, transport) = (peers.cluster, &parts.context.transport);
         let transfers = self.new_transfers(raft);
-        let membership = parts
-            .membership
-            .get_or_init(|| Membership::new(peers.clone(), transfers.clone(), parts.context.unreached.clone()));
+        let membership =
+            parts.membership.get_or_init(|| Membership::new(peers.clone(), transfers.clone(), &parts.context));
         let archiving = parts.archiving.get_or_init(|| {
+            ConfiguredArchives::of(&config.archive).record(&config.data_dir);
             let board = parts.alarms.clone();
             Archiving::new(&config.archive, peers.clone(), board, metrics)
         });

@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
-use super::plan::{Plan, entry_to_resume, former_ids, rejoin_role, resolve};
-use super::{ChangeOptions, MemberError, MemberPatch, Membership, NewMember};
+use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve};
+use super::{Change, ChangeOptions, MemberError, MemberPatch, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
 use crate::node::datadir::directory::Identity;
@@ -50,6 +50,18 @@ pub(super) enum ProbedNode {
 }
 
 impl Membership {
+    /// Turns a join request into a plain one if its `replaces` is left over from an earlier join.
+    pub(super) fn without_leftover_replaces(&self, roster: &Roster, change: &Change) -> Change {
+        let Change::Add(new) = change else { return change.clone() };
+        let reachable = self.reachable(roster, &Plan::unchanged(roster));
+        let former = Some(&*self.former).filter(|former| clock::wall().get() < former.expires_at);
+        if !has_leftover_replaces(roster, new, &reachable, former) {
+            return change.clone();
+        }
+        tracing::warn!(node = new.name, replaces = ?new.replaces, "ignoring the outdated 'replaces' of a joining node");
+        Change::Add(NewMember { replaces: None, ..new.clone() })
+    }
+
     pub(super) async fn adding(
         &self,
         roster: &Roster,

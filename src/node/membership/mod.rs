@@ -41,7 +41,7 @@ use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
 use super::peer_call::{DecodeError, MessageType, PeerRequest, Peers, forwarded_deadline, forwarded_timeout_ms};
 use crate::clock::{self, Instant};
-use crate::raft::{ChangeError, Leader, RaftNode, Roster};
+use crate::raft::{ChangeError, FormerMembers, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 
@@ -167,11 +167,14 @@ pub(super) struct Membership {
     /// The last term in which this node was the leader, and when it first noticed that.
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
     unreached: Unreached,
+    former: Arc<FormerMembers>,
 }
 
 impl Membership {
-    pub(super) fn new(peers: Peers, transfers: Transfers, unreached: Unreached) -> Self {
-        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached }
+    pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context) -> Self {
+        let former = Arc::new(FormerMembers::read(context.local.directory().path()));
+        let unreached = context.unreached.clone();
+        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached, former }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
@@ -281,6 +284,7 @@ impl Membership {
         }
         let Ok(_guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
         let roster = self.settled()?;
+        let change = &self.without_leftover_replaces(&roster, change);
         if let Change::Add(new) = change
             && let Some(id) = unstarted::waiting_for(&roster, new)
         {

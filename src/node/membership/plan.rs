@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::quorums::{Quorums, majority};
-use crate::raft::Roster;
+use crate::raft::{FormerMembers, Roster};
 use crate::types::{DesiredRole, Member, NodeId};
 
 /// The maximum number of members. Each needs a replication stream from the leader, and each voter enlarges the quorum.
@@ -352,10 +352,33 @@ pub(super) fn resolve(roster: &Roster, reference: &MemberRef) -> Result<NodeId, 
             let names = roster.members.values().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
             match found[..] {
                 [(id, _)] => Ok(*id),
-                [] => Err(Refusal::Conflict(format!("there is no member {name} to replace; the members are {names}"))),
+                [] => Err(Refusal::Conflict(format!(
+                    "there is no member {name} to replace; the members are {names}. Correct or remove --replaces"
+                ))),
                 _ => Err(Refusal::Conflict(format!("{name} is rejoining as a new member; remove it first"))),
             }
         }
+    }
+}
+
+/// Whether a node's `--replaces` is left over from an earlier join, so that the node should replace no member. An
+/// operator's request names the member by its id, and always applies.
+pub(super) fn has_leftover_replaces(
+    roster: &Roster,
+    new: &NewMember,
+    reachable: &BTreeSet<NodeId>,
+    former: Option<&FormerMembers>,
+) -> bool {
+    let Some(MemberRef::Name(name)) = new.replaces.as_ref().filter(|_| !new.is_rejoining()) else { return false };
+    let voters = roster.members.iter().filter(|(id, member)| roster.voters.contains(id) && member.name != new.name);
+    let voters: BTreeSet<NodeId> = voters.map(|(id, _)| *id).collect();
+    // The count covers a node that joined the old cluster after the recovered data ends.
+    let follows_recovery =
+        former.is_some_and(|former| former.names.contains(&new.name) || voters.len() < former.voters);
+    match roster.members.iter().find(|(_, member)| member.name == *name) {
+        Some((id, _)) => follows_recovery && reachable.contains(id),
+        // While a voter is down, the name may be a misspelling of that voter's.
+        None => follows_recovery || voters.is_subset(reachable),
     }
 }
 

@@ -13,10 +13,12 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::thread;
 
+use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
-use super::source::{OpenSource, blocking, unreadable, unusable};
+use super::former_members::FormerMembers;
+use super::source::{OpenSource, blocking, listed, unreadable, unusable};
 use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
 use crate::clock;
 use crate::raft::log_store::{LogConfig, LogStore};
@@ -25,11 +27,12 @@ use crate::raft::store::membership::{decode_membership, encode_membership};
 use crate::raft::store::snapshot_store::{file_name, file_name_at};
 use crate::raft::store::startup::load_from;
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
+use crate::raft::witness::record::WitnessLocation;
 use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotReader, SnapshotSummary};
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
 use crate::storage::{self, Values as _};
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision};
+use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
 /// The subdirectories for the state store and for snapshots.
 const ENGINES: &str = "state";
@@ -55,34 +58,73 @@ pub async fn recover(
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    recover_with(survey, initial_member, Some(skipped), into, true, config).await
+    let state = RecoveredState::load(survey, survey.last.index, into, true, config.clone()).await?;
+    state.finish(survey.term, initial_member, RevisionBump::By(skipped), into, config).await
 }
 
-/// Like [`recover`]. Without `skipped`, revisions continue above all that clients can have seen. Without
-/// `may_link`, the new snapshot is always self-contained.
-pub(crate) async fn recover_with(
-    survey: &Survey,
-    initial_member: &InitialMember,
-    skipped: Option<u64>,
-    into: &Path,
-    may_link: bool,
-    config: LogConfig,
-) -> Result<Recovered, RecoverError> {
-    // Loading verifies the snapshot.
-    let verified = survey.snapshot.as_ref().map(|file| file.path.clone());
-    let source = OpenSource::open(&survey.source, verified, config.clone()).await?;
-    if source.last != survey.last {
-        return Err(RecoverError::Changed);
+/// The old cluster's state, built in the new member's directory.
+pub(crate) struct RecoveredState {
+    pub(crate) machine: StateMachine,
+    /// When the last known command was proposed.
+    pub(crate) last_command_at: Option<WallTime>,
+    /// The last membership, encoded. A replay of archived entries does not update the one in the machine.
+    pub(crate) membership: Bytes,
+    draft: Draft,
+}
+
+impl RecoveredState {
+    fn new(machine: StateMachine, draft: Draft) -> Self {
+        Self { membership: machine.applied().membership.clone(), machine, last_command_at: None, draft }
     }
-    let (mut machine, draft) = load_initial_state(&source, into, may_link).await?;
-    source.each_entry(|entry| replay(&mut machine, entry)).await?;
-    drop(source);
-    let position = LogPosition { term: survey.term.next(), leader: initial_member.id, index: survey.last.index.next() };
-    // This machine's clock may be behind the last leader's.
-    let now = clock::wall().max(survey.last_command_at.unwrap_or_default());
-    let raise = skipped.map_or(RevisionBump::To(machine.applied().revision.above_unseen(now)), RevisionBump::By);
-    set_membership(&mut machine, position, initial_member, &[])?;
-    finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await
+
+    /// The old cluster's last witness.
+    pub(crate) fn witness(&self) -> Option<WitnessLocation> {
+        let members = listed(decode_membership(&self.membership).ok()?.membership());
+        members.iter().find_map(|(_, member, _)| WitnessLocation::from_member(member))
+    }
+
+    /// Loads the surveyed snapshot, which verifies it, and applies the entries up to `until`. Without `may_link`, the
+    /// new snapshot is always self-contained.
+    pub(crate) async fn load(
+        survey: &Survey,
+        until: LogIndex,
+        into: &Path,
+        may_link: bool,
+        config: LogConfig,
+    ) -> Result<Self, RecoverError> {
+        let mut source = OpenSource::reopen(survey, config).await?;
+        source.replay.end = source.replay.end.min(until.next().get());
+        let (mut machine, draft) = load_initial_state(&source, into, may_link).await?;
+        source.each_entry(|entry| replay(&mut machine, entry)).await?;
+        machine.publish();
+        Ok(Self { last_command_at: survey.last_command_at, ..Self::new(machine, draft) })
+    }
+
+    /// A revision above all that clients can have seen. `elsewhere` is the highest revision known outside this state.
+    pub(crate) fn unseen_revision(&self, elsewhere: Revision) -> Revision {
+        // This machine's clock may be behind the last leader's.
+        let now = clock::wall().max(self.last_command_at.unwrap_or_default());
+        self.machine.applied().revision.max(elsewhere).above_unseen(now)
+    }
+
+    /// Creates the new cluster's only member, in a term above `term` and that of the last entry.
+    pub(crate) async fn finish(
+        self,
+        term: Term,
+        initial_member: &InitialMember,
+        raise: RevisionBump,
+        into: &Path,
+        config: LogConfig,
+    ) -> Result<Recovered, RecoverError> {
+        let Self { mut machine, membership, draft, .. } = self;
+        let mut position = next_position(&machine, initial_member.id)?;
+        position.term = position.term.max(term.next());
+        let former = FormerMembers::of(&membership);
+        set_membership(&mut machine, position, initial_member, &[])?;
+        let recovered = finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await?;
+        former.write(into).map_err(RecoverError::io("record the former members in", into))?;
+        Ok(recovered)
+    }
 }
 
 /// The path at which to build the state store of a new member in `into`. Creates its parent directory.
@@ -115,16 +157,15 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
 /// # Errors
 /// [`RecoverError`].
 pub async fn create_cluster(
-    mut machine: StateMachine,
+    machine: StateMachine,
     draft: Draft,
     initial_member: &InitialMember,
     raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    let position = next_position(&machine, initial_member.id)?;
-    set_membership(&mut machine, position, initial_member, &[])?;
-    finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await
+    let state = RecoveredState::new(machine, draft);
+    state.finish(Term::default(), initial_member, raise, into, config).await
 }
 
 /// Like [`create_cluster`], with these members and whether each votes. The others start with empty logs.

@@ -15,7 +15,8 @@
 //!   `--bump-revision --mark-compacted`).
 //! - **The cluster id changes**, so that messages, snapshots and identities of the old cluster are rejected.
 //!
-//! [`create_cluster`] does the same for a state that was restored from the off-site archive.
+//! [`create_cluster`] does the same for a state that was restored from the off-site archive. [`RecoveredState`] lets the
+//! caller continue a member's data with archived entries.
 //!
 //! If the log has lost its end, it is read up to there, and the survey reports the loss. The source is not modified,
 //! except that a torn tail is truncated as at any start, and the remains of a lost end are moved to a file next to the
@@ -23,6 +24,8 @@
 //! directories.
 
 mod build;
+mod former_members;
+mod outline;
 mod source;
 #[cfg(test)]
 pub(super) mod tests;
@@ -38,8 +41,10 @@ use crate::state::snapshot::{SnapshotError, WriteError};
 use crate::storage;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
+pub(crate) use build::{RecoveredState, create_cluster_of};
 pub use build::{begin_snapshot, create_cluster, first_engine, recover};
-pub(crate) use build::{create_cluster_of, recover_with};
+pub(crate) use former_members::FormerMembers;
+pub(crate) use outline::LogOutline;
 pub use source::survey;
 pub(crate) use source::survey_except;
 

@@ -89,7 +89,7 @@ fn surveyed(file: &SnapshotHandle) -> Option<SurveyedSnapshot> {
     })
 }
 
-fn listed(membership: &Membership) -> Vec<(NodeId, Member, bool)> {
+pub(super) fn listed(membership: &Membership) -> Vec<(NodeId, Member, bool)> {
     let voters: Vec<NodeId> = membership.voter_ids().collect();
     let members = membership.nodes().filter(|(id, member)| !member.is_witness() || voters.contains(id));
     members.map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
@@ -174,6 +174,13 @@ impl OpenSource {
                 Ok(Self { snapshot, log: Some(log), lost_end, replay, last })
             }
         }
+    }
+
+    /// Opens data that was surveyed, without verifying its snapshot again.
+    pub(super) async fn reopen(survey: &Survey, config: LogConfig) -> Result<Self, RecoverError> {
+        let verified = survey.snapshot.as_ref().map(|file| file.path.clone());
+        let source = Self::open(&survey.source, verified, config).await?;
+        if source.last == survey.last { Ok(source) } else { Err(RecoverError::Changed) }
     }
 
     /// Calls `visit` for each entry that continues the snapshot, in order.

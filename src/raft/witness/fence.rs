@@ -15,7 +15,6 @@ impl WitnessLocation {
     /// Makes the witness refuse every vote, and deposes a leader that reads it. A dry run only reads the store.
     ///
     /// After an error, the fence may be stored or not. Repeating the call is safe.
-    #[cfg_attr(not(test), expect(dead_code, reason = "for the recover command"))]
     pub(crate) async fn fence(&self, store: &dyn WitnessStore, is_dry_run: bool) -> Result<(), String> {
         let objects = Objects { store, folder: &self.folder };
         let mut numbers = objects.list(0, LONG_TIMEOUT).await?;

@@ -3,6 +3,8 @@
 //! Every byte is verified by a checksum before it is used. Memory use is at most three blocks ([`BLOCK_BYTES_MAX`]
 //! each) plus the read buffer. No records are returned after an error.
 
+mod targets;
+
 use std::fmt;
 use std::io::{self, BufReader, Read};
 use std::path::Path;

@@ -189,10 +189,14 @@ quorate audit verify s3://bucket/prefix --identity key.txt
 # The quorum is lost; n3 survives.
 old_cluster=$(cluster_id)
 for n in 1 2 3; do at $n && systemctl kill quorate; done
+# The archive may be an entry ahead of n3.
+sed -i "/^recipients/a identity_file = \"$PWD/key.txt\"" /etc/quorate.toml
 printed recovery 'quorate recover --data-dir /var/lib/quorate'
+output_has '^archives: .*main .(not_)?newer'
 types "$old_cluster"
 printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
 output_has 'quorate sync resume shop' 'quorate sync resume hook'
+sed -i /^identity_file/d /etc/quorate.toml
 printed recovery 'systemctl start quorate && quorate status'
 at 1
 printed recovery 'mv -T'

@@ -118,7 +118,7 @@ async fn a_recovery_can_be_finished_after_a_crash_at_any_step() {
     loop {
         let dir = stopped(3, StoppedMember::default()).await;
         let survivor = survivor(dir.path()).await;
-        let (founder, _, swap) = survivor.prepare(&options(), Some(options().skipped_revisions)).await.unwrap();
+        let (founder, _, swap) = survivor.prepare(&options()).await.unwrap();
         let mut is_over = false;
         for _ in 0..stop {
             is_over = !swap.advance().unwrap();
@@ -145,7 +145,7 @@ async fn a_recovery_can_be_finished_after_a_crash_at_any_step() {
 async fn a_crash_while_the_new_data_is_built_leaves_the_old_member_unchanged() {
     let dir = stopped(3, StoppedMember::default()).await;
     let survivor_of = survivor(dir.path()).await;
-    drop(survivor_of.prepare(&options(), Some(options().skipped_revisions)).await.unwrap());
+    drop(survivor_of.prepare(&options()).await.unwrap());
     drop(survivor_of);
     // Make the new folder incomplete: undo its final rename, and remove a part.
     let (complete, made) = (dir.path().join("recovery-1"), dir.path().join("recovery-1.tmp"));
@@ -235,7 +235,7 @@ async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
     let open = async |dir: &Path| Survivor::open_file(&file, dir, LogConfig::default()).await;
     let RecoverySource::Survivor(survivor) = open(&dir).await.unwrap() else { panic!("expected no unfinished swap") };
     // The crash comes before the first step of the swap. The second attempt finds the new data complete.
-    let (founder, ..) = survivor.prepare(&wanted, Some(wanted.skipped_revisions)).await.unwrap();
+    let (founder, ..) = survivor.prepare(&wanted).await.unwrap();
     drop(survivor);
     let RecoverySource::Unfinished(unfinished) = open(&dir).await.unwrap() else {
         panic!("expected an unfinished swap")

@@ -77,6 +77,27 @@ fn a_replacement_takes_the_old_members_vote_in_the_final_membership() {
 }
 
 #[test]
+fn a_leftover_replaces_is_ignored_and_an_intended_one_applies() {
+    let is_leftover = |replaces: &str, reachable: &[u64], former: &[&str]| {
+        let new = NewMember { name: "n4".into(), replaces: Some(MemberRef::Name(replaces.into())), ..<_>::default() };
+        let former = FormerMembers {
+            names: former.iter().map(ToString::to_string).collect(),
+            voters: former.len(),
+            expires_at: 0,
+        };
+        has_leftover_replaces(&roster(&[1, 2, 3], &[1, 2, 3]), &new, &ids(reachable), Some(&former))
+    };
+    assert!(is_leftover("gone", &[1, 2, 3], &[]));
+    assert!(is_leftover("gone", &[1, 2], &["n4"]));
+    assert!(is_leftover("n3", &[1, 2, 3], &["n1", "n2", "n4"]), "n4 returns after a recovery");
+    assert!(is_leftover("n3", &[1, 2, 3], &["n1", "n2", "n3", "n5", "n6"]), "the cluster is not complete yet");
+    assert!(!is_leftover("n33", &[1, 2], &[]), "a misspelling of the failed voter");
+    assert!(!is_leftover("n3", &[1, 2, 3], &["n1", "n2", "n3"]), "a planned replacement");
+    assert!(!is_leftover("n3", &[1, 2], &["n4"]), "a failed member");
+    assert!(!is_leftover("n4", &[1, 2, 3], &["n4"]), "a removed node must not rejoin by itself");
+}
+
+#[test]
 fn adding_an_existing_member_gives_it_the_requested_role() {
     let roster = roster(&[1, 2, 3, 4], &[1, 2, 3]);
     let request = |votes, replaces: Option<u64>| NewMember {

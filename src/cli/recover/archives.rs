@@ -1,0 +1,327 @@
+//! Finds the archives of a cluster that is being recovered, and compares them with the surviving data.
+//!
+//! Comparing needs no private key, and writes nothing. An unreachable archive only causes a warning.
+
+use bytes::Bytes;
+use futures::future::join_all;
+
+use super::stores::{ReadFailure, connect, read_catalogue, store_options};
+use crate::backup::address::normal;
+use crate::backup::catalogue::Catalogue;
+use crate::backup::catch_up::CatchUpPlan;
+use crate::backup::layout::cluster_name;
+use crate::backup::marker;
+use crate::backup::plan::{RestorePoint, plan, revision_max_of, rfc3339};
+use crate::backup::repository::Repository;
+use crate::backup::seal::Identities;
+use crate::backup::stage::{Progress, Stage, StagedCatchUp};
+use crate::backup::target::{self, Options, redacted};
+use crate::cli::Failure;
+use crate::cli::archive::{self, KeyArgs, StoreArgs};
+use crate::cli::failure::note;
+use crate::node::{ArchiveLocation, DeclarationParser, PendingRecovery, Survivor};
+use crate::raft::LogOutline;
+use crate::types::{ClusterId, LogPosition, Revision};
+
+/// The flags that choose and open archives.
+#[derive(Debug, Default, clap::Args)]
+pub(in crate::cli) struct ArchiveArgs {
+    /// Also compare with this repository, and continue from it if it is newer; can be repeated
+    #[arg(long, value_name = "URL")]
+    archive: Vec<String>,
+    /// Do not continue from this backup target, and lose the writes that only it has; can be repeated
+    #[arg(long, value_name = "NAME")]
+    ignore_archive: Vec<String>,
+    #[command(flatten)]
+    keys: KeyArgs,
+    #[command(flatten)]
+    pub(super) store: StoreArgs,
+    #[arg(skip)]
+    pub(super) is_disabled: bool,
+}
+
+impl ArchiveArgs {
+    /// Compares with no archive, for a restore of exactly one snapshot file.
+    pub(in crate::cli) fn disabled() -> Self {
+        Self { is_disabled: true, ..Self::default() }
+    }
+}
+
+/// One backup target, and the result of comparing its archive.
+pub(super) struct Archive {
+    pub(super) location: ArchiveLocation,
+    pub(super) is_ignored: bool,
+    pub(super) comparison: Result<Comparison, ReadFailure>,
+}
+
+/// What a readable archive has.
+pub(super) struct Comparison {
+    repository: Repository,
+    identities: Identities,
+    /// The cluster's last archived entry.
+    pub(super) last: Option<LogPosition>,
+    /// `None` if the archive can add nothing to the surviving data.
+    pub(super) plan: Option<CatchUpPlan>,
+    /// Upper bounds on the archived revisions of this cluster, and of the others in the repository.
+    revision_max: Revision,
+    others_revision_max: Revision,
+}
+
+/// The archive from which a recovery continues.
+#[derive(Clone, Copy)]
+pub(super) struct NewestArchive<'a> {
+    pub(super) location: &'a ArchiveLocation,
+    pub(super) plan: &'a CatchUpPlan,
+    comparison: &'a Comparison,
+}
+
+/// All known archives of the old cluster.
+pub(super) struct Archives<'a> {
+    args: &'a ArchiveArgs,
+    survivor: &'a Survivor,
+    parser: &'a DeclarationParser,
+    outline: LogOutline,
+    pub(super) all: Vec<Archive>,
+}
+
+impl<'a> Archives<'a> {
+    /// Compares the survivor with the `configured` targets, its declared targets, and those of `--archive`.
+    pub(super) async fn compare(
+        args: &'a ArchiveArgs,
+        survivor: &'a Survivor,
+        configured: Vec<ArchiveLocation>,
+        parser: &'a DeclarationParser,
+    ) -> Result<Self, Failure> {
+        let mut archives = Self { args, survivor, parser, outline: LogOutline::default(), all: Vec::new() };
+        if args.is_disabled {
+            return Ok(archives);
+        }
+        for url in &args.archive {
+            target::check(url).map_err(|error| Failure::usage(format!("--archive: {error}")))?;
+        }
+        archives.outline = survivor.outline().await.map_err(Failure::of_recovery)?;
+        let declarations = std::mem::take(&mut archives.outline.declarations);
+        let declared = archives.parse(declarations.iter().rev().map(|(name, json)| (name.as_str(), json)));
+        let given = |url: &String| ArchiveLocation { name: redacted(url), url: url.clone(), ..<_>::default() };
+        archives.add(configured.into_iter().chain(declared).chain(args.archive.iter().map(given))).await?;
+        Ok(archives)
+    }
+
+    /// Also compares with these declared targets. Returns whether one of them is newer than all earlier ones.
+    pub(super) async fn add_declared<'d>(
+        &mut self,
+        declarations: impl Iterator<Item = (&'d str, &'d Bytes)>,
+    ) -> Result<bool, Failure> {
+        let before = self.end();
+        let declared = self.parse(declarations);
+        self.add(declared).await?;
+        self.check()?;
+        Ok(self.end() != before)
+    }
+
+    /// The locations of declared targets. A declaration that this node would reject is listed as unreadable.
+    fn parse<'d>(&mut self, declarations: impl Iterator<Item = (&'d str, &'d Bytes)>) -> Vec<ArchiveLocation> {
+        let mut locations = Vec::new();
+        for (name, declaration) in declarations {
+            match self.parser.parse_stored(declaration) {
+                Ok(settings) => locations.push(ArchiveLocation::of(&settings)),
+                Err(error) => {
+                    let location = ArchiveLocation { name: name.to_owned(), ..ArchiveLocation::default() };
+                    if self.all.iter().all(|known| known.location != location) {
+                        self.push(location, Err(error.into()));
+                    }
+                }
+            }
+        }
+        locations
+    }
+
+    async fn add(&mut self, locations: impl IntoIterator<Item = ArchiveLocation>) -> Result<(), Failure> {
+        let identities = self.args.keys.identities()?;
+        let options = store_options(&self.args.store)?;
+        let mut new: Vec<ArchiveLocation> = Vec::new();
+        for location in locations {
+            let mut known = self.all.iter().map(|archive| &archive.location).chain(&new);
+            if !known.any(|known| normal(&known.url) == normal(&location.url)) {
+                new.push(location);
+            }
+        }
+        let reported = self.all.len();
+        let compared = join_all(new.iter().map(|location| self.read(location, &options, identities.clone()))).await;
+        for (location, comparison) in new.into_iter().zip(compared) {
+            // Most likely a mistyped URL, and the operator expects its data.
+            if self.is_given(&location) && !comparison.as_ref().is_ok_and(|found| found.last.is_some()) {
+                let why = comparison
+                    .err()
+                    .map_or_else(|| "it holds no archive of this cluster".to_owned(), |error| error.reason);
+                return Err(Failure::usage(format!(
+                    "--archive {}: {why}; correct or omit it",
+                    redacted(&location.url)
+                )));
+            }
+            self.push(location, comparison);
+        }
+        self.warn(reported);
+        Ok(())
+    }
+
+    fn is_given(&self, location: &ArchiveLocation) -> bool {
+        self.args.archive.iter().any(|url| normal(url) == normal(&location.url))
+    }
+
+    fn push(&mut self, location: ArchiveLocation, comparison: Result<Comparison, ReadFailure>) {
+        // A snapshot file may have been chosen in order to go back in time.
+        let keeps_file = self.survivor.identity().is_none() && !self.is_given(&location);
+        let is_ignored = keeps_file || self.args.ignore_archive.contains(&location.name);
+        if let Err(ReadFailure { reason, .. }) = &comparison {
+            note(&format!("warning: archive {} was not compared, and may have newer writes: {reason}", location.name));
+        }
+        self.all.push(Archive { location, is_ignored, comparison });
+    }
+
+    async fn read(
+        &self,
+        location: &ArchiveLocation,
+        options: &Options,
+        mut identities: Identities,
+    ) -> Result<Comparison, ReadFailure> {
+        let survey = self.survivor.survey();
+        let (repository, clusters) =
+            connect(location, options, async |store| Ok(marker::clusters(store).await?)).await?;
+        let catalogue = read_catalogue(&repository, survey.cluster).await?;
+        let others = clusters.into_iter().filter(|cluster| *cluster != survey.cluster);
+        let others = join_all(others.map(|cluster| inspect_other(&repository, cluster, &catalogue))).await;
+        // A key file that is missing here matters only if the archive is needed, which is reported then.
+        if let Some(Ok(configured)) = location.identity_file.as_deref().map(Identities::from_file) {
+            identities.add(configured);
+        }
+        let committed = survey.snapshot.iter().map(|file| file.position).chain(survey.committed);
+        Ok(Comparison {
+            repository,
+            identities,
+            last: catalogue.objects().map(|object| object.last.into()).max(),
+            plan: CatchUpPlan::new(&catalogue, committed, |entry| self.outline.contains(entry)),
+            revision_max: revision_max_of(&catalogue),
+            others_revision_max: others.into_iter().max().unwrap_or_default(),
+        })
+    }
+
+    /// The archive to continue from; `None` if the survivor has the newest data.
+    pub(super) fn newest(&self) -> Option<NewestArchive<'_>> {
+        let usable = self.all.iter().filter(|archive| !archive.is_ignored).filter_map(|archive| {
+            let comparison = archive.comparison.as_ref().ok()?;
+            Some(NewestArchive { location: &archive.location, plan: comparison.plan.as_ref()?, comparison })
+        });
+        usable.max_by_key(|archive| (archive.plan.end, !archive.plan.is_encrypted(), !archive.lacks_key()))
+    }
+
+    /// The last entry that the recovery keeps.
+    pub(super) fn end(&self) -> LogPosition {
+        self.newest().map_or(self.survivor.survey().last, |archive| archive.plan.end)
+    }
+
+    /// The last entry of an archive, if the recovery does not reach it.
+    pub(super) fn unreached(&self, comparison: &Comparison) -> Option<LogPosition> {
+        let archived = self.newest().map(|archive| archive.plan.end);
+        comparison.last.filter(|last| Some(*last) > archived && !self.outline.contains(*last))
+    }
+
+    /// An upper bound on the archived revisions that the recovered data does not include. Other clusters in a
+    /// repository count, because they usually served the same clients.
+    pub(super) fn revision_floor(&self) -> Revision {
+        let highest = |comparison: &Comparison| {
+            let own = self.unreached(comparison).map(|_| comparison.revision_max);
+            comparison.others_revision_max.max(own.unwrap_or_default())
+        };
+        self.all.iter().flat_map(|archive| &archive.comparison).map(highest).max().unwrap_or_default()
+    }
+
+    /// Warns of archived entries that the recovery does not keep. Skips the first `reported` archives.
+    fn warn(&self, reported: usize) {
+        for archive in &self.all[reported..] {
+            let Some(last) = archive.comparison.as_ref().ok().and_then(|found| self.unreached(found)) else { continue };
+            let ArchiveLocation { name, url, .. } = &archive.location;
+            let advice = match archive.is_ignored {
+                true if self.args.ignore_archive.contains(name) => "omit --ignore-archive to keep them".to_owned(),
+                true => format!("give --archive {} to keep them", redacted(url)),
+                false => "they follow a gap, which 'quorate backup show' lists".to_owned(),
+            };
+            note(&format!("warning: archive {name} has entries up to {last} that are not recovered; {advice}"));
+        }
+    }
+
+    /// Fails if the recovery would lose writes that the operator may be able to get.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let blocks = |archive: &&Archive| {
+            !archive.is_ignored && archive.comparison.as_ref().is_err_and(|error| error.is_reachable)
+        };
+        if let Some(Archive { location: ArchiveLocation { name, .. }, .. }) = self.all.iter().find(blocks) {
+            return Err(Failure::usage(format!(
+                "archive {name} is reachable, but can't be read; nothing was changed. If access is denied, give --config \
+                 or --credentials-file. If it is corrupt, see 'quorate backup verify'. To continue without it, give \
+                 --ignore-archive {name}"
+            )));
+        }
+        self.newest().map_or(Ok(()), |archive| archive.check_key())
+    }
+}
+
+impl NewestArchive<'_> {
+    pub(super) fn lacks_key(&self) -> bool {
+        self.plan.is_encrypted() && self.comparison.identities.is_empty()
+    }
+
+    fn check_key(&self) -> Result<(), Failure> {
+        if !self.lacks_key() {
+            return Ok(());
+        }
+        Err(self.with_override(Failure::usage(format!(
+            "archive {} has newer data, up to {}, but is encrypted; give its private key with --identity",
+            self.location.name, self.plan.end
+        ))))
+    }
+
+    /// Adds the way to recover without this archive to an error.
+    pub(super) fn with_override(&self, failure: Failure) -> Failure {
+        let name = &self.location.name;
+        failure.with(&format!(
+            "nothing was changed. To continue without this archive, and lose the writes that only it has, give \
+             --ignore-archive {name}"
+        ))
+    }
+
+    pub(super) async fn download(&self, recovery: &PendingRecovery<'_>) -> Result<StagedCatchUp, Failure> {
+        let Comparison { repository, identities, .. } = self.comparison;
+        let failed = |error| self.with_override(archive::stage_failure(repository, &error));
+        let stage = Stage::open(&recovery.stage()).map_err(failed)?;
+        let bar = archive::bytes_bar("fetching", self.plan.bytes());
+        let count = |progress: Progress| bar.inc(progress.bytes());
+        let staged = stage.fill_catch_up(repository, self.plan, identities, count).await;
+        bar.finish_and_clear();
+        staged.map_err(failed)
+    }
+}
+
+/// The highest revision of another cluster in the repository. Warns if that cluster may have replaced `own`.
+async fn inspect_other(repository: &Repository, cluster: ClusterId, own: &Catalogue) -> Revision {
+    let name = cluster_name(cluster);
+    let catalogue = match read_catalogue(repository, cluster).await {
+        Ok(catalogue) => catalogue,
+        Err(error) => {
+            note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
+            return Revision::ZERO;
+        }
+    };
+    let last_write = |of: &Catalogue| plan(of, RestorePoint::Latest).ok().map(|plan| plan.archived_until);
+    if let Some((at, own)) = last_write(&catalogue).zip(last_write(own))
+        && at > own
+    {
+        note(&format!(
+            "warning: {} also holds cluster {name}, which was written later, at {}. If that cluster has replaced this \
+             one, this data is outdated: join that cluster, or run 'quorate restore --cluster {name}'",
+            repository.url(),
+            rfc3339(at)
+        ));
+    }
+    revision_max_of(&catalogue)
+}

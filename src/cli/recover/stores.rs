@@ -1,0 +1,117 @@
+//! Opens and reads the old cluster's object stores for `recover`, in bounded time.
+
+use std::time::Duration;
+
+use crate::backup::catalogue::{Catalogue, CatalogueError};
+use crate::backup::marker::MarkerError;
+use crate::backup::repository::{Repository, StoreError};
+use crate::backup::target::{self, Options};
+use crate::cli::Failure;
+use crate::cli::archive::StoreArgs;
+use crate::node::ArchiveLocation;
+use crate::types::ClusterId;
+
+/// How long a store may take for its first responses.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a store that responds may take to return an archive's manifests.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Why a store's contents can't be read.
+pub(super) struct ReadFailure {
+    pub(super) reason: String,
+    /// Whether the store denies access or has corrupt contents, as opposed to being unreachable or gone.
+    pub(super) is_reachable: bool,
+}
+
+impl From<String> for ReadFailure {
+    fn from(reason: String) -> Self {
+        Self { reason, is_reachable: false }
+    }
+}
+
+impl From<StoreError> for ReadFailure {
+    fn from(error: StoreError) -> Self {
+        let is_reachable = !matches!(error, StoreError::Failed { .. } | StoreError::NoBucket { .. });
+        Self { reason: error.to_string(), is_reachable }
+    }
+}
+
+impl From<MarkerError> for ReadFailure {
+    fn from(error: MarkerError) -> Self {
+        match error {
+            MarkerError::Store(error) => error.into(),
+            MarkerError::Empty { .. } | MarkerError::Foreign { .. } => error.to_string().into(),
+            MarkerError::Newer { .. } | MarkerError::Damaged { .. } => {
+                Self { reason: error.to_string(), is_reachable: true }
+            }
+        }
+    }
+}
+
+fn has_option(url: &str, name: &str) -> bool {
+    target::check_options(url, &Options::from([(name.to_owned(), String::new())])).is_ok()
+}
+
+/// The store options of the command line. Each applies to the stores that have it.
+pub(super) fn store_options(args: &StoreArgs) -> Result<Options, Failure> {
+    let options = args.options()?;
+    let is_known = |name: &str| ["s3://bucket", "az://bucket", "gs://bucket"].iter().any(|url| has_option(url, name));
+    match options.keys().find(|name| !is_known(name)) {
+        Some(name) => Err(Failure::usage(format!("no store has the option \"{name}\"; see docs/operate/backups.md"))),
+        None => Ok(options),
+    }
+}
+
+/// Opens a store. `options` override the location's own.
+async fn open(location: ArchiveLocation, mut options: Options) -> Result<Repository, String> {
+    options.retain(|name, _| has_option(&location.url, name));
+    let mut work = move || {
+        match location.credentials().resolve() {
+            Ok(credentials) => target::add_default_options(&mut options, &credentials),
+            Err(error) if options.is_empty() => return Err(error),
+            // The command line may supply what this machine lacks.
+            Err(_) => {}
+        }
+        target::add_default_options(&mut options, &location.options);
+        target::open_existing(&location.url, &options).map_err(|error| error.to_string())
+    };
+    // Not on the blocking pool, where a hanging mount would keep the process from exiting.
+    let (sender, opened) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(work())));
+    opened.await.map_err(|error| error.to_string())?
+}
+
+/// Opens a store, and makes its first requests. If they fail with the command line's `options`, which may be meant for
+/// another store, it tries the location's own settings.
+pub(super) async fn connect<T>(
+    location: &ArchiveLocation,
+    options: &Options,
+    read: impl AsyncFn(&Repository) -> Result<T, ReadFailure>,
+) -> Result<(Repository, T), ReadFailure> {
+    let attempt = async |options| {
+        let repository = open(location.clone(), options).await?;
+        let value = read(&repository).await?;
+        Ok((repository, value))
+    };
+    let first = within(CONNECT_TIMEOUT, attempt(options.clone())).await;
+    let has_own =
+        !location.options.is_empty() || location.credentials_file.is_some() || !location.credentials_env.is_empty();
+    if first.is_ok() || options.is_empty() || !has_own {
+        return first;
+    }
+    within(CONNECT_TIMEOUT, attempt(Options::new())).await.or(first)
+}
+
+pub(super) async fn read_catalogue(repository: &Repository, cluster: ClusterId) -> Result<Catalogue, ReadFailure> {
+    let failure = |error| match error {
+        CatalogueError::Store(error) => error.into(),
+        other => ReadFailure { reason: other.to_string(), is_reachable: true },
+    };
+    within(READ_TIMEOUT, async { Catalogue::read(repository, cluster).await.map_err(failure) }).await
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, ReadFailure>>) -> Result<T, ReadFailure> {
+    let result = tokio::time::timeout(limit, work).await;
+    result.map_err(|_| format!("the store did not respond within {} s", limit.as_secs()))?
+}

@@ -19,6 +19,7 @@ use super::context::Context;
 use super::datadir::free_space::FreeSpace;
 use super::kv::compaction::ManualCompaction;
 use super::kv::leases::LeaseManager;
+use super::lifecycle::bootstrap::Request;
 use super::membership::{self, Membership};
 use super::peer_call::MessageType;
 use super::peer_query::PeerQueries;
@@ -116,6 +117,9 @@ impl PeerRouter {
         }
         match (kind, running) {
             (Some(MessageType::Bootstrap), _) => {
+                if let Ok(((Request::Probe, caller), _)) = MessageType::Bootstrap.decode(&request) {
+                    self.context.split_guard.note_introduction(caller);
+                }
                 // Adopting an identity writes and syncs a small file, once in the life of a node.
                 let answer = self.context.local.handle(&request);
                 Box::pin(std::future::ready(answer))

@@ -98,6 +98,10 @@ async fn a_restored_node_that_took_a_write_only_raises_the_alarm_also_after_a_cr
     start(&mut cluster.nodes[0]).await;
     assert_holds_back(&cluster.nodes[1], "restore only one member").await;
     await_alarm(&cluster.nodes[0], "other_cluster", Some(&cluster.nodes[1].peer_addr)).await;
+    // Like kubeadm's first member, this node lists no other.
+    cluster.nodes[2].initial_cluster = None;
+    cluster.nodes[2].start();
+    assert_holds_back(&cluster.nodes[2], "which is in use").await;
     assert_eq!(run(&cluster.nodes[0], "get a"), "2");
 }
 
@@ -106,16 +110,20 @@ async fn an_old_member_does_not_stop_a_recovered_one_but_a_second_recovery_does(
     let mut cluster = Cluster::start(&Settings::default()).await;
     run(&cluster.nodes[0], "put a 1");
     cluster.converged().await;
-    cluster.nodes.iter_mut().for_each(Member::kill);
+    cluster.nodes[2].kill();
+    cluster.nodes[0].ready().await;
+    run(&cluster.nodes[0], "put b 1");
+    cluster.nodes[..2].iter_mut().for_each(Member::kill);
+    recover(&cluster.nodes[2], &["--as-new-cluster", "--yes"]).unwrap();
     recover(&cluster.nodes[0], &["--as-new-cluster", "--yes"]).unwrap();
     cluster.nodes[1].start();
     start(&mut cluster.nodes[0]).await;
     await_alarm(&cluster.nodes[0], "other_cluster", Some("calls this node as its member")).await;
     assert_eq!(run(&cluster.nodes[0], "get a"), "1");
 
-    recover(&cluster.nodes[2], &["--as-new-cluster", "--yes"]).unwrap();
     cluster.nodes[2].start();
-    assert_holds_back(&cluster.nodes[2], "restore only one member").await;
+    assert_holds_back(&cluster.nodes[2], "began from older data").await;
+    assert_holds_back(&cluster.nodes[0], "began from newer data").await;
 }
 
 /// A stopped cluster that has grown from one member. That member still lists only itself, and has lost its directory.
@@ -140,6 +148,10 @@ async fn with_wiped_first_member() -> Cluster {
 async fn a_wiped_first_member_holds_back_once_its_cluster_calls_and_then_rejoins() {
     let mut cluster = with_wiped_first_member().await;
     start(&mut cluster.nodes[0]).await;
+    // A read through etcd's API raises the revision of an empty store, but is no write.
+    let range = http().post(cluster.nodes[0].url("/v3/kv/range")).body(r#"{"key":"YQ=="}"#).send().await.unwrap();
+    assert_eq!(range.status(), 200);
+    assert_eq!(cluster.nodes[0].status().await.unwrap().revision, 1);
     let watch = http().get(cluster.nodes[0].url("/v1/watch?prefix=a")).timeout(PATIENCE).send().await.unwrap();
     assert_eq!(watch.status(), 200);
     cluster.nodes[1..].iter_mut().for_each(Member::start);
@@ -148,7 +160,7 @@ async fn a_wiped_first_member_holds_back_once_its_cluster_calls_and_then_rejoins
     await_alarm(&cluster.nodes[1], "other_cluster", Some(&cluster.nodes[0].peer_addr)).await;
 
     // It remembers the call.
-    await_log(&cluster.nodes[0], "the empty store stays closed").await;
+    await_log(&cluster.nodes[0], "refusing requests").await;
     cluster.nodes.iter_mut().for_each(Member::kill);
     cluster.nodes[0].start();
     assert_holds_back(&cluster.nodes[0], "--join").await;
@@ -164,6 +176,8 @@ async fn a_wiped_first_member_that_took_a_write_keeps_it_readable_and_raises_the
     let mut cluster = with_wiped_first_member().await;
     start(&mut cluster.nodes[0]).await;
     run(&cluster.nodes[0], "put a 2");
+    cluster.nodes[0].kill();
+    start(&mut cluster.nodes[0]).await;
     cluster.nodes[1..].iter_mut().for_each(Member::start);
     await_alarm(&cluster.nodes[0], "other_cluster", Some("calls this node as its member")).await;
     assert_eq!(run(&cluster.nodes[0], "get a"), "2");
@@ -193,9 +207,12 @@ async fn a_node_with_another_token_neither_joins_nor_evicts_a_member() {
     }
     cluster.leader().await;
 
-    for (name, flags) in
-        [("n4", "--initial-cluster-token staging"), ("n3", "--initial-cluster-token staging"), ("n3", "")]
-    {
+    for (name, flags) in [
+        ("n4", "--initial-cluster-token staging"),
+        ("n3", "--initial-cluster-token staging"),
+        ("n3", ""),
+        ("n3", "--initial-cluster-token staging --initial-cluster-state existing"),
+    ] {
         let mut stranger = cluster.nodes[2].beside("staging");
         stranger.name = name.to_owned();
         stranger.peer_addr = address();

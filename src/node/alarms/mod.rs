@@ -37,6 +37,7 @@ use self::stall::StallAlarm;
 use self::witness::WitnessAlarms;
 use super::auth::AuthState;
 use super::cluster::probes::Prober;
+use super::cluster::security::is_local;
 use super::context::Context;
 use super::events::log::EventLog;
 use super::kv::quotas::QuotaAlarms;
@@ -201,16 +202,6 @@ fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
         action: "check the disk, and the permissions of audit/ in the data directory",
     };
     Some(("audit".into(), cause))
-}
-
-/// Whether the host of a URL is a loopback name or address.
-fn is_local(url: &str) -> bool {
-    url::Url::parse(url).is_ok_and(|url| match url.host() {
-        Some(url::Host::Domain(name)) => name == "localhost" || name.ends_with(".localhost"),
-        Some(url::Host::Ipv4(address)) => address.is_loopback(),
-        Some(url::Host::Ipv6(address)) => address.is_loopback(),
-        None => false,
-    })
 }
 
 /// The alarm for an open-file limit that leaves no descriptors for clients. A long log needs many of them.

@@ -8,6 +8,7 @@ use crate::node::cluster::security::SecuritySettings;
 use crate::node::cluster::split_guard::Hold;
 use crate::node::context::Context;
 use crate::raft::RaftNode;
+use crate::types::ClusterId;
 
 pub(super) fn causes(context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
     let causes = other_cluster(context, raft).into_iter().chain(security_differs(context, prober, raft));
@@ -23,10 +24,12 @@ fn other_cluster(context: &Context, raft: &RaftNode) -> Option<Cause> {
     let found = others.iter().map(|(address, other)| format!("cluster {} runs at {address}", other.id));
     let caller = raft.calling_cluster().map(|cluster| format!("cluster {cluster} calls this node as its member"));
     let evidence: Vec<String> = found.chain(caller).collect();
+    let parent = context.local.directory().lineage().parent.filter(|parent| *parent != ClusterId::ZERO);
+    let origin = parent.map(|parent| format!(" (restored from cluster {parent})")).unwrap_or_default();
     (!evidence.is_empty()).then(|| Cause {
         name,
         since: None,
-        detail: format!("this is cluster {}, but {}", context.cluster_id(), evidence.join(", and ")),
+        detail: format!("this is cluster {}{origin}, but {}", context.cluster_id(), evidence.join(", and ")),
         action: "clients may reach two different stores: stop the nodes of the wrong cluster, or correct the addresses \
                  in the configuration; see docs/runbooks.md#two-clusters-share-addresses",
     })

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::probes::Prober;
+use super::profile::Introduction;
 use super::split_guard::OtherCluster;
 use crate::node::context::Context;
 use crate::node::datadir::lineage::{Lineage, Phase};
@@ -18,7 +19,7 @@ use crate::types::limits::FIRST_IDS;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// An established cluster asks only in one of this many rounds. Its configuration may list machines that are gone.
+/// A cluster of several members asks only in one of this many rounds. Its configuration may list machines that are gone.
 const ROUNDS_PER_SURVEY: u64 = 5;
 
 /// The dependencies of the task.
@@ -39,10 +40,17 @@ impl Neighbours {
     }
 
     pub(in crate::node) async fn run(self, raft: RaftNode) {
+        let mine = self.context.local.profile();
+        if mine.settings.token.is_some() && mine.settings.token != mine.token() {
+            tracing::warn!(
+                "--initial-cluster-token differs from the token that the cluster recorded at its first start; correct \
+                 it, or this node can't rejoin through --initial-cluster if it loses its data"
+            );
+        }
         for round in 0_u64.. {
             self.context.split_guard.save(|saved| self.current_lineage(&raft, saved)).await;
             tokio::time::sleep(INTERVAL).await;
-            if !self.context.is_established() || round.is_multiple_of(ROUNDS_PER_SURVEY) {
+            if raft.roster().members.len() == 1 || round.is_multiple_of(ROUNDS_PER_SURVEY) {
                 self.survey(self.unconfirmed_addresses(&raft)).await;
             }
         }
@@ -54,7 +62,11 @@ impl Neighbours {
         let mine = self.context.local.profile();
         for profile in self.prober.profiles().values().filter(|profile| profile.cluster == mine.cluster) {
             current.parent = current.parent.or(profile.lineage.parent);
+            current.parent_end = current.parent_end.or(profile.lineage.parent_end);
             current.token = current.token.or(profile.lineage.token);
+            if profile.lineage.phase == Phase::Established {
+                current.phase = Phase::Established;
+            }
         }
         if raft.id().get() <= FIRST_IDS || saved.phase == Phase::New {
             current.token = current.token.or(mine.settings.token);
@@ -78,9 +90,13 @@ impl Neighbours {
 
     async fn survey(&self, addresses: BTreeSet<String>) {
         let transport = &*self.context.transport;
-        let replies = join_all(addresses.iter().map(|address| ask_with_profile(transport, address, &Request::Probe)));
-        let replies = replies.await;
-        let parent = self.context.local.directory().lineage().parent;
+        let mine = Introduction {
+            peer_addr: self.context.member.peer_addr.clone(),
+            cluster: self.context.cluster_id(),
+            lineage: self.context.local.directory().lineage(),
+        };
+        let calls = addresses.iter().map(|address| ask_with_profile(transport, address, &Request::Probe, Some(&mine)));
+        let replies = join_all(calls).await;
         let before = self.context.split_guard.others();
         let mut others = BTreeMap::new();
         for (address, reply) in addresses.into_iter().zip(replies) {
@@ -90,13 +106,13 @@ impl Neighbours {
                         Response::Identified { identity, .. } => Some(identity.cluster),
                         _ => profile.cluster,
                     };
-                    let is_sibling = parent.is_some() && profile.lineage.parent == parent;
-                    cluster.filter(|id| *id != self.context.cluster_id()).map(|id| OtherCluster { id, is_sibling })
+                    cluster.filter(|id| *id != mine.cluster).map(|id| OtherCluster { id, lineage: profile.lineage })
                 }
                 // A partition must not release both siblings.
-                Err(_) => {
-                    before.get(&address).copied().filter(|other| other.is_sibling && !self.context.is_established())
-                }
+                Err(_) => before
+                    .get(&address)
+                    .copied()
+                    .filter(|other| other.lineage.is_sibling_of(&mine.lineage) && !self.context.is_established()),
             };
             others.extend(other.map(|other| (address, other)));
         }

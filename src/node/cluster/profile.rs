@@ -25,6 +25,14 @@ pub(in crate::node) struct Profile {
     pub(in crate::node) settings: ComparedSettings,
 }
 
+/// Follows a bootstrap probe to a configured address, because the node there may not list the caller in turn.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct Introduction {
+    pub(in crate::node) peer_addr: String,
+    pub(in crate::node) cluster: ClusterId,
+    pub(in crate::node) lineage: Lineage,
+}
+
 impl Profile {
     /// The token of the node's cluster. The setting counts only until a token is recorded.
     pub(in crate::node) fn token(&self) -> Option<TokenDigest> {

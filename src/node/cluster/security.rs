@@ -13,13 +13,18 @@ enum Comparison {
     /// Only whether the setting is set. Paths, keys and host names may differ between machines.
     Presence,
     Value,
+    /// The value, where this one means the same as none.
+    ValueExcept(&'static str),
 }
 
 /// Has no effect once authentication is enabled.
 const SETUP_SECRET: &str = "setup_secret_file";
 
+/// Derived from `client_listen`, on a member with a certificate. URLs on loopback do not count.
+const PLAINTEXT_URL: &str = "a plaintext URL in client_listen";
+
 /// Members exchange the settings by position, so new ones go last.
-const SETTINGS: [(&str, Comparison); 21] = [
+const SETTINGS: [(&str, Comparison); 22] = [
     ("encryption_key_from", Comparison::Presence),
     ("tls_cert", Comparison::Presence),
     ("tls_auto", Comparison::Presence),
@@ -32,7 +37,7 @@ const SETTINGS: [(&str, Comparison); 21] = [
     ("tls_peer_crl", Comparison::Presence),
     ("tls_peer_allowed_cn", Comparison::Presence),
     ("tls_peer_allowed_hostname", Comparison::Presence),
-    ("tls_min_version", Comparison::Value),
+    ("tls_min_version", Comparison::ValueExcept("1.2")),
     ("tls_cipher_suites", Comparison::Value),
     ("jwt_issuer", Comparison::Value),
     ("jwt_audience", Comparison::Value),
@@ -41,6 +46,7 @@ const SETTINGS: [(&str, Comparison); 21] = [
     ("etcd_short_passwords", Comparison::Presence),
     ("etcd_shared_leases", Comparison::Presence),
     (SETUP_SECRET, Comparison::Presence),
+    (PLAINTEXT_URL, Comparison::Presence),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -64,7 +70,8 @@ impl Setting {
         match comparison {
             _ if items.is_empty() => Self::Unset,
             Comparison::Presence => Self::Set(0),
-            Comparison::Value => Self::Set(crc32c::crc32c(items.concat().as_bytes())),
+            Comparison::ValueExcept(default) if value.is_some_and(|value| value == default) => Self::Unset,
+            Comparison::Value | Comparison::ValueExcept(_) => Self::Set(crc32c::crc32c(items.concat().as_bytes())),
         }
     }
 }
@@ -78,11 +85,18 @@ impl SecuritySettings {
     pub(crate) const ALARM: &str = "security_differs";
 
     /// What to do about a difference.
-    pub(crate) const ACTION: &str = "give all members the same security settings, and restart those that change; to \
-                                     encrypt a member, see docs/operate/encryption.md#encrypting-a-running-cluster";
+    pub(crate) const ACTION: &str = "give all members the same security settings, and restart those that change; see \
+                                     docs/runbooks.md#security-settings-differ";
 
     /// Takes them from the keys of the configuration file. A missing key is never compared.
     pub(crate) fn of(settings: &BTreeMap<String, Value>) -> Self {
+        let mut settings = settings.clone();
+        if let (Some(Value::String(_)), Some(Value::Array(urls))) =
+            (settings.get("tls_cert"), settings.get("client_listen"))
+        {
+            let is_open = urls.iter().filter_map(Value::as_str).any(|url| url.starts_with("http:") && !is_local(url));
+            settings.insert(PLAINTEXT_URL.to_owned(), is_open.into());
+        }
         Self(SETTINGS.iter().map(|(key, comparison)| Setting::of(settings.get(*key), *comparison)).collect())
     }
 
@@ -101,6 +115,16 @@ impl SecuritySettings {
         }
         (!sentences.is_empty()).then(|| sentences.join("; "))
     }
+}
+
+/// Whether the host of a URL is a loopback name or address.
+pub(in crate::node) fn is_local(url: &str) -> bool {
+    url::Url::parse(url).is_ok_and(|url| match url.host() {
+        Some(url::Host::Domain(name)) => name == "localhost" || name.ends_with(".localhost"),
+        Some(url::Host::Ipv4(address)) => address.is_loopback(),
+        Some(url::Host::Ipv6(address)) => address.is_loopback(),
+        None => false,
+    })
 }
 
 fn describe(key: &str, mut groups: BTreeMap<Setting, Vec<&str>>) -> String {
@@ -139,13 +163,26 @@ mod tests {
     }
 
     #[test]
-    fn paths_the_order_of_lists_and_unknown_settings_are_no_difference() {
+    fn paths_defaults_the_order_of_lists_and_unknown_settings_are_no_difference() {
         let members = json!({
-            "n1": {"tls_cert": "n1.crt", "audit": ["read:a", "write:b"]},
-            "n2": {"tls_cert": "n2.crt", "audit": ["write:b", "read:a"]},
+            "n1": {"tls_cert": "n1.crt", "tls_min_version": "1.2", "audit": ["read:a", "write:b"]},
+            "n2": {"tls_cert": "n2.crt", "tls_min_version": null, "audit": ["write:b", "read:a"]},
             "n3": {},
         });
         assert_eq!(differences(members, true), None);
+    }
+
+    #[test]
+    fn a_plaintext_listener_counts_if_other_machines_can_reach_it() {
+        let members = json!({
+            "n1": {"tls_cert": "a", "client_listen": ["https://0.0.0.0:1", "http://0.0.0.0:2"]},
+            "n2": {"tls_cert": "a", "client_listen": ["https://0.0.0.0:1", "http://127.0.0.1:2"]},
+            "n3": {"tls_cert": "a", "client_listen": []},
+        });
+        assert_eq!(
+            differences(members, false).unwrap(),
+            "a plaintext URL in client_listen is set on n1, but not on n2, n3"
+        );
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! A node holds back, which means that it serves no data and adds no member, in two cases:
 //!
-//! - It was restored, and another copy of the same cluster runs at an address in its configuration.
+//! - It was restored, and another copy of the same cluster runs at an address in its configuration. An established
+//!   copy also counts if it has this node in its own configuration.
 //! - It has bootstrapped an empty cluster, and another cluster calls it as a member.
 //!
 //! That is possible only until the cluster is established. Raft keeps running, so a member that holds back finds out
@@ -11,28 +12,69 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::profile::Introduction;
+use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::datadir::lineage::{Lineage, Phase};
 use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::raft::RaftNode;
+use crate::state::command::{Command, Operation};
+use crate::state::{Principal, UserChange, UserEdit};
 use crate::types::limits::FIRST_IDS;
-use crate::types::{ClusterId, Revision};
+use crate::types::{ClusterId, KeyRange};
+
+/// How long a sibling's probe counts as evidence.
+const INTRODUCTION_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Another cluster that responds at the address of a configured member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) struct OtherCluster {
     pub(in crate::node) id: ClusterId,
-    /// Whether it was restored from the same cluster as this one.
-    pub(in crate::node) is_sibling: bool,
+    pub(in crate::node) lineage: Lineage,
 }
 
 /// Why a node holds back.
 pub(in crate::node) struct Hold {
     pub(in crate::node) detail: String,
     pub(in crate::node) action: &'static str,
+}
+
+impl Hold {
+    fn claimed_by(cluster: ClusterId) -> Self {
+        Self {
+            detail: format!(
+                "it has bootstrapped a new, empty cluster, but cluster {cluster} has a member at its peer address"
+            ),
+            action: "stop this node, move its data directory away, and start it with --join. In etcd mode, list all \
+                     members in --initial-cluster, and set --initial-cluster-state existing. See \
+                     docs/runbooks.md#two-clusters-share-addresses",
+        }
+    }
+
+    fn beside_sibling(mine: &Lineage, address: &str, other: &OtherCluster) -> Self {
+        let mut detail =
+            format!("it was restored as a cluster of its own, and so was cluster {} at {address}", other.id);
+        if other.lineage.phase == Phase::Established {
+            detail += ", which is in use";
+        }
+        if let (Some(here), Some(there)) = (mine.parent_end, other.lineage.parent_end) {
+            let source = match here.cmp(&there) {
+                std::cmp::Ordering::Less => "older data",
+                std::cmp::Ordering::Equal => "the same log entry",
+                std::cmp::Ordering::Greater => "newer data",
+            };
+            detail += &format!(". This node began from {source} (last_log {here} here, {there} there)");
+        }
+        Self {
+            detail,
+            action: "restore only one member. Stop the others, and move their data directories away. Restart the one \
+                     that you keep, and let the others join it. See docs/runbooks.md#two-clusters-share-addresses",
+        }
+    }
 }
 
 /// Decides whether this node holds back.
@@ -42,36 +84,33 @@ pub(in crate::node) struct SplitGuard {
     is_established: AtomicBool,
     /// By peer address.
     others: Mutex<BTreeMap<String, OtherCluster>>,
+    /// The established sibling that probed this node last, and when.
+    calling_sibling: Mutex<Option<(Introduction, Instant)>>,
     /// Makes concurrent first writes share one blocking thread.
     saving: tokio::sync::Mutex<()>,
 }
 
 impl SplitGuard {
     pub(in crate::node) fn new(local: Arc<LocalIdentity>) -> Self {
-        Self { local, is_established: AtomicBool::new(false), others: Mutex::default(), saving: Default::default() }
+        Self {
+            local,
+            is_established: AtomicBool::new(false),
+            others: Mutex::default(),
+            calling_sibling: Mutex::default(),
+            saving: Default::default(),
+        }
     }
 
     /// Why this node holds back, if it does. Cheap.
     pub(in crate::node) fn hold(&self, raft: &RaftNode) -> Option<Hold> {
         match self.phase(raft) {
             Phase::Established => None,
-            Phase::ClaimedBy(cluster) => Some(Hold {
-                detail: format!(
-                    "it has bootstrapped a new, empty cluster, but cluster {cluster} has a member at its peer address"
-                ),
-                action: "stop this node, move its data directory away, and start it with --join (in etcd mode: with all \
-                         members in --initial-cluster, and --initial-cluster-state existing); if you do want a new \
-                         cluster, stop the old members instead, and start this node again with an empty directory",
-            }),
-            Phase::New => self.others.lock().iter().find(|(_, other)| other.is_sibling).map(|(address, other)| Hold {
-                detail: format!(
-                    "it was restored as a cluster of its own, and so was cluster {} at {address}, from the same source",
-                    other.id
-                ),
-                action: "restore only one member: keep the one that serves, or else the one with the newest data; stop \
-                         the others, move their data directories away, restart the one that you keep, and let the \
-                         others join it; if you do want two clusters, remove that address from this node's configuration",
-            }),
+            Phase::ClaimedBy(cluster) => Some(Hold::claimed_by(cluster)),
+            Phase::New => {
+                let mine = self.local.directory().lineage();
+                let sibling = self.others().into_iter().find(|(_, other)| other.lineage.is_sibling_of(&mine));
+                sibling.map(|(address, other)| Hold::beside_sibling(&mine, &address, &other))
+            }
         }
     }
 
@@ -116,7 +155,7 @@ impl SplitGuard {
         match (result, changed.phase) {
             (Err(error), _) => tracing::warn!(%error, "can't update the identity file; retrying"),
             (Ok(()), Phase::ClaimedBy(cluster)) => {
-                tracing::error!(%cluster, "another cluster has a member at this address; the empty store stays closed");
+                tracing::error!(%cluster, "refusing requests: another cluster has a member at this address");
             }
             (Ok(()), Phase::New | Phase::Established) => {}
         }
@@ -124,12 +163,34 @@ impl SplitGuard {
 
     /// The other clusters that were found, by peer address.
     pub(in crate::node) fn others(&self) -> BTreeMap<String, OtherCluster> {
-        self.others.lock().clone()
+        let mut others = self.others.lock().clone();
+        if let Some((caller, at)) = &*self.calling_sibling.lock()
+            && at.elapsed() < INTRODUCTION_AGE_MAX
+        {
+            others.insert(caller.peer_addr.clone(), OtherCluster { id: caller.cluster, lineage: caller.lineage });
+        }
+        others
+    }
+
+    /// A new sibling holds back by itself. So a rehearsal with a copied configuration does not stop this node.
+    pub(in crate::node) fn note_introduction(&self, caller: Introduction) {
+        if caller.lineage.phase == Phase::Established
+            && caller.lineage.is_sibling_of(&self.local.directory().lineage())
+            && Some(caller.cluster) != self.local.identity_cluster()
+        {
+            *self.calling_sibling.lock() = Some((caller, clock::now()));
+        }
     }
 
     pub(super) fn set_others(&self, others: BTreeMap<String, OtherCluster>) {
         *self.others.lock() = others;
     }
+}
+
+/// Whether a command establishes a cluster. Clients sign in by themselves, even if they only read.
+pub(in crate::node) fn is_client_write(command: &Command) -> bool {
+    let is_sign_in = matches!(command.operation, Operation::Users(UserChange::Edit(UserEdit::AddSession { .. })));
+    command.principal != Principal::System && !is_sign_in
 }
 
 fn has_added_member(raft: &RaftNode) -> bool {
@@ -138,5 +199,11 @@ fn has_added_member(raft: &RaftNode) -> bool {
 
 fn has_data(raft: &RaftNode) -> bool {
     let applied = raft.reader().applied();
-    applied.revision > Revision::ZERO || applied.users.users().next().is_some()
+    let has_had_keys = match applied.revision.get() {
+        0 => false,
+        // The first read through etcd's API takes an empty store to revision 1.
+        1 => !matches!(raft.reader().view().count(&KeyRange::all()), Ok(0)),
+        _ => true,
+    };
+    has_had_keys || applied.users.users().next().is_some()
 }

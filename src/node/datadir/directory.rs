@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::DirectoryError;
 use super::files;
-use super::lineage::{Lineage, Phase};
+use super::lineage::Lineage;
 use super::{parts, quarantine, swap};
 use crate::codec::framed::{self, FrameError};
 use crate::encryption::{self, KEYRING};
@@ -213,7 +213,7 @@ impl Directory {
     /// [`DirectoryError::Io`].
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
         let level = self.level.lock();
-        write_identity_file(&self.path, identity, *level, self.lineage())?;
+        write_identity(&self.path, identity, *level, self.lineage())?;
         // Sync the parent again: an earlier process may have been killed right after creating the directory.
         let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
         sync_parent(&self.path).map_err(failed)
@@ -238,7 +238,7 @@ impl Directory {
     pub(in crate::node) fn save_lineage(&self, lineage: Lineage) -> Result<(), DirectoryError> {
         let level = self.level.lock();
         let (identity, ..) = self.read_identity_file()?.ok_or_else(|| DirectoryError::NoIdentity(self.path.clone()))?;
-        write_identity_file(&self.path, &identity, *level, lineage)?;
+        write_identity(&self.path, &identity, *level, lineage)?;
         *self.lineage.lock() = lineage;
         Ok(())
     }
@@ -251,29 +251,15 @@ impl Directory {
     pub(in crate::node) fn mark_level(&self, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
         let mut marked = self.level.lock();
         if *marked < level {
-            write_identity_file(&self.path, identity, level, self.lineage())?;
+            write_identity(&self.path, identity, level, self.lineage())?;
             *marked = level;
         }
         Ok(())
     }
 }
 
-/// Writes the identity of a cluster that was built from the data of `parent` into a folder; on return it is on disk.
-pub(in crate::node) fn write_restored_identity(
-    folder: &Path,
-    identity: &Identity,
-    parent: ClusterId,
-) -> Result<(), DirectoryError> {
-    write_identity_file(
-        folder,
-        identity,
-        Level::FIRST,
-        Lineage { parent: Some(parent), token: None, phase: Phase::New },
-    )
-}
-
 /// Writes the identity into a folder, marked with a format level; on return it is on disk.
-pub(in crate::node) fn write_identity_file(
+pub(in crate::node) fn write_identity(
     folder: &Path,
     identity: &Identity,
     level: Level,

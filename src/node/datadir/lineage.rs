@@ -5,15 +5,29 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::sha256::Sha256;
-use crate::types::ClusterId;
+use crate::types::{ClusterId, LogPosition};
 
 /// The origin of a cluster, as one member knows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct Lineage {
     /// The cluster whose data this one was restored or recovered from. Zero stands for an etcd.
     pub(in crate::node) parent: Option<ClusterId>,
+    /// The last entry of the parent's log that this cluster has.
+    pub(in crate::node) parent_end: Option<LogPosition>,
     pub(in crate::node) token: Option<TokenDigest>,
     pub(in crate::node) phase: Phase,
+}
+
+impl Lineage {
+    /// The lineage of a cluster that was just built from the data of `parent`.
+    pub(in crate::node) fn restored(parent: ClusterId, parent_end: Option<LogPosition>) -> Self {
+        Self { parent: Some(parent), parent_end, token: None, phase: Phase::New }
+    }
+
+    /// Whether both clusters were built from the data of the same one.
+    pub(in crate::node) fn is_sibling_of(&self, other: &Self) -> bool {
+        self.parent.is_some() && self.parent == other.parent
+    }
 }
 
 /// Whether a cluster may still turn out to have been created by mistake.
@@ -47,9 +61,10 @@ mod tests {
     fn the_stored_bytes_are_stable() {
         let lineage = Lineage {
             parent: Some(ClusterId::new(7)),
+            parent_end: None,
             token: Some(TokenDigest::of("abc")),
             phase: Phase::ClaimedBy(ClusterId::new(9)),
         };
-        assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
+        assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x00\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
     }
 }

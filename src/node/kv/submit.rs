@@ -17,6 +17,7 @@ use super::space::SpaceCheck;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::alarms::no_space::Shortage;
+use crate::node::cluster::split_guard::is_client_write;
 use crate::node::context::Context;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::{ProposeError, RaftNode};
@@ -155,7 +156,7 @@ impl Submitter {
     /// Proposes a command without any check.
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        let is_from_client = command.principal != Principal::System;
+        let is_from_client = is_client_write(&command);
         let outcome = raft.submit(command, deadline).await;
         if is_from_client && matches!(outcome, Ok(Ok(_)) | Err(ProposeError::Unknown(_))) {
             self.context.split_guard.note_client_write().await;

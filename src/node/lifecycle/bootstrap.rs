@@ -28,7 +28,7 @@ use super::token;
 use crate::clock;
 use crate::host;
 use crate::latest_value;
-use crate::node::cluster::profile::{ComparedSettings, Profile};
+use crate::node::cluster::profile::{ComparedSettings, Introduction, Profile};
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
@@ -264,7 +264,7 @@ impl LocalIdentity {
             tracing::warn!(folder = %folder.display(), "the previous data of this node was quarantined");
         }
         let lineage = if self.first_members.is_some() && offered.id.get() <= FIRST_IDS {
-            Lineage { parent: None, token: self.settings.token, phase: Phase::New }
+            Lineage { token: self.settings.token, phase: Phase::New, ..Lineage::default() }
         } else {
             Lineage::default()
         };
@@ -459,7 +459,7 @@ async fn probe_initial_members(
     others: &[(&String, &String)],
 ) -> Result<Vec<Result<Response, String>>, BootstrapError> {
     let replies =
-        join_all(others.iter().map(|(_, address)| ask_with_profile(transport, address, &Request::Probe))).await;
+        join_all(others.iter().map(|(_, address)| ask_with_profile(transport, address, &Request::Probe, None))).await;
     let mut profiles = Vec::new();
     let mut answers = Vec::new();
     for ((name, _), reply) in others.iter().zip(replies) {
@@ -547,16 +547,18 @@ pub(in crate::node) async fn ask(
     address: &str,
     request: &Request,
 ) -> Result<Response, String> {
-    ask_with_profile(transport, address, request).await.map(|(response, _)| response)
+    ask_with_profile(transport, address, request, None).await.map(|(response, _)| response)
 }
 
+/// Like [`ask`], and also returns the node's profile. `introduction` is appended to the request.
 pub(in crate::node) async fn ask_with_profile(
     transport: &dyn Transport,
     address: &str,
     request: &Request,
+    introduction: Option<&Introduction>,
 ) -> Result<(Response, Profile), String> {
-    let reply =
-        transport.ask_anybody(address, request.channel(), request.encode(()), clock::now() + CALL_TIMEOUT).await;
+    let message = introduction.map_or_else(|| request.encode(()), |mine| Request::TYPE.encode(&(request, mine)));
+    let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + CALL_TIMEOUT).await;
     let reply = reply.map_err(|error| error.to_string())?;
     let (response, rest) = Request::TYPE.decode(&reply).map_err(describe_decode_error)?;
     Ok((response, Profile::read(rest)))

@@ -24,13 +24,14 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
-use crate::node::datadir::directory::{Directory, Identity, RESTORE_STAGE, write_restored_identity};
+use crate::node::datadir::directory::{Directory, Identity, RESTORE_STAGE, write_identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;
+use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};
 use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
 use crate::state::snapshot::Draft;
-use crate::state::{StateConfig, StateMachine};
+use crate::state::{Level, StateConfig, StateMachine};
 use crate::storage::{self, Engine, SledConfig};
 use crate::types::{ClusterId, Member};
 
@@ -203,11 +204,8 @@ impl RestoreDirectory {
         });
         let (made, reached) = made?;
         let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
-        write_restored_identity(
-            &member_dir,
-            &Identity { cluster, id, name, has_log: true },
-            ClusterId::new(request.cluster),
-        )?;
+        let lineage = Lineage::restored(ClusterId::new(request.cluster), Some(reached.position));
+        write_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, Level::FIRST, lineage)?;
         preparation.write_note(&request.encode())?;
         self.swap_in(&preparation.complete()?)?;
         Ok(RestoredCluster { founder, made, reached })

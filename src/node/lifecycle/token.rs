@@ -14,9 +14,10 @@ pub(super) fn check(mine: &Profile, others: &[(&str, Profile)]) -> Result<(), St
         match other.cluster {
             Some(cluster) if !is_known_to(cluster) => {
                 return Err(format!(
-                    "{name} belongs to cluster {cluster}, which has another --initial-cluster-token; nothing was \
-                     changed. For a separate cluster, list only its own members in --initial-cluster. To join that \
-                     cluster, use --join; in etcd mode, run 'etcdctl member add' and set --initial-cluster-state existing"
+                    "{name} belongs to cluster {cluster}, which has another --initial-cluster-token, recorded at its first \
+                     start; nothing was changed. For a separate cluster, list only its own members in --initial-cluster. \
+                     If this node does belong to that cluster, give it that token, or start it with --join (in etcd \
+                     mode, --initial-cluster-state existing)"
                 ));
             }
             None if !cluster_exists => {

@@ -115,7 +115,8 @@ impl Membership {
         let NewMember { name, peer_addr, .. } = new;
         let cluster = self.peers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
-        let answer = match bootstrap::ask(&*self.peers.transport, peer_addr, &Request::Probe).await {
+        let probed = bootstrap::ask_with_profile(&*self.peers.transport, peer_addr, &Request::Probe, None).await;
+        let (answer, profile) = match probed {
             Ok(answer) => answer,
             Err(why) => {
                 return Err(MemberError::Unreachable(format!(
@@ -132,7 +133,15 @@ impl Membership {
         if member.name != *name {
             return conflict(format!("the node at {peer_addr} is {}, not {name}", member.name));
         }
+        let has_other_token = profile.token().zip(self.local.profile().token()).is_some_and(|(its, ours)| its != ours);
+        let is_elsewhere = |listed: &Member| listed.name == *name && listed.peer_addr != *peer_addr;
         match answer {
+            Response::Pristine { .. } if has_other_token && roster.members.values().any(is_elsewhere) => {
+                conflict(format!(
+                    "the member {name} has another address, and the node at {peer_addr} has another \
+                 --initial-cluster-token. If it should replace that member, give it this cluster's token"
+                ))
+            }
             Response::Pristine { first_members, .. } if !first_members.is_empty() => conflict(format!(
                 "{name} was started with --initial-cluster, to bootstrap its own cluster; start it with --join"
             )),

@@ -39,6 +39,7 @@ pub use self::quorums::{Quorums, ZoneQuorum};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
+use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::{DecodeError, MessageType, PeerRequest, Peers, forwarded_deadline, forwarded_timeout_ms};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, FormerMembers, Leader, RaftNode, Roster};
@@ -168,13 +169,15 @@ pub(super) struct Membership {
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
     unreached: Unreached,
     former: Arc<FormerMembers>,
+    local: Arc<LocalIdentity>,
 }
 
 impl Membership {
     pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context) -> Self {
         let former = Arc::new(FormerMembers::read(context.local.directory().path()));
         let unreached = context.unreached.clone();
-        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached, former }
+        let local = context.local.clone();
+        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached, former, local }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.

@@ -32,7 +32,8 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
         let leaving = is_leaving(&raft.roster(), raft.id());
         let is_led = raft.leader_heard(silence) != Leader::None;
         let reports = if leaving || !is_led { membership.reports_of_others().await } else { Vec::new() };
-        if is_led || raft.rejects_data() || !reports.iter().any(|report| report.leads) {
+        let rejects_leader = raft.rejects_data() || raft.forked_leader().is_some();
+        if is_led || rejects_leader || !reports.iter().any(|report| report.leads) {
             unreached_since = None;
             membership.note_unreached(None);
         } else if unreached_since.get_or_insert_with(clock::now).elapsed() > silence * UNREACHED_SILENCES {

@@ -167,7 +167,8 @@ impl Verifier {
         let Some(finding) = self.state().finding.clone() else { return self.confirm_copy(mine, &answers).await };
         let kind = if announced.is_some_and(|known| known.is_hidden()) { finding.kind } else { FindingKind::Hash };
         match verdict::witnesses(&self.raft.roster(), &kind, mine, answers.votes()) {
-            Some(witnesses) if self.config.repairs => {
+            // After a fork, this replica may have the only copy of acknowledged writes.
+            Some(witnesses) if self.config.repairs && self.raft.forked_leader().is_none() => {
                 let witnesses = self.set_witnesses(&witnesses);
                 tracing::error!(
                     witnesses,

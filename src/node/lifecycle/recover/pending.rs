@@ -7,9 +7,11 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, Step};
 use crate::backup::stage::StagedCatchUp;
-use crate::node::datadir::directory::{Identity, write_restored_identity};
+use crate::node::datadir::directory::{Identity, write_identity};
+use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};
 use crate::raft::{self, DataSource, InitialMember, Recovered, RecoveredState, RevisionBump};
+use crate::state::Level;
 use crate::state::{LogContent, LogEntry};
 
 /// A recovery that has not changed the old data yet. Dropping it removes the new data.
@@ -86,10 +88,11 @@ impl<'a> PendingRecovery<'a> {
         raise: RevisionBump,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         let Self { survivor, founder, preparation, folder } = self;
+        let lineage = Lineage::restored(survivor.survey.cluster, state.machine.applied().position);
         let made = state.finish(survivor.survey.term, &founder, raise, &folder.0, survivor.log.clone()).await?;
         let identity =
             Identity { cluster: founder.cluster, id: founder.id, name: founder.member.name.clone(), has_log: true };
-        write_restored_identity(&folder.0, &identity, survivor.survey.cluster)?;
+        write_identity(&folder.0, &identity, Level::FIRST, lineage)?;
         Ok((founder, made, preparation.complete()?))
     }
 }

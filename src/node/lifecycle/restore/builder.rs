@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::{RestoreDirectory, RestoreError};
 use crate::clock;
-use crate::node::datadir::directory::{Identity, write_identity_file, write_restored_identity};
+use crate::node::datadir::directory::{Identity, write_identity};
 use crate::node::datadir::files;
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation};
@@ -126,12 +126,9 @@ impl ClusterBuilder {
         let made = raft::create_cluster_of(machine, draft, &founder, &members, RevisionBump::By(bump), &member_dir);
         let made = made.await?;
         let identity = Identity { cluster: founder.cluster, id, name, has_log: true };
-        if members.len() > 1 {
-            // Every member has such a copy, and `takeover` makes them one cluster.
-            write_identity_file(&member_dir, &identity, Level::FIRST, Lineage::default())?;
-        } else {
-            write_restored_identity(&member_dir, &identity, ClusterId::ZERO)?;
-        }
+        // With several members, each has such a copy, and `takeover` makes them one cluster.
+        let lineage = if members.len() > 1 { Lineage::default() } else { Lineage::restored(ClusterId::ZERO, None) };
+        write_identity(&member_dir, &identity, Level::FIRST, lineage)?;
         directory.swap_in(&preparation.complete()?)?;
         Ok(NewCluster { founder, made: Some(made), aside: None })
     }

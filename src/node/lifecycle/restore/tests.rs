@@ -208,7 +208,7 @@ async fn an_interrupted_restore_blocks_the_start_and_can_be_resumed() {
             .await
             .unwrap();
         let identity = Identity { cluster: founder.cluster, id: FIRST_ID, name: "n1".into(), has_log: true };
-        write_restored_identity(&preparation.path(), &identity, ClusterId::ZERO).unwrap();
+        write_identity(&preparation.path(), &identity, Level::FIRST, Lineage::default()).unwrap();
         let swap = preparation.complete().unwrap();
         let mut is_over = false;
         if stop > 0 {

@@ -55,6 +55,9 @@ pub(super) struct PrefixArgs {
     replace: bool,
     #[command(flatten)]
     scope: UndoScope,
+    /// With --change, --only-deleted or --skip-leased: also restore keys that had a lease, on new leases
+    #[arg(long, requires = "prefix")]
+    new_leases: bool,
     /// With --prefix: directory for temporary files [default: the system's temporary directory]
     #[arg(long, value_name = "DIR", requires = "prefix")]
     scratch: Option<PathBuf>,
@@ -136,7 +139,8 @@ impl PrefixArgs {
                 }
             }
             let after_change = later_machine.as_ref().map(|machine| machine.reader().view());
-            let comparison = Comparison { old, after_change, only_deleted: self.scope.only_deleted };
+            let comparison =
+                Comparison { old, after_change, only_deleted: self.scope.only_deleted, new_leases: self.new_leases };
             selective::restore(&mut writer, comparison, &prefix, self.scope, question).await?
         } else {
             self.restore_whole(&mut writer, old, &prefix, &survey, question).await?

@@ -15,7 +15,7 @@ use super::output::{Format, json_text, readable};
 use super::prompt::ask;
 use super::run_server::signal;
 use super::undo_scope::{KeySample, UndoScope, warn_of_leased};
-use crate::client::{self, Client, UndoQuery};
+use crate::client::{self, ChangesQuery, Client, UndoQuery};
 use crate::config::Span;
 use crate::types::WallTime;
 use crate::wire::{Code, UndoItem, UndoReply};
@@ -84,6 +84,7 @@ struct Totals {
     actions: BTreeMap<String, KeySample>,
     /// The written keys that are on live leases.
     leased: KeySample,
+    has_unchecked_leases: bool,
     has_conflicts: bool,
     is_single_transaction: bool,
     is_approximate: bool,
@@ -99,7 +100,8 @@ impl Totals {
         for UndoItem { action, key } in page.items {
             self.actions.entry(action).or_default().name(&key);
         }
-        self.leased.count += page.leased_count;
+        self.leased.count += page.leased_count.unwrap_or(0);
+        self.has_unchecked_leases |= page.leased_count.is_none();
         for item in &page.leased_items {
             self.leased.name(&item.key);
         }
@@ -131,8 +133,21 @@ impl Totals {
 
     /// The first keys that prevent an all-or-nothing undo.
     fn conflicts(&self) -> Option<String> {
-        let keys = ["conflict", "changed_later", "already_restored"].into_iter().find_map(|action| self.names(action));
+        let reasons =
+            ["conflict", "changed_later", "already_restored", "live_lease", "detached", "lease_ended", "mirrored"];
+        let keys = reasons.into_iter().find_map(|action| self.names(action));
         keys.filter(|_| self.has_conflicts)
+    }
+
+    /// The existing keys that are written.
+    fn overwrites(&self) -> u64 {
+        self.count("change") + self.count("delete")
+    }
+
+    /// Rejects a preview that must not be written.
+    fn check(&self, scope: UndoScope) -> Result<(), Failure> {
+        scope.warn_of_range(self.overwrites());
+        scope.check(self.conflicts(), self.is_single_transaction || self.writes() == 0)
     }
 
     fn note_skipped(&self) {
@@ -171,7 +186,13 @@ fn pinned_options(query: &UndoQuery) -> String {
         Some(_) => " --skip-leased",
         None => "",
     };
-    format!("{} --preview-revision {preview}{leases}", scope_options(query))
+    let is_revert = query.through_revision.is_some() && !query.only_deleted;
+    let strictness = match (is_revert, query.all_or_nothing) {
+        (true, false) => " --partial",
+        (false, true) => " --all-or-nothing",
+        _ => "",
+    };
+    format!("{} --preview-revision {preview}{leases}{strictness}", scope_options(query))
 }
 
 /// The options that select the same changes, for `undo` and for `restore`.
@@ -232,6 +253,27 @@ fn note_no_difference(query: &UndoQuery) {
     note(&format!("nothing to put back: the {kind} '{name}' {reason}{advice}"));
 }
 
+/// Whether one revision is reverted that also changed readable keys outside the prefix or the key.
+async fn splits_transaction(client: &Client, query: &UndoQuery) -> Result<bool, client::Error> {
+    let revision = query.through_revision;
+    if query.only_deleted || revision != query.to_revision.map(|target| target + 1) {
+        return Ok(false);
+    }
+    let count = async |prefix| {
+        let span = ChangesQuery {
+            prefix,
+            since_unix_ms: None,
+            until_unix_ms: None,
+            from_revision: revision,
+            to_revision: revision,
+        };
+        let page = client.changes_page(&span, ("revisions", 1), None).await?;
+        Ok::<_, client::Error>(page.events.first().map_or(0, |event| event.puts + event.deletes))
+    };
+    let selected = if query.keys.0 == "key" { 1 } else { count(query.keys.1.clone()).await? };
+    Ok(count(bytes::Bytes::new()).await? > selected)
+}
+
 /// Reads the whole preview, and pins `query` to its revisions.
 async fn preview(
     client: &Client,
@@ -259,6 +301,12 @@ async fn preview(
         if cursor.is_none() {
             totals.note_skipped();
             warn_of_leased(&totals.leased);
+            if totals.has_unchecked_leases && totals.overwrites() > 0 {
+                note("warning: this node's version does not report keys on live leases, and writes them too");
+            }
+            if totals.writes() > 0 && splits_transaction(client, query).await? {
+                note("warning: this revision also changed other keys; to revert all of it, give a shorter --prefix");
+            }
             if totals.actions.is_empty() {
                 note_no_difference(query);
             }
@@ -267,21 +315,30 @@ async fn preview(
     }
 }
 
-async fn dry_run(global: &Global, client: &Client, mut query: UndoQuery) -> Result<(), Failure> {
+async fn dry_run(global: &Global, client: &Client, mut query: UndoQuery, scope: UndoScope) -> Result<(), Failure> {
     const OPENING: &str = "{\"items\":[";
     let (mut out, mut separator) = (global.out(), OPENING);
     let print = |item: &UndoItem| match out.format {
         Format::Json => out.text(&format!("{}\n{}", std::mem::replace(&mut separator, ","), json_text(item)?)),
         Format::Text => out.line(&format!("{}\t{}", item.action, readable(&item.key))),
     };
-    let totals = preview(client, &mut query, false, print).await?;
+    let mut totals = preview(client, &mut query, false, print).await?;
+    if query.all_or_nothing && !totals.is_single_transaction {
+        // A transaction can hold more keys than a page of the list.
+        let summary = client.preview_undo(&query, true, None).await?;
+        totals.is_single_transaction = summary.single_transaction;
+        totals.has_conflicts |= summary.conflict_count > 0;
+    }
+    let verdict = totals.check(scope).inspect_err(|reason| note(&format!("this undo would be rejected: {reason}")));
     if out.format == Format::Json {
         let rest = json_text(&fields::object(totals.fields(&query)))?;
         out.line(&format!("{}],{}", if separator == OPENING { OPENING } else { "\n" }, &rest[1..]))?;
         return out.finish();
     }
     out.finish()?;
-    note(&format!("nothing was changed; to write exactly this preview, use {}", pinned_options(&query)));
+    if verdict.is_ok() {
+        note(&format!("nothing was changed; to write exactly this preview, use {}", pinned_options(&query)));
+    }
     Ok(())
 }
 
@@ -355,11 +412,10 @@ impl Undo {
         let mut query = self.query();
         let client = global.client()?;
         if self.dry_run {
-            return dry_run(global, &client, query).await;
+            return dry_run(global, &client, query, self.scope).await;
         }
         let mut totals = preview(&client, &mut query, true, |_| Ok(())).await?;
-        self.scope.warn_of_range(totals.count("change") + totals.count("delete"));
-        self.scope.check(totals.conflicts(), totals.is_single_transaction || totals.writes() == 0)?;
+        totals.check(self.scope)?;
         let already_noted = totals.skipped();
         // An earlier preview may have listed these keys as restorable.
         let expected_skips = if self.preview_revision.is_some() { 0 } else { already_noted };

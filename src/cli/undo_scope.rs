@@ -66,10 +66,11 @@ impl UndoScope {
         match conflicts {
             _ if !self.is_all_or_nothing() => Ok(()),
             Some(keys) => Err(Failure::refused(format!(
-                "these keys have later changes: {keys}; nothing was changed. To put back only the other keys, {option}"
+                "these keys have later changes, a lease or a mirror: {keys}; nothing was changed. \
+                 To put back only the other keys, {option}"
             ))),
             None if !is_single_transaction => Err(Failure::refused(format!(
-                "these keys do not fit in one transaction, so nothing was changed; choose a longer prefix, or {option}"
+                "these keys do not fit in one transaction, so nothing was changed; to write several, {option}"
             ))),
             None => Ok(()),
         }

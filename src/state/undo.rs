@@ -124,6 +124,8 @@ pub(crate) struct UndoPage {
     pub(crate) leased: Vec<(Bytes, UndoAction)>,
     /// Whether this page is the whole undo, and fits in one transaction.
     pub(crate) is_single_transaction: bool,
+    /// Whether the keys belong to one reverted change, of which none may be left out.
+    is_revert: bool,
     /// The guarded writes of a batch.
     pub(crate) txn: Txn,
     /// The first key of the next page.
@@ -131,13 +133,21 @@ pub(crate) struct UndoPage {
 }
 
 impl UndoPage {
-    /// The keys whose later changes prevent an all-or-nothing undo.
+    /// The keys that prevent an all-or-nothing undo.
     pub(crate) fn conflicts(&self) -> impl Iterator<Item = &Bytes> {
         // A repeated transaction finds all of its keys restored. If only some are, another client has written those.
         let has_writes = self.keys.iter().any(|(_, action)| action.is_write());
-        let is_conflict = move |action| {
-            matches!(action, UndoAction::Conflict | UndoAction::ChangedLater)
-                || has_writes && action == UndoAction::AlreadyRestored
+        let is_conflict = move |action| match action {
+            UndoAction::Conflict | UndoAction::ChangedLater => true,
+            UndoAction::AlreadyRestored => has_writes,
+            UndoAction::LiveLease | UndoAction::Detached | UndoAction::LeaseEnded | UndoAction::Mirrored => {
+                has_writes && self.is_revert
+            }
+            UndoAction::Create
+            | UndoAction::Change
+            | UndoAction::Delete
+            | UndoAction::Claim
+            | UndoAction::Recreated => false,
         };
         self.keys.iter().filter(move |(_, action)| is_conflict(*action)).map(|(key, _)| key)
     }
@@ -445,6 +455,7 @@ impl StateView {
         };
         let next = planner.fill()?;
         let is_single_transaction = undo.is_first_page && next.is_none() && planner.fits_transaction(planner.size);
-        Ok(UndoPage { is_single_transaction, next, ..planner.page })
+        let is_revert = matches!(undo.options.mode, UndoMode::Revert { .. });
+        Ok(UndoPage { is_single_transaction, is_revert, next, ..planner.page })
     }
 }

@@ -97,6 +97,36 @@ async fn a_key_on_a_live_lease_is_skipped_or_warned_of() {
 }
 
 #[tokio::test]
+async fn a_revert_does_not_split_a_transaction_unnoticed() {
+    let (_node, http) = start().await;
+    send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
+    write(&http, "a=100 b=200").await;
+    let (_folder, restore) = archive(&http).await;
+    let put = |key, value, lease| json!({ "put": { "key": key, "value": value, "lease": lease } });
+    http.txn(json!({ "success": [put("p/a", "50", 0), put("p/b", "250", 1)] })).await;
+    await_archived(&http).await;
+    for command in [&restore, "undo --prefix p/ --yes"] {
+        cli_failure(&http, &format!("{command} --change 2"), 1, &["p/b; nothing was changed", "--partial"]);
+    }
+    let whole = cli_output(&http, "undo --prefix p/ --change 2 --dry-run");
+    assert!(whole.contains("would be rejected") && !whole.contains("also changed"), "{whole}");
+    let half = cli_output(&http, "undo --prefix p/a --change 2 --partial --dry-run");
+    assert!(half.contains("also changed other keys") && half.contains("--preview-revision 2 --partial"), "{half}");
+    assert_eq!(contents(&http).await, "a=50 b=250");
+}
+
+#[tokio::test]
+async fn an_archive_brings_back_a_resigned_leader_only_on_request() {
+    let (_node, http) = start().await;
+    send(&http, "PUT", "/v1/kv/p/leader?ttl=1h", "n1").await;
+    let (_folder, restore) = archive(&http).await;
+    delete(&http, "p/").await;
+    let line = format!("{restore} --to-revision 1 --only-deleted");
+    assert_eq!(cli_json(&http, &line)["detached"], 1);
+    assert_eq!(cli_json(&http, &format!("{line} --new-leases"))["create"], 1);
+}
+
+#[tokio::test]
 async fn a_deleted_key_returns_to_its_live_lease_only_on_request() {
     let (_node, http) = start().await;
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;

@@ -66,15 +66,17 @@ def a_change_is_reverted_whole_or_not_at_all(console: Console) -> None:
     lab = console.lab
     transfer(lab, "ledger/", a=100, b=100, c=100)
     transfer(lab, "ledger/", a=50, b=150)
+    expect(open_undo(console.open("#/recovery/changes?prefix=ledger/a"), "Revisions")).to_contain_text("also changed other")
     dialog = open_undo(console.open("#/recovery/changes?prefix=ledger/"), "Revisions")
     confirm = dialog.get_by_role("button", name="Put back")
     expect(confirm).to_have_text("Put back 2 keys")
+    expect(dialog).not_to_contain_text("also changed other")
     transfer(lab, "ledger/", b=140, c=110)
     confirm.click()
     expect(dialog).to_contain_text("Nothing was written")
     assert lab.get("ledger/a") == b"50"
     dialog.get_by_role("button", name="Preview again").click()
-    expect(dialog).to_contain_text("Later changes to 1 key conflict")
+    expect(dialog).to_contain_text("1 key of this change cannot")
     expect(confirm).to_have_count(0)
     transfer(lab, "ledger/", b=150, c=90, d=10)
     dialog.get_by_role("button", name="Preview again").click()
@@ -272,7 +274,7 @@ def preview(console: Console) -> None:
 def conflict(console: Console) -> None:
     page = console.open("#/recovery/changes?prefix=accounts/")
     rows(page, "Revisions").nth(1).get_by_role("button", name="Undo").click()
-    expect(page.get_by_role("dialog")).to_contain_text("conflict with this undo")
+    expect(page.get_by_role("dialog")).to_contain_text("cannot be put back")
 
 
 @view(member_down=False)

@@ -31,6 +31,8 @@ pub(super) struct Difference {
     /// Keys of the reverted change that have a third value.
     pub(super) changed_later: KeySample,
     pub(super) leased: KeySample,
+    /// Keys that had a lease. They may have expired, or their owner may have resigned.
+    pub(super) detached: KeySample,
 }
 
 /// The archived states that the running cluster is compared with.
@@ -39,6 +41,8 @@ pub(super) struct Comparison {
     /// The state after the one change to undo.
     pub(super) after_change: Option<StateView>,
     pub(super) only_deleted: bool,
+    /// Whether keys that had a lease are restored.
+    pub(super) new_leases: bool,
 }
 
 /// A key's value and whether it has a lease. Lease ids do not count, because a restore replaces leases.
@@ -103,6 +107,8 @@ impl Comparison {
             difference.changed_later.add(key);
         } else if live.is_some_and(|live| live.lease != 0) {
             difference.leased.add(key);
+        } else if !self.new_leases && old.is_some_and(|old| old.meta.lease != LeaseId::ZERO) {
+            difference.detached.add(key);
         } else {
             difference.writes.push(PlannedWrite {
                 // Copy the key, which may be a slice of a large record.

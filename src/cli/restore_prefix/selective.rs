@@ -110,19 +110,31 @@ pub(super) async fn restore(
     route: Option<&str>,
 ) -> Result<Vec<Field>, Failure> {
     let comparison = Arc::new(comparison);
-    let Difference { writes: planned, already_restored, changed_later, leased } =
+    let Difference { writes: planned, already_restored, changed_later, leased, detached } =
         compare(writer, &comparison, prefix).await?;
     let parts = split(&planned);
     let actions = actions(&planned);
     scope.warn_of_range(planned.iter().filter(|write| write.mod_revision != 0).count() as u64);
-    // If only some keys have their old values again, another client has written those.
-    let conflicts = changed_later.names().or_else(|| already_restored.names().filter(|_| !planned.is_empty()));
+    for (keys, text) in [
+        (&leased, "keys on live leases are skipped"),
+        (&detached, "keys that had a lease are skipped; give --new-leases to restore them"),
+        (&changed_later, "keys that were changed again can't be reverted"),
+    ] {
+        keys.names().iter().for_each(|keys| note(&format!("{text}: {keys}")));
+    }
+    // A revert must not write some keys of its change without the others.
+    let left_out = [&already_restored, &leased, &detached].into_iter().find_map(KeySample::names);
+    let conflicts = changed_later.names().or(left_out.filter(|_| scope.is_revert() && !planned.is_empty()));
     scope.check(conflicts, parts.len() <= 1)?;
-    for (keys, kind) in [(&leased, "on live leases"), (&changed_later, "that were changed again")] {
-        keys.names().iter().for_each(|keys| note(&format!("keys {kind} are skipped: {keys}")));
+    if let Some(change) = scope.change.filter(|change| scope.only_deleted && change.first < change.last) {
+        note(&format!(
+            "warning: keys come back as they were before revision {}; puts within the range are not restored. For a \
+             key that had one, give --change with only the revision of its delete",
+            change.first
+        ));
     }
     match parts.len() {
-        0 => note("nothing to put back under this prefix"),
+        0 => note("nothing to put back under this prefix; check that --to-revision, --to-time or --change is right"),
         1 => {}
         _ => note(&format!(
             "this restore of revision {} needs several transactions, so clients can see a partly restored prefix",
@@ -139,7 +151,12 @@ pub(super) async fn restore(
             failure.with(&format!("{done} of {all} transactions are confirmed; it is safe to run the restore again"))
         })?;
     }
-    let skipped = [("already_restored", already_restored), ("changed_later", changed_later), ("live_lease", leased)];
+    let skipped = [
+        ("already_restored", already_restored),
+        ("changed_later", changed_later),
+        ("live_lease", leased),
+        ("detached", detached),
+    ];
     let mut report = vec![("keys", json!(planned.len()))];
     report.extend(actions.into_iter().chain(skipped).map(|(action, keys)| (action, json!(keys.count))));
     report.push(("transactions", json!(parts.len())));

@@ -55,8 +55,8 @@ fn malformed(message: String) -> ServiceError {
 fn check_all_or_nothing(page: &UndoPage) -> Result<(), Denial> {
     if let Some(first) = page.conflicts().next() {
         return Err(Denial::Conflict(format!(
-            "this all-or-nothing undo conflicts with later changes to {} of its keys, first \"{}\", so nothing was \
-             changed; preview it again, or allow a partial undo",
+            "this all-or-nothing undo can't put back {} of its keys, first \"{}\", so nothing was \
+             changed; a new preview shows why. To write the other keys, allow a partial undo",
             page.conflicts().count(),
             first.escape_ascii()
         )));
@@ -64,7 +64,7 @@ fn check_all_or_nothing(page: &UndoPage) -> Result<(), Denial> {
     if !page.is_single_transaction {
         return Err(Denial::Conflict(format!(
             "this all-or-nothing undo is too large for one transaction (at most 8 MiB and {ALL_OR_NOTHING_KEYS_MAX} \
-             keys, or {} below format level 10), so nothing was changed; choose a longer prefix, or allow a partial undo",
+             keys, or {} below format level 10), so nothing was changed; allow a partial undo to write batches",
             BatchSize::OPERATIONS_MAX
         )));
     }

@@ -81,8 +81,8 @@ function destinationForm(isEncrypted, onChange, presetPrefix) {
     advice: () =>
       isPrefix
         ? (replace.input.checked
-          ? "It replaces the prefix in the running cluster, except for keys on live leases."
-          : "It writes only the keys that the running cluster lacks.") +
+          ? "It replaces the prefix in the running cluster, except for keys that have or had a lease."
+          : "It writes only the keys that the running cluster lacks, except those that had a lease.") +
           (session.enabled ? " Set QUORATE_TOKEN first." : "") +
           (into.control.value.startsWith("https:") ? " With a private CA, set QUORATE_CACERT." : "")
         : "Stop or isolate the old cluster first. With encryption at rest, set QUORATE_CONFIG or " +

@@ -101,7 +101,7 @@ class UndoDialog {
         this.#planned.add(page);
         fill(this.#body, loading(`Comparing… ${plural(this.#planned.writes, "key")} so far`));
       } while (page.next_cursor);
-      this.#showPlan(first);
+      this.#showPlan(first, await this.#splitsTransaction());
     } catch (error) {
       this.#show(
         [this.#problem(error), this.choice.controls({}, () => {})],
@@ -121,14 +121,30 @@ class UndoDialog {
     if (conflicts > 0) {
       const advice =
         'To revert only the other keys, clear "All or nothing". Keys that belong together may then disagree.';
-      return notice("warn", `Later changes to ${plural(conflicts, "key")} conflict with this undo`, advice);
+      return notice("warn", `${plural(conflicts, "key")} of this change cannot be put back`, advice);
     }
-    const advice = 'Choose a longer prefix, or clear "All or nothing" to write several transactions.';
+    const advice = 'Clear "All or nothing" to write several transactions.';
     return isSingleTransaction ? null : notice("warn", "Too large for one transaction", advice);
   }
 
-  /** @param {{ single_transaction: boolean, approximate: boolean, to_revision: number }} first The first page. */
-  #showPlan({ single_transaction, approximate, to_revision }) {
+  /** Whether the reverted revision also changed readable keys that are not selected. */
+  async #splitsTransaction() {
+    if (this.choice.mode !== "revert") return false;
+    const revision = this.target.event?.revision;
+    /** @param {Uint8Array | null} prefix */
+    const changes = async (prefix) => {
+      const query = { prefix, from_revision: revision, to_revision: revision };
+      const [event] = (await get("/v1/changes", { query, signal: this.#closed.signal })).events;
+      return event ? event.puts + event.deletes : 0;
+    };
+    return await changes(null) > (this.target.isKey ? 1 : await changes(this.choice.keys));
+  }
+
+  /**
+   * @param {{ single_transaction: boolean, approximate: boolean, to_revision: number }} first The first page.
+   * @param {boolean} isSplit
+   */
+  #showPlan({ single_transaction, approximate, to_revision }, isSplit) {
     const { writes, counts } = this.#planned;
     const { signal } = this.#closed;
     const mayWrite = (this.target.isKey ? canWrite : canWritePrefix)(this.choice.keys);
@@ -143,6 +159,7 @@ class UndoDialog {
       h("p", this.choice.describe(to_revision), writes > 0 && !obstacle && [" ", rule, batches]),
       writes === 0 && notice("info", "Nothing to put back", "No key would be written."),
       obstacle,
+      isSplit && notice("warn", "This revision also changed other keys", "To revert all of it, use a shorter prefix."),
       approximate && notice("warn", "", "This may also undo changes from before that time. Pick a revision instead."),
       !mayWrite && notice("warn", "", "You do not have the write permission on all of these keys."),
       actionGroups(this.#planned, this.#query, signal),

@@ -88,8 +88,8 @@ pub enum WriteError {
     /// The write is committed on the disks of a majority, but was not archived off-site within the deadline.
     #[error(
         "the write was committed at revision {revision}, and a majority has it on disk, but only {copies} of {wanted} \
-         backup targets received it within the deadline. It is archived as soon as they are reachable; don't repeat \
-         it"
+         backup targets received it within the deadline. Archiving continues unless 'quorate alarms' says otherwise; \
+         don't repeat it"
     )]
     NotOffsite {
         /// The revision of the write.

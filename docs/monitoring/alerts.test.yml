@@ -1023,6 +1023,7 @@ tests:
       - {series: 'quorate_encryption_key_available{cluster="a", instance="a1", fingerprint="f"}', values: 0x20}
       - {series: 'quorate_encryption_key_available{cluster="a", instance="a2", fingerprint="f"}', values: 0x20}
       - {series: 'quorate_encryption_key_available{cluster="b", instance="b1", fingerprint="f"}', values: 1x20}
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="encryption_key_unavailable", subject="key"}', values: 1x20}
     promql_expr_test:
       - expr: *firing
         eval_time: 6m

@@ -142,6 +142,10 @@ inline check_fence(b) {
 /* W11: a member of R whose log ends below the floor has lost flushed entries. */
 inline check_floor(n) {
     false_rollback = FLOORS && HAS(newest.r, n) && disk[n] < newest.floor_log;
+    assert(!false_rollback);
+    /* So have the data voters that would elect a member below the floor. */
+    MEMBERS_WHERE(set, disk[n] >= disk[i]);
+    false_rollback = FLOORS && disk[n] < newest.floor_log && HAS(VOTERS(disk[n]), n) && QUORUM(set, disk[n]);
     assert(!false_rollback)
 }
 

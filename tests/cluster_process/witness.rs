@@ -161,6 +161,26 @@ async fn a_member_that_was_rolled_back_past_an_election_waits_for_the_other_site
 }
 
 #[apply(concurrent_test!)]
+async fn two_sites_that_both_lack_the_writes_of_an_engagement_elect_no_leader() {
+    let mut cluster = with_witness().await;
+    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    let copy = snapshot_disk(&mut cluster.nodes[0]);
+    cluster.nodes[1].kill();
+    until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    let newer = std::mem::replace(&mut node.dir, copy);
+    node.start();
+    await_alarm_output(node, &["they all lack acknowledged writes"]).await;
+    cluster.nodes[1].start();
+    await_alarm_output(&cluster.nodes[1], &["no_leader (cluster, reported by n2)"]).await;
+    cluster.nodes[0].kill();
+    cluster.nodes[0].dir = newer;
+    cluster.nodes[0].start();
+    until(&cluster.nodes[1], "get kept", "yes").await;
+}
+
+#[apply(concurrent_test!)]
 async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record_does_not_show() {
     let mut cluster = with_witness().await;
     until(&cluster.nodes[0], "leader transfer n2", "n2").await;

@@ -46,7 +46,7 @@ impl WitnessAlarms {
         let error = error.filter(|error| *error != WitnessReport::ROLLED_BACK);
         let engaged = (!report.replicas.is_empty()).then(|| engaged(raft, &report, has_leader));
         let causes = error.map(unreachable).into_iter().chain(engaged).map(|cause| ("witness".to_owned(), cause));
-        causes.chain(rolled_back(raft)).chain(forked_leader(raft)).collect()
+        causes.chain(rolled_back(raft, has_leader)).chain(forked_leader(raft)).collect()
     }
 }
 
@@ -54,18 +54,22 @@ fn name_of(raft: &RaftNode, id: NodeId) -> String {
     raft.roster().members.get(&id).map_or_else(|| format!("member {id}"), |member| member.name.clone())
 }
 
-fn rolled_back(raft: &RaftNode) -> Option<(String, Cause)> {
+fn rolled_back(raft: &RaftNode, has_leader: bool) -> Option<(String, Cause)> {
     let evidence = raft.rollback_evidence()?;
-    let cause = Cause {
-        name: "member_forgot",
-        since: None,
-        detail: format!(
-            "this member's disk was rolled back to an earlier copy: {evidence}; it can't be elected with the witness \
-             until it has caught up"
-        ),
-        action: "start the other site; once the cluster is redundant, stop this node, empty its data directory and \
-                 start it again; if the other site is lost, run 'quorate recover'",
+    let (effect, action) = if has_leader {
+        (
+            "it may have lost votes",
+            "once the cluster is redundant, stop this node, empty its data directory and start it",
+        )
+    } else {
+        (
+            "it can't be elected with the witness",
+            "start the other members; if there is still no leader, they all lack acknowledged writes: bring back this \
+             member's newer disk, or run 'quorate recover', which loses those writes unless an archive has them",
+        )
     };
+    let detail = format!("this member's disk was rolled back to an earlier copy: {evidence}; {effect}");
+    let cause = Cause { name: "member_forgot", since: None, detail, action };
     Some((name_of(raft, raft.id()), cause))
 }
 
@@ -80,10 +84,12 @@ fn forked_leader(raft: &RaftNode) -> Option<(String, Cause)> {
              histories; {} keeps its data, and rejects that leader",
             name_of(raft, raft.id())
         ),
-        action: "stop the clients, and copy both data directories; to keep the leader's history, empty the data \
-                 directory of the member that rejects it; to keep that member's history, run 'quorate recover' there",
+        action: "stop the clients, and copy that member's data directory before you restart it; to keep its history, \
+                 stop all members and run 'quorate recover' there (with a witness, add --fence-witness); to keep the \
+                 leader's history, empty that directory",
     };
-    Some((name, cause))
+    // The leader need not be the member that was rolled back.
+    Some(("cluster".to_owned(), cause))
 }
 
 fn unreachable(error: impl fmt::Display) -> Cause {
@@ -91,8 +97,8 @@ fn unreachable(error: impl fmt::Display) -> Cause {
         name: "witness_unreachable",
         since: None,
         detail: format!("this member can't use the witness, so losing the other site may stop the cluster: {error}"),
-        action: "repair the store, the network or the credentials; if objects are missing, corrupt or were \
-                 overwritten, replace the witness ('quorate member add --witness URL --replaces witness')",
+        action: "repair the store, the network or the credentials, or undelete missing objects; otherwise start all \
+                 voters and replace the witness ('quorate member add --witness URL --replaces witness')",
     }
 }
 

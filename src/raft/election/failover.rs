@@ -275,6 +275,9 @@ impl Failover {
     ) -> bool {
         let (me, membership) = (self.peers.me, self.leadership.membership());
         let last_log_id = self.last_log_id();
+        if witness.is_none() && self.peers.witness.is_below_floor(last_log_id) {
+            return false;
+        }
         let request = Request::PreVote(VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), last_log_id));
         let mut responses = FuturesUnordered::new();
         for (id, member) in voters(&membership) {

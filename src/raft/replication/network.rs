@@ -418,6 +418,11 @@ impl PeerClient {
         request: Request,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if let Request::Vote(rpc) | Request::PreVote(rpc) = &request
+            && self.peers.witness.is_below_floor(rpc.last_log_id)
+        {
+            return Err(PeerError::Refused("not sent: this log ends below the witness's floor".into()).into());
+        }
         match self.call(Channel::Control, &request, option.hard_ttl()).await? {
             Response::Vote(response) => Ok(response),
             other => Err(unexpected(&other).into()),

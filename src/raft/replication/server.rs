@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest};
+use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest, VoteResponse};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -152,6 +152,9 @@ impl PeerServer {
                 }
                 Response::Append(response)
             }
+            Request::Vote(rpc) | Request::PreVote(rpc) if witness.is_below_floor(rpc.last_log_id) => {
+                Response::Vote(VoteResponse { vote: self.leadership.vote(), vote_granted: false, last_log_id: None })
+            }
             Request::Vote(rpc) => {
                 Response::Vote(Box::pin(self.votes.vote(&self.raft, detector, rpc)).await.map_err(io::Error::other)?)
             }
@@ -159,9 +162,7 @@ impl PeerServer {
                 Box::pin(self.votes.pre_vote(&self.raft, detector, rpc)).await.map_err(io::Error::other)?,
             ),
             Request::TransferLeader { from, to, last_log_id } => {
-                let request = TransferLeaderRequest::new(from, to, last_log_id);
-                let result = self.raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
-                Response::TransferLeader(result.map_err(|error| error.to_string()))
+                self.accept_transfer(TransferLeaderRequest::new(from, to, last_log_id)).await?
             }
             Request::SnapshotBegin(offer) => Box::pin(self.begin_snapshot(offer)).await?,
             Request::SnapshotStreamBegin(offer) => Box::pin(self.begin_snapshot_stream(offer)).await?,
@@ -203,6 +204,11 @@ impl PeerServer {
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })
+    }
+
+    async fn accept_transfer(&self, request: TransferLeaderRequest<TypeConfig>) -> io::Result<Response> {
+        let result = self.raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
+        Ok(Response::TransferLeader(result.map_err(|error| error.to_string())))
     }
 
     fn receive_notice(&self, from: NodeId, notice: FlushNotice, readers: Vec<NodeId>) -> Response {

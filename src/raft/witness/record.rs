@@ -52,7 +52,8 @@ pub(super) struct Record {
 const FENCE_FLOOR: LogPosition = LogPosition { term: Term::new(u64::MAX), leader: NodeId::ZERO, index: LogIndex::ZERO };
 
 impl Record {
-    /// A record that accepts no candidate (W10). Its replica is no member, so older versions report that too.
+    /// A record that accepts no candidate (W10). Its replica is no member, so an older version without a leader
+    /// reports that it can't be elected.
     pub(super) fn fence(term: Term) -> Self {
         Self { vote: (term, NodeId::ZERO), floor: Some(FENCE_FLOOR), replicas: [NodeId::ZERO].into() }
     }

@@ -16,9 +16,9 @@ use crate::raft::types::LeaderId;
 /// How often the store is opened again, and the whole series is listed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How often writers race for a new object, and how often if that object can't be deleted.
+/// How often writers race for a new object, and the limit to which that doubles while deletes fail.
 const RACE_INTERVAL: Duration = Duration::from_secs(60);
-const LONG_RACE_INTERVAL: Duration = Duration::from_secs(3_600);
+const LONG_RACE_INTERVAL: Duration = Duration::from_secs(900);
 
 const FENCED: &str = "the witness was fenced by 'quorate recover --fence-witness', and grants no vote; stop this \
                       member if the recovered cluster has replaced this one, and otherwise replace the witness";
@@ -48,6 +48,7 @@ struct SeriesCache {
     listed_at: Option<Instant>,
     /// `None` until the store has passed a race.
     next_race: Option<Instant>,
+    race_interval: Duration,
     /// Only a successful request of the same kind clears each of these three.
     read_error: Option<String>,
     list_error: Option<String>,
@@ -200,8 +201,15 @@ impl Series {
         let is_first = self.cache.lock().next_race.is_none();
         match self.note_create(self.objects(store).race(is_first).await)? {
             RaceOutcome::Passed { is_cleaned_up } => {
-                let interval = if is_cleaned_up { RACE_INTERVAL } else { LONG_RACE_INTERVAL };
-                self.cache.lock().next_race = Some(clock::now() + interval);
+                if is_first && !is_cleaned_up {
+                    tracing::warn!(
+                        "can't delete the witness's probe objects; allow that, or probes become less frequent"
+                    );
+                }
+                let mut cache = self.cache.lock();
+                let longest = if is_cleaned_up { RACE_INTERVAL } else { LONG_RACE_INTERVAL };
+                cache.race_interval = (cache.race_interval * 2).clamp(RACE_INTERVAL, longest);
+                cache.next_race = Some(clock::now() + cache.race_interval);
             }
             RaceOutcome::NotAtomic(reason) => self.cache.lock().overwrite = Some(reason),
         }
@@ -232,7 +240,7 @@ impl Series {
     fn remember(&self, number: u64, record: Record) -> Version {
         self.raise_highest(number);
         let newest = &mut self.cache.lock().newest;
-        newest.take_if(|newest| newest.number < number);
+        newest.take_if(|newest| newest.number < number || (record.is_fenced() && !newest.record.is_fenced()));
         newest.get_or_insert(Version { number, record, seen_at: clock::now() }).clone()
     }
 
@@ -247,10 +255,24 @@ impl Series {
         }
         let store = with_timeout(REQUEST_TIMEOUT, self.stores.open(&self.location)).await?;
         let objects = self.objects(&*store);
-        objects.get(0).await?.ok_or_else(|| objects.missing(0))?;
+        if objects.get(0).await?.is_none() {
+            self.look_for_fence(&objects).await;
+            return Err(objects.missing(0));
+        }
         objects.check_create_only().await?;
         self.cache.lock().store = Some((store.clone(), clock::now()));
         Ok(store)
+    }
+
+    /// A leader must obey a fence at the end of a damaged series too, whatever its number.
+    async fn look_for_fence(&self, objects: &Objects<'_>) {
+        if let Ok(numbers) = objects.list(0, REQUEST_TIMEOUT).await
+            && let Some(&last) = numbers.last()
+            && let Ok(Some(record)) = objects.get(last).await
+            && record.is_fenced()
+        {
+            self.remember(last, record);
+        }
     }
 
     /// Searches with doubling steps, so that a long series needs few requests.
@@ -259,7 +281,10 @@ impl Series {
         let known = self.highest();
         // The known object is read again, because a series that was deleted must not be continued.
         let (current, mut next) = futures::try_join!(objects.get(known), objects.get(known.saturating_add(1)))?;
-        let mut newest = current.ok_or_else(|| objects.missing(known))?;
+        let Some(mut newest) = current else {
+            self.look_for_fence(&objects).await;
+            return Err(objects.missing(known));
+        };
         if self.cached().is_some_and(|cached| cached.number == known && cached.record != newest) {
             self.cache.lock().overwrite = Some(format!(
                 "{} has changed: it was deleted and written again, or the store's conditional writes are not atomic",

@@ -85,6 +85,13 @@ impl WitnessState {
         self.series_of(witness).map_or(0, |series| series.highest())
     }
 
+    /// Whether a log that ends at `last` is below the floor. Only voters that were rolled back could elect such a
+    /// candidate, so refusing it delays no other election.
+    pub(in crate::raft) fn is_below_floor(&self, last: Option<LogId>) -> bool {
+        let newest = self.series.lock().1.upgrade().and_then(|series| series.cached());
+        newest.is_some_and(|newest| !newest.record.is_fenced() && last < newest.record.floor.map(LogId::from))
+    }
+
     /// What shows that this member was rolled back.
     pub(in crate::raft) fn rollback_evidence(&self) -> Option<String> {
         let Rollback { evidence, is_certain, .. } = self.rollback.lock().clone()?;

@@ -274,7 +274,7 @@ async fn a_failed_listing_is_reported_although_reads_succeed() {
 
 #[tokio::test(start_paused = true)]
 async fn races_are_rare_if_their_objects_stay() {
-    for (denies_deletes, expected) in [(false, 120), (true, 2)] {
+    for (denies_deletes, expected) in [(false, 120), (true, 11)] {
         let (bucket, series) = with_objects(1).await;
         bucket.0.lock().denies_deletes = denies_deletes;
         bucket.0.lock().races = 0;
@@ -314,4 +314,16 @@ async fn a_reader_that_stops_at_a_gap_finds_a_fence_too() {
     }
     bucket.0.lock().objects.clear();
     assert!(series.location.fence(&bucket, false).await.unwrap_err().contains("is missing"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_member_finds_the_fence_although_objects_were_deleted() {
+    for deleted in [0..1, 5..6, 4..6] {
+        let (bucket, series) = with_objects(5).await;
+        bucket.0.lock().objects.retain(|stored, _| !(name(deleted.start)..name(deleted.end)).contains(stored));
+        series.location.fence(&bucket, false).await.unwrap();
+        tokio::time::advance(CHECK_INTERVAL).await;
+        drop(series.refresh().await);
+        assert!(series.cached().unwrap().record.vote() > leader(5, 1), "{deleted:?}");
+    }
 }

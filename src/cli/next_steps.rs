@@ -80,6 +80,10 @@ pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String])
     lines.extend(targets.iter().map(|target| format!("     quorate backup set {target}{endpoint}")));
     lines.extend(syncs.iter().map(|sync| format!("     quorate sync resume {sync}{endpoint}")));
     lines.extend(created.aside.iter().map(|aside| format!("4. Remove {}, and the old directories.", aside.display())));
+    if created.made.as_ref().is_some_and(|made| made.revision == made.revision_before) {
+        lines
+            .push("No revisions were skipped. Restart clients that remember revisions, such as Kubernetes.".to_owned());
+    }
     lines.join("\n") + "\n"
 }
 

@@ -207,6 +207,8 @@ async fn a_leftover_replaces_neither_blocks_a_join_after_a_recovery_nor_evicts_a
         node.ready().await;
         let all = await_members(&node, "it votes", |all| votes(all, name) == Some(true)).await;
         assert_eq!((all.len(), votes(&all, "n1")), (members, Some(true)));
+        // Any leader must know, and not only the recovered node.
+        crate::operator::quorate(&node, "", &format!("--timeout 60s leader transfer {name}")).unwrap();
         cluster.nodes.push(node);
     }
 }

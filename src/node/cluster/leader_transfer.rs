@@ -127,7 +127,7 @@ impl PeerRequest for TransferRequest {
 #[derive(Clone)]
 pub(in crate::node) struct Transfers {
     pub(super) peers: Peers,
-    pub(super) prober: Arc<Prober>,
+    pub(in crate::node) prober: Arc<Prober>,
 }
 
 impl Transfers {

@@ -241,7 +241,11 @@ impl Prober {
     }
 
     /// Probes all other members once. Waits for one election timeout, or until `deadline` if that is earlier.
-    pub(super) async fn probe_all(&self, raft: &RaftNode, deadline: Option<Instant>) -> BTreeMap<NodeId, ProbeReply> {
+    pub(in crate::node) async fn probe_all(
+        &self,
+        raft: &RaftNode,
+        deadline: Option<Instant>,
+    ) -> BTreeMap<NodeId, ProbeReply> {
         let latest = clock::now() + self.context.timers.election_min;
         let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
         let transport = &self.context.transport;
@@ -342,7 +346,7 @@ mod tests {
             let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
             let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile).unwrap();
-            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0]);
+            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0]);
             let reported = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::security::SecuritySettings;
 use crate::node::datadir::lineage::{Lineage, TokenDigest};
+use crate::raft::FormerMembers;
 use crate::types::ClusterId;
 
 /// The settings of a node that other nodes compare with their own.
@@ -23,6 +24,8 @@ pub(in crate::node) struct Profile {
     pub(in crate::node) cluster: Option<ClusterId>,
     pub(in crate::node) lineage: Lineage,
     pub(in crate::node) settings: ComparedSettings,
+    /// Set on a node that was recently recovered or restored.
+    pub(in crate::node) former_members: Option<FormerMembers>,
 }
 
 /// Follows a bootstrap probe to a configured address, because the node there may not list the caller in turn.

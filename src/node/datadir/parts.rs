@@ -21,6 +21,9 @@ pub(super) const LOST_AND_FOUND: &str = "lost+found";
 /// The file in `log/` that a running node has locked.
 const LOG_LOCK: &str = "LOCK";
 
+/// The files in `log/` that have a fixed name.
+const LOG_FILES: [&str; 4] = [LOG_LOCK, "end", "backup-targets.json", "former-members.json"];
+
 /// Whether a part exists, and is not just an empty folder that was prepared for it.
 pub(super) fn holds_data(part: &Path) -> Result<bool, DirectoryError> {
     match fs::metadata(part) {
@@ -94,7 +97,7 @@ fn belongs_to(part: &Path, name: &str) -> bool {
     let name = name.strip_suffix(".tmp").unwrap_or(name);
     let has_extension = |wanted: &[&str]| name.rsplit_once('.').is_some_and(|(_, found)| wanted.contains(&found));
     match part.file_name().and_then(|part| part.to_str()) {
-        Some("log") => [LOG_LOCK, "end"].contains(&name) || has_extension(&[LOG_CHUNK_EXTENSION, "lost-end"]),
+        Some("log") => LOG_FILES.contains(&name) || has_extension(&[LOG_CHUNK_EXTENSION, "lost-end"]),
         Some("state") => name.trim_end_matches(".condemned").parse::<u64>().is_ok(),
         Some("snapshots") => {
             has_extension(&["snapshot", "values", "part", "damaged", "unconfirmed", "waiting", "witness"])

@@ -35,6 +35,7 @@ use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::lineage::{Lineage, Phase};
 use crate::node::datadir::{files, quarantine};
 use crate::node::peer_call::{DecodeError, MessageType, PeerRequest};
+use crate::raft::FormerMembers;
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::limits::FIRST_IDS;
@@ -138,6 +139,7 @@ pub(in crate::node) struct LocalIdentity {
     member: Member,
     first_members: Option<FirstMembers>,
     settings: ComparedSettings,
+    former_members: FormerMembers,
     directory: Arc<Directory>,
     identity: Mutex<Option<Identity>>,
     /// Set while the node rejoins, to its former cluster if that is known. Its directory then counts as empty, and its
@@ -160,7 +162,18 @@ impl LocalIdentity {
         let initialized = latest_value::Sender::new(if has_log { None } else { Some(false) });
         let (identity, rejoining) = (Mutex::new(identity), Mutex::default());
         let settings = ComparedSettings::default();
-        Self { member, first_members, settings, directory, identity, rejoining, identified, initialized }
+        let former_members = FormerMembers::read(directory.path());
+        Self {
+            member,
+            first_members,
+            settings,
+            former_members,
+            directory,
+            identity,
+            rejoining,
+            identified,
+            initialized,
+        }
     }
 
     pub(super) fn with_settings(self, settings: ComparedSettings) -> Self {
@@ -169,7 +182,12 @@ impl LocalIdentity {
 
     /// What this node reports about itself.
     pub(in crate::node) fn profile(&self) -> Profile {
-        Profile { cluster: self.identity_cluster(), lineage: self.directory.lineage(), settings: self.settings.clone() }
+        Profile {
+            cluster: self.identity_cluster(),
+            lineage: self.directory.lineage(),
+            settings: self.settings.clone(),
+            former_members: self.former_members.applies().then(|| self.former_members.clone()),
+        }
     }
 
     /// The name and addresses that this node was started with.

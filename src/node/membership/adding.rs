@@ -10,12 +10,12 @@
 use std::time::Duration;
 
 use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve};
-use super::{Change, ChangeOptions, MemberError, MemberPatch, Membership, NewMember};
+use super::{Change, ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
 use crate::node::datadir::directory::Identity;
 use crate::node::lifecycle::bootstrap::{self, Request, Response, UNEXPECTED};
-use crate::raft::Roster;
+use crate::raft::{FormerMembers, Roster};
 use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
 use crate::types::{DesiredRole, Member, NodeId};
@@ -51,15 +51,28 @@ pub(super) enum ProbedNode {
 
 impl Membership {
     /// Turns a join request into a plain one if its `replaces` is left over from an earlier join.
-    pub(super) fn without_leftover_replaces(&self, roster: &Roster, change: &Change) -> Change {
+    pub(super) async fn without_leftover_replaces(&self, roster: &Roster, change: &Change) -> Change {
         let Change::Add(new) = change else { return change.clone() };
+        if new.is_rejoining() || !matches!(new.replaces, Some(MemberRef::Name(_))) {
+            return change.clone();
+        }
+        let former = self.former_members().await;
         let reachable = self.reachable(roster, &Plan::unchanged(roster));
-        let former = Some(&*self.former).filter(|former| clock::wall().get() < former.expires_at);
-        if !has_leftover_replaces(roster, new, &reachable, former) {
+        if !has_leftover_replaces(roster, new, &reachable, former.as_ref()) {
             return change.clone();
         }
         tracing::warn!(node = new.name, replaces = ?new.replaces, "ignoring the outdated 'replaces' of a joining node");
         Change::Add(NewMember { replaces: None, ..new.clone() })
+    }
+
+    /// The members before a recent recovery, from the node that was recovered.
+    async fn former_members(&self) -> Option<FormerMembers> {
+        let prober = &self.transfers.prober;
+        // This node may have joined since its last round of probes.
+        prober.probe_all(self.raft(), None).await;
+        let profiles = prober.profiles().into_values().chain([self.local.profile()]);
+        let members = profiles.filter(|profile| profile.cluster == Some(self.peers.cluster));
+        members.filter_map(|profile| profile.former_members).find(FormerMembers::applies)
     }
 
     pub(super) async fn adding(

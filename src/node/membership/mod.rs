@@ -42,7 +42,7 @@ use super::context::{Context, Unreached};
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::{DecodeError, MessageType, PeerRequest, Peers, forwarded_deadline, forwarded_timeout_ms};
 use crate::clock::{self, Instant};
-use crate::raft::{ChangeError, FormerMembers, Leader, RaftNode, Roster};
+use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 
@@ -168,16 +168,14 @@ pub(super) struct Membership {
     /// The last term in which this node was the leader, and when it first noticed that.
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
     unreached: Unreached,
-    former: Arc<FormerMembers>,
     local: Arc<LocalIdentity>,
 }
 
 impl Membership {
     pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context) -> Self {
-        let former = Arc::new(FormerMembers::read(context.local.directory().path()));
         let unreached = context.unreached.clone();
         let local = context.local.clone();
-        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached, former, local }
+        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached, local }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
@@ -287,7 +285,7 @@ impl Membership {
         }
         let Ok(_guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
         let roster = self.settled()?;
-        let change = &self.without_leftover_replaces(&roster, change);
+        let change = &Box::pin(self.without_leftover_replaces(&roster, change)).await;
         if let Change::Add(new) = change
             && let Some(id) = unstarted::waiting_for(&roster, new)
         {

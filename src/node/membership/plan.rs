@@ -371,15 +371,11 @@ pub(super) fn has_leftover_replaces(
 ) -> bool {
     let Some(MemberRef::Name(name)) = new.replaces.as_ref().filter(|_| !new.is_rejoining()) else { return false };
     let voters = roster.members.iter().filter(|(id, member)| roster.voters.contains(id) && member.name != new.name);
-    let voters: BTreeSet<NodeId> = voters.map(|(id, _)| *id).collect();
     // The count covers a node that joined the old cluster after the recovered data ends.
     let follows_recovery =
-        former.is_some_and(|former| former.names.contains(&new.name) || voters.len() < former.voters);
-    match roster.members.iter().find(|(_, member)| member.name == *name) {
-        Some((id, _)) => follows_recovery && reachable.contains(id),
-        // While a voter is down, the name may be a misspelling of that voter's.
-        None => follows_recovery || voters.is_subset(reachable),
-    }
+        former.is_some_and(|former| former.names.contains(&new.name) || voters.count() < former.voters);
+    let named = roster.members.iter().find(|(_, member)| member.name == *name);
+    follows_recovery && named.is_none_or(|(id, _)| reachable.contains(id))
 }
 
 /// The ids that a node had before it lost its data: the members with its name and address, or only with its name if it

@@ -1,7 +1,7 @@
 //! The file `log/former-members.json`: the members of the cluster that this one was recovered or restored from.
 //!
-//! Only the new cluster's first member has it. It lets that member recognize join flags that were meant for the old
-//! cluster. An unreadable file counts as missing.
+//! The new cluster's first member has it, and reports it to the others. It lets the leader recognize join flags that
+//! were meant for the old cluster. An unreadable file counts as missing.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -18,7 +18,7 @@ const FILE: &str = "log/former-members.json";
 const RETURN_PERIOD_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
 /// The members before a recovery; empty if there was none.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FormerMembers {
     pub(crate) names: Vec<String>,
     /// The number of voters, without the witness.
@@ -36,6 +36,11 @@ impl FormerMembers {
             voters: nodes().filter(|(id, _)| old.voter_ids().any(|voter| voter == **id)).count(),
             expires_at: clock::wall().get() + RETURN_PERIOD_MS,
         }
+    }
+
+    /// Whether old nodes are still expected to return.
+    pub(crate) fn applies(&self) -> bool {
+        clock::wall().get() < self.expires_at
     }
 
     pub(crate) fn read(data_dir: &Path) -> Self {

@@ -19,7 +19,7 @@ use crate::node::{
     ArchiveConfig, Consistency, MemberPolicy, Node, NodeConfig, Origin, ReadError, ReadOptions, StartError,
 };
 use crate::raft::{Engines, RaftConfig, Timers};
-use crate::state::{Level, Txn};
+use crate::state::Txn;
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
 use crate::types::{Revision, WallTime};

@@ -87,7 +87,7 @@ fn a_leftover_replaces_is_ignored_and_an_intended_one_applies() {
         };
         has_leftover_replaces(&roster(&[1, 2, 3], &[1, 2, 3]), &new, &ids(reachable), Some(&former))
     };
-    assert!(is_leftover("gone", &[1, 2, 3], &[]));
+    assert!(!is_leftover("n33", &[1, 2, 3], &[]), "a misspelling of a running voter");
     assert!(is_leftover("gone", &[1, 2], &["n4"]));
     assert!(is_leftover("n3", &[1, 2, 3], &["n1", "n2", "n4"]), "n4 returns after a recovery");
     assert!(is_leftover("n3", &[1, 2, 3], &["n1", "n2", "n3", "n5", "n6"]), "the cluster is not complete yet");

@@ -243,8 +243,13 @@ async fn a_broken_manifest_chain_is_not_trimmed_and_gets_one_verification_report
     let intact = archive.repository.get(&name, 1 << 20).await.unwrap();
     faults.put_raw(&name, String::from_utf8(intact.to_vec()).unwrap().replace("n1", "n9").into()).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let care =
-        MaintenanceSettings { verify: "0 0 1 1 *".parse().unwrap(), level: Level::Exist, ..maintainer.care.clone() };
+    // No scheduled verification may fall into the next hours, whatever the date is.
+    let hour = in_minutes(12 * 60).get() / (60 * MINUTE) % 24;
+    let care = MaintenanceSettings {
+        verify: format!("0 {hour} 1 1 *").parse().unwrap(),
+        level: Level::Exist,
+        ..maintainer.care.clone()
+    };
     let maintainer = Maintainer { care, ..maintainer };
     let (active, mut state) = (latest_value::Sender::new(true), long_active());
     for hours in 1..4 {

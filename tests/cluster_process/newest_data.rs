@@ -124,11 +124,9 @@ async fn a_readable_archive_wins_over_a_conflicting_tail_and_reveals_an_earlier_
     run(&cluster.nodes[(old + 1) % 3], "put offsite yes --offsite").await;
     kill_all(&mut cluster);
 
-    let archive = files(&cluster.dir.path().join("main")).into_iter().find(|path| path.join("chain").is_dir()).unwrap();
-    let manifest = files(&archive.join("chain"))
-        .into_iter()
-        .rfind(|path| path.extension().is_some_and(|end| end == "json"))
-        .unwrap();
+    let archived = files(&cluster.dir.path().join("main")).into_iter();
+    let mut chain = archived.filter(|path| path.parent().is_some_and(|folder| folder.ends_with("chain")));
+    let manifest = chain.rfind(|path| path.extension().is_some_and(|end| end == "json")).unwrap();
     let intact = fs::read(&manifest).unwrap();
     fs::write(&manifest, "corrupt").unwrap();
     let (code, error) = recover(&cluster.nodes[old], &CONFIRMED).unwrap_err();

@@ -181,6 +181,28 @@ async fn two_sites_that_both_lack_the_writes_of_an_engagement_elect_no_leader() 
 }
 
 #[apply(concurrent_test!)]
+async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_lacks() {
+    let mut cluster = with_witness().await;
+    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    let copy = snapshot_disk(&mut cluster.nodes[0]);
+    until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
+    cluster.nodes[1].kill();
+    until(&cluster.nodes[0], "put lost yes --output json", "\"mod_revision\"").await;
+    let store = folder(&cluster, "witness");
+    let aside = store.with_extension("aside");
+    cluster.nodes[0].kill();
+    fs::rename(&store, &aside).unwrap();
+    cluster.nodes[0].dir = copy;
+    cluster.start_all().await;
+    // A later term passes every comparison with the floor.
+    for name in ["n1", "n2"] {
+        until(&cluster.nodes[0], &format!("leader transfer {name}"), name).await;
+    }
+    fs::rename(&aside, &store).unwrap();
+    await_alarm_output(&cluster.nodes[1], &["was elected without entry"]).await;
+}
+
+#[apply(concurrent_test!)]
 async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record_does_not_show() {
     let mut cluster = with_witness().await;
     until(&cluster.nodes[0], "leader transfer n2", "n2").await;

@@ -46,7 +46,7 @@ impl WitnessAlarms {
         let error = error.filter(|error| *error != WitnessReport::ROLLED_BACK);
         let engaged = (!report.replicas.is_empty()).then(|| engaged(raft, &report, has_leader));
         let causes = error.map(unreachable).into_iter().chain(engaged).map(|cause| ("witness".to_owned(), cause));
-        causes.chain(rolled_back(raft, has_leader)).chain(forked_leader(raft)).collect()
+        causes.chain(rolled_back(raft, has_leader)).chain(forked_leader(raft).or_else(|| lost_floor(raft))).collect()
     }
 }
 
@@ -65,7 +65,8 @@ fn rolled_back(raft: &RaftNode, has_leader: bool) -> Option<(String, Cause)> {
         (
             "it can't be elected with the witness",
             "start the other members; if there is still no leader, they all lack acknowledged writes: bring back this \
-             member's newer disk, or run 'quorate recover', which loses those writes unless an archive has them",
+             member's newer disk, or run 'quorate recover', which loses those writes unless an archive has them. If a copy of \
+             a member has run instead, see docs/runbooks.md#a-member-lost-acknowledged-entries",
         )
     };
     let detail = format!("this member's disk was rolled back to an earlier copy: {evidence}; {effect}");
@@ -89,6 +90,21 @@ fn forked_leader(raft: &RaftNode) -> Option<(String, Cause)> {
                  leader's history, empty that directory",
     };
     // The leader need not be the member that was rolled back.
+    Some(("cluster".to_owned(), cause))
+}
+
+fn lost_floor(raft: &RaftNode) -> Option<(String, Cause)> {
+    let entry = raft.lost_floor()?;
+    let cause = Cause {
+        name: "member_forgot",
+        since: None,
+        detail: format!(
+            "this member was elected without entry {entry}, which the witness requires; a disk was rolled back, and \
+             acknowledged writes may be missing"
+        ),
+        action: "stop the clients; to get those writes back, stop all members, and run 'quorate recover' on the newer \
+                 disk or restore the archive",
+    };
     Some(("cluster".to_owned(), cause))
 }
 

@@ -42,6 +42,7 @@ impl Verifier {
             }
             Some(report) if state.finding.is_some() => {
                 let outcome = match self.config.repairs {
+                    _ if self.raft.forked_leader().is_some() => "this member keeps its data; see member_forgot",
                     true => "this member keeps serving, because no healthy majority has outvoted it",
                     false => "this member keeps serving, because of --verify-repair=false",
                 };

@@ -77,6 +77,11 @@ impl RaftNode {
         self.peers().witness.rollback_evidence()
     }
 
+    /// An entry that the witness's record required, and that this node lacked while it led.
+    pub(crate) fn lost_floor(&self) -> Option<LogPosition> {
+        *self.peers().witness.lost_floor.lock()
+    }
+
     /// A leader that this node has rejected, and the committed entry that it lacks.
     pub(crate) fn forked_leader(&self) -> Option<(NodeId, LogPosition)> {
         self.0.server.forked_leader.get()

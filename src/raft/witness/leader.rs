@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::candidate::{adopt_term, is_rolled_back};
 use super::progress::{Decision, ProgressTracker, Sample, TICK, engage_after};
-use super::series::Series;
+use super::series::{Series, Version};
 use super::state::{Engagement, StopPhase, WitnessState};
 use crate::clock::{self, Instant};
 use crate::raft::election::failover::Failover;
@@ -152,10 +152,26 @@ impl WitnessLeader<'_> {
         }
     }
 
+    /// Reads the record before a write. Reports a floor that this log lacks, because the write erases that evidence.
+    async fn read(&self) -> Option<Version> {
+        let newest = self.series.read().await.ok()?;
+        if let Some(floor) = newest.record.floor.map(LogId::from).filter(|floor| floor.leader_id <= self.vote.leader_id)
+        {
+            let is_lost = self.node.raft.with_raft_state(move |state| {
+                state.log_ids.last().is_some_and(|last| last.index < floor.index)
+                    || state.log_ids.get(floor.index).is_some_and(|own| own != floor)
+            });
+            if is_lost.await.ok()? {
+                *self.state().lost_floor.lock() = newest.record.floor;
+            }
+        }
+        Some(newest)
+    }
+
     /// W4
     async fn engage(&self, replicas: BTreeSet<NodeId>) -> Option<()> {
         let (raft, leader) = (&self.node.raft, self.vote.leader_id);
-        let newest = self.series.read().await.ok().filter(|newest| !is_rolled_back(self.node, &newest.record))?;
+        let newest = self.read().await.filter(|newest| !is_rolled_back(self.node, &newest.record))?;
         // The store may have been slow.
         matches!(&*self.decision.lock(), Decision::Engage(wanted) if *wanted == replicas).then_some(())?;
         self.state().stop_counting();
@@ -182,7 +198,7 @@ impl WitnessLeader<'_> {
             *floor = Some(commit.await.ok()?.ok()?.log_id).filter(|entry| entry.leader_id == leader);
         }
         let floor = (*floor)?;
-        let newest = self.series.read().await.ok()?;
+        let newest = self.read().await?;
         let release = self.series.write(newest, leader, |record| {
             record.replicas.clear();
             record.raise_floor(floor);
@@ -212,7 +228,7 @@ impl WitnessLeader<'_> {
     /// W11: a member that is rolled back to before `entry` gets no vote.
     async fn write_floor(&self, entry: LogId, replicas: &BTreeSet<NodeId>) -> Option<()> {
         // The replicas of an earlier leader's late engagement may lack the entry.
-        let newest = self.series.read().await.ok().filter(|newest| newest.record.replicas == *replicas)?;
+        let newest = self.read().await.filter(|newest| newest.record.replicas == *replicas)?;
         self.series.write(newest, self.vote.leader_id, |record| record.raise_floor(entry)).await.map(drop)
     }
 

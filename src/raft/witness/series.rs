@@ -34,6 +34,7 @@ pub(super) struct Version {
 pub(in crate::raft) struct Series {
     location: WitnessLocation,
     stores: Arc<dyn WitnessStores>,
+    created_at: Instant,
     cache: Mutex<SeriesCache>,
 }
 
@@ -71,7 +72,7 @@ impl SeriesCache {
 
 impl Series {
     pub(in crate::raft) fn new(location: WitnessLocation, stores: Arc<dyn WitnessStores>) -> Self {
-        Self { location, stores, cache: Mutex::default() }
+        Self { location, stores, created_at: clock::now(), cache: Mutex::default() }
     }
 
     /// Creates object 0. A dry run only checks that the store can be read.
@@ -101,6 +102,12 @@ impl Series {
     /// The newest object that this node has seen.
     pub(super) fn cached(&self) -> Option<Version> {
         self.cache.lock().newest.clone()
+    }
+
+    /// Whether the first read has no result yet. That has a time limit, because the store may hang.
+    pub(super) fn awaits_first_read(&self) -> bool {
+        let cache = self.cache.lock();
+        cache.newest.is_none() && cache.read_error.is_none() && self.created_at.elapsed() < REQUEST_TIMEOUT
     }
 
     pub(super) fn highest(&self) -> u64 {
@@ -240,7 +247,8 @@ impl Series {
     fn remember(&self, number: u64, record: Record) -> Version {
         self.raise_highest(number);
         let newest = &mut self.cache.lock().newest;
-        newest.take_if(|newest| newest.number < number || (record.is_fenced() && !newest.record.is_fenced()));
+        // A fence stays, even if an undelete brings back objects with higher numbers.
+        newest.take_if(|newest| (newest.record.is_fenced(), newest.number) < (record.is_fenced(), number));
         newest.get_or_insert(Version { number, record, seen_at: clock::now() }).clone()
     }
 

@@ -14,7 +14,7 @@ use super::series::Series;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::types::{LeaderId, LogId};
-use crate::types::NodeId;
+use crate::types::{LogPosition, NodeId};
 
 /// A member counts as stopping for this long after its last notice. By then it counts as silent.
 const NOTICE_AGE_MAX: Duration = Duration::from_secs(2);
@@ -55,6 +55,8 @@ pub(in crate::raft) struct WitnessState {
     pub(super) granted_vote: Mutex<Option<(NodeId, Record)>>,
     /// The evidence that this member was rolled back. Certain evidence stays.
     pub(super) rollback: Mutex<Option<Rollback>>,
+    /// A floor that this node's log lacked while it led. It was elected while the store could not be read.
+    pub(in crate::raft) lost_floor: Mutex<Option<LogPosition>>,
     /// Whether this member needs a leader, and that evidence keeps it from asking for the vote.
     pub(super) is_barred: AtomicBool,
     /// The last notice of each member that is stopping, and whether it may stop.
@@ -85,11 +87,14 @@ impl WitnessState {
         self.series_of(witness).map_or(0, |series| series.highest())
     }
 
-    /// Whether a log that ends at `last` is below the floor. Only voters that were rolled back could elect such a
-    /// candidate, so refusing it delays no other election.
+    /// Whether a log that ends at `last` is below the floor, or the floor is about to be read. Such a candidate could win
+    /// only if voters were rolled back, or if a copy of a member has led.
     pub(in crate::raft) fn is_below_floor(&self, last: Option<LogId>) -> bool {
-        let newest = self.series.lock().1.upgrade().and_then(|series| series.cached());
-        newest.is_some_and(|newest| !newest.record.is_fenced() && last < newest.record.floor.map(LogId::from))
+        let Some(series) = self.series.lock().1.upgrade() else { return false };
+        series.awaits_first_read()
+            || series
+                .cached()
+                .is_some_and(|newest| !newest.record.is_fenced() && last < newest.record.floor.map(LogId::from))
     }
 
     /// What shows that this member was rolled back.

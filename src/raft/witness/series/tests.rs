@@ -327,3 +327,19 @@ async fn a_running_member_finds_the_fence_although_objects_were_deleted() {
         assert!(series.cached().unwrap().record.vote() > leader(5, 1), "{deleted:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn elections_wait_for_the_first_read_but_not_for_a_store_that_fails_or_hangs() {
+    let (bucket, series) = begun().await;
+    assert!(series.awaits_first_read());
+    series.refresh().await.unwrap();
+    assert!(!series.awaits_first_read());
+
+    let failed = Bucket::default().series();
+    failed.refresh().await.unwrap_err();
+    assert!(!failed.awaits_first_read());
+
+    let hanging = bucket.series();
+    tokio::time::advance(REQUEST_TIMEOUT).await;
+    assert!(!hanging.awaits_first_read());
+}

@@ -185,9 +185,11 @@ async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_l
     let mut cluster = with_witness().await;
     until(&cluster.nodes[0], "leader transfer n2", "n2").await;
     let copy = snapshot_disk(&mut cluster.nodes[0]);
+    // This makes n2 win the election, so that n1 does not reuse the log ids that it has lost.
     until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
     cluster.nodes[1].kill();
     until(&cluster.nodes[0], "put lost yes --output json", "\"mod_revision\"").await;
+    let lost_term = cluster.nodes[0].status().await.unwrap().term;
     let store = folder(&cluster, "witness");
     let aside = store.with_extension("aside");
     cluster.nodes[0].kill();
@@ -195,8 +197,11 @@ async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_l
     cluster.nodes[0].dir = copy;
     cluster.start_all().await;
     // A later term passes every comparison with the floor.
-    for name in ["n1", "n2"] {
-        until(&cluster.nodes[0], &format!("leader transfer {name}"), name).await;
+    let deadline = Instant::now() + PATIENCE;
+    while cluster.nodes[1].status().await.unwrap().term <= lost_term {
+        let transfer = format!("leader transfer {}", cluster.nodes[cluster.follower().await].name);
+        let result = quorate(&cluster.nodes[0], "", &transfer);
+        assert!(Instant::now() < deadline, "{result:?}");
     }
     fs::rename(&aside, &store).unwrap();
     await_alarm_output(&cluster.nodes[1], &["was elected without entry"]).await;

@@ -10,7 +10,7 @@ use crate::types::{ClusterId, LogPosition};
 /// The origin of a cluster, as one member knows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct Lineage {
-    /// The cluster whose data this one was restored or recovered from. Zero stands for an etcd.
+    /// The cluster whose data this one was restored or recovered from. Zero means an etcd.
     pub(in crate::node) parent: Option<ClusterId>,
     /// The last entry of the parent's log that this cluster has.
     pub(in crate::node) parent_end: Option<LogPosition>,

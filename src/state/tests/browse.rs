@@ -267,7 +267,7 @@ fn check_undo(view: &StateView, model: &Model, prefix: &[u8], target: u64, limit
 fn a_small_change_in_a_prefix_of_many_pages_is_undone_in_one_transaction() {
     let mut harness = Harness::new();
     for number in 0..200 {
-        harness.done(put(&format!("{number:03}"), ""));
+        harness.done(put(format!("{number:03}"), ""));
     }
     harness.done(delete("000"));
     harness.done(delete("199"));

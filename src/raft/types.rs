@@ -8,7 +8,7 @@ use std::fmt;
 
 use openraft::base::BoxStream;
 use openraft::error::RPCError;
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use openraft::vote::{RaftTerm, leader_id_adv};
 use serde::{Deserialize, Serialize};
 
@@ -33,22 +33,22 @@ pub type LogId = openraft::LogId<LeaderId>;
 /// The candidate that a node has voted for, and whether a quorum has granted that vote.
 pub type Vote = openraft::Vote<LeaderId>;
 /// What an entry carries: nothing, a batch of commands, or a membership.
-pub type Payload = openraft::EntryPayload<state::Batch, NodeId, Member>;
+pub type Payload = openraft::EntryPayload<state::Batch, Membership>;
 /// One log entry.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<NodeId, Member>;
 /// A membership with the entry that set it.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, Member>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 /// What a snapshot covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 /// A snapshot: what it covers, and the data.
-pub type Snapshot<D> = openraft::Snapshot<LeaderId, NodeId, Member, D>;
+pub type Snapshot<D> = openraft::Snapshot<LeaderId, Membership, D>;
 /// Where the log begins and ends.
 pub type LogState = openraft::LogState<TypeConfig>;
 
 /// A member's responses to a stream of appends.
-pub(super) type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+pub(super) type Responses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// The result of applying one entry: one outcome per command, and none for blank and membership entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use openraft::raft::VoteRequest;
 use prometheus_client::metrics::counter::Counter;
 
 use super::detector::FailureDetector;
@@ -28,6 +27,7 @@ use crate::raft::quorum::{is_quorum, is_voter, voters};
 use crate::raft::read::lease::ReadLease;
 use crate::raft::replication::messages::{LeadershipStatus, Request, Response};
 use crate::raft::replication::network::{PeerError, Peers};
+use crate::raft::replication::wire::VoteRequest;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::transport::Channel;

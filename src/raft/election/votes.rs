@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::Fatal;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteResponse;
 use parking_lot::Mutex;
 
 use super::detector::FailureDetector;
 use crate::clock::{self, Instant};
+use crate::raft::replication::wire::VoteRequest;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{TypeConfig, Vote};
 
@@ -82,7 +83,7 @@ impl VoteGate {
         &self,
         raft: &Raft,
         detector: &FailureDetector,
-        mut request: VoteRequest<TypeConfig>,
+        mut request: VoteRequest,
     ) -> Result<VoteResponse<TypeConfig>, openraft::error::RaftError<TypeConfig>> {
         let _voting = self.0.voting.lock().await;
         if !request.leadership_transfer && self.promised_until().is_some() {
@@ -90,8 +91,8 @@ impl VoteGate {
         }
         // The flag only makes openraft ignore that it has recently heard from the leader.
         let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
-        request.leadership_transfer |= detector.suspected().is_some() || has_stepped_down(current, request.vote);
-        raft.vote(request).await
+        request.leadership_transfer |= detector.suspected().is_some();
+        raft.vote(request.for_voter(current)).await
     }
 
     /// Responds to a pre-vote request, as [`Self::vote`] would to the real one.
@@ -99,10 +100,10 @@ impl VoteGate {
         &self,
         raft: &Raft,
         detector: &FailureDetector,
-        request: VoteRequest<TypeConfig>,
+        request: VoteRequest,
     ) -> Result<VoteResponse<TypeConfig>, openraft::error::RaftError<TypeConfig>> {
         let (candidate, last_log_id) = (request.vote, request.last_log_id);
-        let mut response = raft.pre_vote(request).await?;
+        let mut response = raft.pre_vote(openraft::raft::VoteRequest::new(candidate, last_log_id)).await?;
         if detector.suspected() == Some(response.vote) || has_stepped_down(response.vote, candidate) {
             response.vote_granted = candidate > response.vote && last_log_id >= response.last_log_id;
         }

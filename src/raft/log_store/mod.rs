@@ -40,6 +40,7 @@
 mod append_watch;
 mod auth_entries;
 mod codec;
+mod deferred;
 mod end_mark;
 mod flush;
 mod journal;
@@ -69,6 +70,7 @@ pub use memory::{LogRecord, MemoryLog};
 pub use scan::LostEnd;
 
 pub(super) use append_watch::AppendWatch;
+pub(super) use deferred::DeferredReader;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
 pub(super) use origins::Origins;
@@ -240,6 +242,8 @@ pub struct LogStore {
     enabling: AuthEntries,
     /// See [`Self::skip_replay`].
     hides_committed: bool,
+    /// See [`Self::defer_reads`].
+    defers_reads: bool,
 }
 
 impl fmt::Debug for LogStore {
@@ -326,7 +330,8 @@ impl LogStore {
             archived: Mutex::new(Some(0)),
             held_chunks: wal::held_chunk_permits(dir),
         };
-        Ok((Self { inner: Arc::new(inner), enabling: AuthEntries::default(), hides_committed: false }, lost))
+        let (inner, enabling) = (Arc::new(inner), AuthEntries::default());
+        Ok((Self { inner, enabling, hides_committed: false, defers_reads: false }, lost))
     }
 
     /// Whether the directory had no log. A node must not start if its identity file says that there should be one.

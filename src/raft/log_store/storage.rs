@@ -13,6 +13,7 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
+use super::deferred::placeholder;
 use super::flush::Waiter;
 use super::wal::next_index;
 use super::{LogStore, READ_BYTES_MAX};
@@ -32,26 +33,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.inner.read(start..end, READ_BYTES_MAX).await
     }
 
-    /// Reads entries in batches as openraft applies them, so that a long backlog is never fully in memory. They are
-    /// committed and not yet in a snapshot, so none is truncated or purged between two batches.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = half_open(&range);
-        let inner = self.inner.clone();
-        let pieces = stream::try_unfold(from, move |from| {
-            let inner = inner.clone();
-            async move {
-                if from >= to {
-                    return Ok(None);
-                }
-                let entries = inner.read(from..to, READ_BYTES_MAX).await?;
-                let next = entries.last().map(|entry| entry.log_id.index + 1);
-                Ok::<_, io::Error>(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
-            }
-        });
-        Box::pin(futures::TryStreamExt::try_flatten(pieces))
+        if self.defers_reads {
+            stream::iter(from..to).map(placeholder).map(Ok).left_stream()
+        } else {
+            self.stream(from..to).right_stream()
+        }
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -313,6 +313,7 @@ async fn start_openraft(
     if !store.replay(&mut log).await.map_err(|error| OpenError::Raft(error.to_string()))? {
         log.skip_replay().await?;
     }
+    store.deferred = Some(log.defer_reads());
     let raft_config = Arc::new(config.openraft().map_err(|error| OpenError::Raft(error.to_string()))?);
     let raft = openraft::Raft::new(network.peers.me, raft_config, network, log, store);
     raft.await.map_err(|error| OpenError::Raft(error.to_string()))

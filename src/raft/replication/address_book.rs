@@ -1,6 +1,5 @@
 //! The members' peer addresses and zones, from the newest membership.
 //!
-//! openraft creates one client per member and keeps it when the address or zone changes, so clients look both up here.
 //! A change takes effect as soon as its entry is in the local log. Until then, a member that was found at a new address
 //! is called there.
 

@@ -10,13 +10,13 @@
 
 use std::collections::BTreeMap;
 
-use openraft::raft::AppendEntriesResponse;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
+use super::wire::AppendResponse;
 use crate::clock;
-use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::raft::types::{LogId, Vote};
 use crate::types::{LogIndex, NodeId, WallTime};
 
 /// A member that has lost entries which it had acknowledged.
@@ -73,16 +73,12 @@ impl AckTracker {
     }
 
     /// Records the member's response to an append.
-    pub(in crate::raft) fn record_response(
-        &self,
-        append: &PendingAppend,
-        response: &AppendEntriesResponse<TypeConfig>,
-    ) {
+    pub(in crate::raft) fn record_response(&self, append: &PendingAppend, response: &AppendResponse) {
         let PendingAppend { to, vote, prev, last, known } = *append;
         let matched = match response {
-            AppendEntriesResponse::Success => last,
-            AppendEntriesResponse::PartialSuccess(upto) => *upto,
-            AppendEntriesResponse::Conflict => {
+            AppendResponse::Success => last,
+            AppendResponse::PartialSuccess(upto) => *upto,
+            AppendResponse::Conflict => {
                 if let (Some(prev), Some(known)) = (prev, known)
                     && prev.index <= known.index
                 {
@@ -90,7 +86,7 @@ impl AckTracker {
                 }
                 return;
             }
-            AppendEntriesResponse::HigherVote(_) => return,
+            AppendResponse::HigherVote(_) => return,
         };
         let Some(matched) = matched else { return };
         let mut upto = self.upto.lock();
@@ -150,11 +146,11 @@ mod tests {
     fn the_loss_of_an_entry_acknowledged_before_the_append_is_reported_once() {
         let acknowledged = AckTracker::default();
         let begin_append = |term, prev, last| acknowledged.begin_append(OTHER, vote(term), id(prev), id(last));
-        let conflict = AppendEntriesResponse::Conflict;
+        let conflict = AppendResponse::Conflict;
         acknowledged.record_response(&begin_append(1, 9, 9), &conflict);
         assert_eq!(acknowledged.lost_entries(), [], "the leader is searching for the member's last entry");
         let early = begin_append(1, 7, 7);
-        acknowledged.record_response(&begin_append(1, 5, 8), &AppendEntriesResponse::Success);
+        acknowledged.record_response(&begin_append(1, 5, 8), &AppendResponse::Success);
         acknowledged.record_response(&early, &conflict);
         assert_eq!(acknowledged.lost_entries(), [], "the append was sent before the acknowledgement");
         acknowledged.record_response(&begin_append(1, 9, 9), &conflict);
@@ -178,10 +174,10 @@ mod tests {
     fn a_partial_success_acknowledges_only_the_accepted_entries() {
         let acknowledged = AckTracker::default();
         let begin_append = |prev, last| acknowledged.begin_append(OTHER, vote(1), id(prev), id(last));
-        acknowledged.record_response(&begin_append(2, 9), &AppendEntriesResponse::PartialSuccess(id(4)));
-        acknowledged.record_response(&begin_append(5, 9), &AppendEntriesResponse::Conflict);
+        acknowledged.record_response(&begin_append(2, 9), &AppendResponse::PartialSuccess(id(4)));
+        acknowledged.record_response(&begin_append(5, 9), &AppendResponse::Conflict);
         assert_eq!(acknowledged.found.get(), 0);
-        acknowledged.record_response(&begin_append(4, 9), &AppendEntriesResponse::Conflict);
+        acknowledged.record_response(&begin_append(4, 9), &AppendResponse::Conflict);
         assert_eq!(acknowledged.found.get(), 1);
     }
 }

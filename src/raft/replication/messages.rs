@@ -10,11 +10,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::wire;
+use super::wire::{self, AppendResponse, VoteRequest};
 use crate::codec::shared;
 use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};
@@ -71,9 +71,9 @@ pub(in crate::raft) enum Request {
     /// Replicate entries, or a heartbeat.
     Append(#[serde(with = "wire::AppendRequest")] AppendEntriesRequest<TypeConfig>),
     /// Ask for a vote.
-    Vote(#[serde(with = "wire::VoteRequest")] VoteRequest<TypeConfig>),
+    Vote(VoteRequest),
     /// Ask whether a vote would be granted.
-    PreVote(#[serde(with = "wire::VoteRequest")] VoteRequest<TypeConfig>),
+    PreVote(VoteRequest),
     /// Announces a leadership transfer.
     TransferLeader {
         /// The leader that steps down.
@@ -195,7 +195,7 @@ pub(in crate::raft) struct SnapshotPart {
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::raft) enum Response {
     /// To [`Request::Append`].
-    Append(#[serde(with = "wire::AppendResponse")] AppendEntriesResponse<TypeConfig>),
+    Append(AppendResponse),
     /// To [`Request::Vote`] and [`Request::PreVote`].
     Vote(#[serde(with = "wire::VoteResponse")] VoteResponse<TypeConfig>),
     /// To [`Request::TransferLeader`].
@@ -420,7 +420,7 @@ pub fn vote_given(request: &[u8], response: &[u8]) -> Option<Vote> {
     match (request, decode_response(response).ok()?) {
         (Request::Vote(asked), Response::Vote(answer)) => Some(asked.vote).filter(|_| answer.vote_granted),
         (Request::Append(sent), Response::Append(answer)) => {
-            let follows = matches!(answer, AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_));
+            let follows = matches!(answer, AppendResponse::Success | AppendResponse::PartialSuccess(_));
             Some(sent.vote).filter(|_| follows)
         }
         _ => None,
@@ -551,7 +551,7 @@ mod tests {
         let ask = VoteRequest { vote: vote(), last_log_id: Some(log_id(9)), leadership_transfer: true };
         vec![
             ("append", Request::Append(append)),
-            ("vote", Request::Vote(ask.clone())),
+            ("vote", Request::Vote(ask)),
             ("pre_vote", Request::PreVote(VoteRequest::new(vote(), None))),
             (
                 "transfer_leader",
@@ -574,10 +574,10 @@ mod tests {
         let status =
             LeadershipStatus { vote: vote(), leads: true, committed: Some(log_id(300)), membership: Some(log_id(8)) };
         vec![
-            ("appended", Response::Append(AppendEntriesResponse::Success)),
-            ("appended_in_part", Response::Append(AppendEntriesResponse::PartialSuccess(Some(log_id(9))))),
-            ("append_conflict", Response::Append(AppendEntriesResponse::Conflict)),
-            ("append_higher_vote", Response::Append(AppendEntriesResponse::HigherVote(vote()))),
+            ("appended", Response::Append(AppendResponse::Success)),
+            ("appended_in_part", Response::Append(AppendResponse::PartialSuccess(Some(log_id(9))))),
+            ("append_conflict", Response::Append(AppendResponse::Conflict)),
+            ("append_higher_vote", Response::Append(AppendResponse::HigherVote(vote()))),
             ("voted", Response::Vote(granted)),
             ("leader_transferred", Response::TransferLeader(Ok(()))),
             ("leader_not_transferred", Response::TransferLeader(Err("why".into()))),

@@ -16,8 +16,8 @@ use openraft::base::BoxFuture;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{AnyError, RaftNetworkFactory, RaftNetworkV2};
 
@@ -33,6 +33,7 @@ use super::pipeline;
 use super::rejections::Rejections;
 use super::snapshot_transfer::{self, OutgoingTransfers};
 use super::voter_logs::VoterLogs;
+use super::wire;
 use crate::clock::{self, Instant};
 use crate::raft::election::votes::VoteGate;
 use crate::raft::proposer::clocks::Clocks;
@@ -62,7 +63,7 @@ pub(in crate::raft) struct Peers {
     pub(in crate::raft) transport: Arc<dyn Transport>,
     pub(in crate::raft) cluster: ClusterId,
     pub(in crate::raft) me: NodeId,
-    /// The members' current addresses. openraft keeps the address from when it created a client.
+    /// The members' current addresses, which can be newer than the membership.
     pub(in crate::raft) book: AddressBook,
     /// This node's zone, until the membership provides one; empty if none is configured.
     pub(in crate::raft) zone: Arc<str>,
@@ -403,14 +404,29 @@ impl PeerClient {
                 grants.withhold(grants.record(target, pipeline::append(self, input, &option)), pipeline::APPENDS_MAX)
             } else if self.channel == Channel::Append {
                 let input = self.peers.notices.coalesce(input);
-                // Without reading ahead: openraft would take a withheld response for that to a later append, and
-                // confirm reads with it.
                 grants.withhold(grants.record(target, stream_append_sequential(self, input, option).await?), 1)
             } else {
                 // The response to a heartbeat commits nothing.
                 grants.record(target, stream_append_sequential(self, input, option).await?)
             })
         })
+    }
+
+    async fn request_vote(
+        &self,
+        rpc: wire::VoteRequest,
+        option: &RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // This node has voted for itself. That vote counts only once others are asked.
+        if !rpc.leadership_transfer {
+            self.votes.promise_ended().await;
+        }
+        if let Some(witness) = self.witness() {
+            return witness.vote(&rpc).await.ok_or_else(adapter::unreachable);
+        }
+        let response = self.ask_for_vote(Request::Vote(rpc), option).await?;
+        self.voter_logs.record(self.target, &rpc, &response);
+        Ok(response)
     }
 
     async fn ask_for_vote(
@@ -454,16 +470,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         self.may_append()?;
         let timeout = self.append_timeout(&option);
-        let pending = self.acknowledged.begin_append(self.target, rpc.vote, rpc.prev_log_id, last_of(&rpc));
+        let (prev, last) = (rpc.prev_log_id, last_of(&rpc));
+        let pending = self.acknowledged.begin_append(self.target, rpc.vote, prev, last);
         let request = Request::Append(rpc);
         match self.unless_stranded(clock::now(), self.call(self.channel, &request, timeout)).await? {
             Response::Append(response) => {
                 self.responded();
                 self.acknowledged.record_response(&pending, &response);
-                Ok(response)
+                Ok(response.result(prev, last).ok_or_else(|| unexpected(&Response::Append(response)))?)
             }
             other => Err(unexpected(&other).into()),
         }
@@ -490,16 +507,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // This node has voted for itself. That vote counts only once others are asked.
-        if !rpc.leadership_transfer {
-            self.votes.promise_ended().await;
-        }
-        if let Some(witness) = self.witness() {
-            return witness.vote(&rpc).await.ok_or_else(adapter::unreachable);
-        }
-        let response = self.ask_for_vote(Request::Vote(rpc.clone()), &option).await?;
-        self.voter_logs.record(self.target, &rpc, &response);
-        Ok(response)
+        // openraft never cancels this call, and a promise can be renewed for as long as a leader lives.
+        let response = tokio::time::timeout(option.hard_ttl(), self.request_vote(rpc.into(), &option)).await;
+        response.map_err(|elapsed| RPCError::Network(NetworkError::new(&elapsed)))?
     }
 
     async fn pre_vote(
@@ -511,7 +521,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.member.is_witness() {
             return Err(adapter::unreachable());
         }
-        self.ask_for_vote(Request::PreVote(rpc), &option).await
+        self.ask_for_vote(Request::PreVote(rpc.into()), &option).await
     }
 
     async fn full_snapshot(

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 
 use super::lost_entries::PendingAppend;
 use super::messages::{Request, Response};
@@ -67,14 +67,14 @@ struct Pipeline<'s, S> {
 }
 
 /// A response, and whether the stream ends with it.
-type AppendResult = (StreamAppendResult<TypeConfig>, bool);
+type StreamItem = (AppendResult<TypeConfig>, bool);
 
 impl<S> Pipeline<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     /// The next response; `None` once all appends were sent and answered.
-    async fn next(&mut self) -> Result<Option<AppendResult>, PeerError> {
+    async fn next(&mut self) -> Result<Option<StreamItem>, PeerError> {
         loop {
             if self.input_ended && self.sent.is_empty() {
                 return Ok(None);
@@ -129,7 +129,7 @@ where
     }
 
     /// Converts the response to the oldest append into openraft's result.
-    fn handle_response(&mut self, answer: &[u8]) -> Result<Option<AppendResult>, PeerError> {
+    fn handle_response(&mut self, answer: &[u8]) -> Result<Option<StreamItem>, PeerError> {
         let response = match parse_response(answer).inspect_err(|error| self.client.note_rejection(error))? {
             Response::Append(response) => response,
             other => return Err(unexpected(&other)),
@@ -142,10 +142,9 @@ where
             // Returns the connection to the pool, which discards it if it stays idle for too long.
             self.pipe = None;
         }
+        let result = response.result(prev, last).ok_or_else(|| unexpected(&Response::Append(response)))?;
         // After a partial success, openraft resends the rest in a new stream.
-        let whole = !matches!(&response, AppendEntriesResponse::PartialSuccess(taken) if *taken != last);
-        let result = response.into_stream_result(prev, last);
-        let ends = result.is_err() || !whole;
+        let ends = result != Ok(last);
         Ok(Some((result, ends)))
     }
 }
@@ -174,6 +173,7 @@ mod tests {
     use openraft::error::RPCError;
     use parking_lot::Mutex;
 
+    use super::super::wire::AppendResponse;
     use super::*;
     use crate::raft::proposer::clocks::Clocks;
     use crate::raft::replication::address_book::{AddressBook, MemberLocation};
@@ -236,7 +236,7 @@ mod tests {
                 let late = CallError::NoAnswer { peer: "n2".into(), reason: "the deadline passed".into() };
                 arrives.map_err(|_| late)?;
                 self.in_flight.lock().0 -= 1;
-                Ok(encode_response(&Response::Append(AppendEntriesResponse::Success)).unwrap())
+                Ok(encode_response(&Response::Append(AppendResponse::Success)).unwrap())
             })
         }
     }
@@ -288,7 +288,7 @@ mod tests {
             NetworkFactory { peers, outgoing, pipelined: true, refusals, acknowledged, votes, lease, voter_logs };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
-        let taken = |answer: Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();
+        let taken = |answer: Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();
         answers.map(taken).collect().await
     }
 

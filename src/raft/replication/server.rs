@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest, VoteResponse};
+use openraft::raft::{TransferLeaderRequest, VoteResponse};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::compression::MessageDecompressor;
 use super::forked_leader::ForkedLeader;
-use super::heartbeat;
 use super::messages::{
     FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
     encode_timed_response,
 };
 use super::rejections::Rejections;
 use super::snapshot_transfer::Receiver;
+use super::wire::AppendResponse;
 use crate::clock;
 use crate::codec::shared;
 use crate::raft::early_commit::Origin;
@@ -71,18 +71,18 @@ pub(in crate::raft) struct PeerServer {
 }
 
 impl PeerHandler for PeerServer {
-    fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(None, channel, request))
+    fn handle(&self, _: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(None, request))
     }
 
-    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(Some(caller.to_owned()), channel, request))
+    fn handle_of(&self, caller: &str, _: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(Some(caller.to_owned()), request))
     }
 }
 
 impl PeerServer {
     /// `caller` is the name in the peer's certificate, if it has one.
-    async fn respond(&self, caller: Option<String>, channel: Channel, request: Bytes) -> Option<Bytes> {
+    async fn respond(&self, caller: Option<String>, request: Bytes) -> Option<Bytes> {
         let answer = async {
             // The request holds its share of the memory limit until it is answered.
             let request = self.decompressor.decompress(request).await.map_err(io::Error::other)?;
@@ -119,12 +119,11 @@ impl PeerServer {
             }
             if decoded.forwarded_commands().is_none() {
                 self.forked_leader.check(&decoded, &self.raft, &self.state, &self.leadership).await?;
-                return Ok((self.answer(envelope.from, channel, decoded).await?, None));
+                return Ok((self.answer(envelope.from, decoded).await?, None));
             }
             // Return this leader's stage times, for the follower's slow-request log.
-            let timed = async {
-                Ok((self.answer(envelope.from, channel, decoded).await?, Some(stages::times_at(clock::now()))))
-            };
+            let timed =
+                async { Ok((self.answer(envelope.from, decoded).await?, Some(stages::times_at(clock::now())))) };
             stages::scope(Stage::Queue, clock::now(), timed).await
         };
         match answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string()), None)) {
@@ -133,21 +132,14 @@ impl PeerServer {
         }
     }
 
-    async fn answer(&self, from: NodeId, channel: Channel, request: Request) -> io::Result<Response> {
+    async fn answer(&self, from: NodeId, request: Request) -> io::Result<Response> {
         let (detector, witness) = (self.leadership.detector(), &self.read_index.peers.witness);
         Ok(match request {
-            Request::Append(mut rpc) => {
+            Request::Append(rpc) => {
                 self.check_disk_space(&rpc).await?;
-                // A stale replication stream can send a later leader's commit index (openraft#2245).
-                rpc.leader_commit.take_if(|commit| commit.leader_id > rpc.vote.leader_id);
-                let response = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
-                    heartbeat::respond(&self.raft, rpc).await
-                } else {
-                    self.raft.append_entries(rpc).await
-                };
-                let response = response.map_err(io::Error::other)?;
+                let response = AppendResponse::from(self.raft.append_entries(rpc).await.map_err(io::Error::other)?);
                 // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(response, AppendResponse::HigherVote(_)) {
                     self.leadership.heard();
                 }
                 Response::Append(response)

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use parking_lot::Mutex;
 
+use super::wire::VoteRequest;
 use crate::clock::{self, Instant};
 use crate::raft::config::Timers;
 use crate::raft::types::{LeaderId, LogId, TypeConfig};
@@ -43,7 +44,7 @@ impl VoterLogs {
     }
 
     /// Records the response to a real vote request. After a pre-vote, the voter still follows the old leader.
-    pub(super) fn record(&self, voter: NodeId, request: &VoteRequest<TypeConfig>, response: &VoteResponse<TypeConfig>) {
+    pub(super) fn record(&self, voter: NodeId, request: &VoteRequest, response: &VoteResponse<TypeConfig>) {
         let (Some(candidates_last), Some(last)) = (request.last_log_id, response.last_log_id) else { return };
         // If two logs end in entries of the same leader, the shorter is a prefix of the longer.
         let is_prefix = last.leader_id == candidates_last.leader_id && last <= candidates_last;

@@ -14,6 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use futures::future::Either;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _};
@@ -33,7 +34,7 @@ use crate::raft::background;
 use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
 use crate::raft::fatal::Fatal;
 use crate::raft::integrity::Integrity;
-use crate::raft::log_store::{LogStore, Origins};
+use crate::raft::log_store::{DeferredReader, LogStore, Origins};
 use crate::raft::metrics::StateMetrics;
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::state::command::Command;
@@ -135,6 +136,8 @@ pub(in crate::raft) struct StateStore {
     throttle: WriteThrottle,
     generations: Generations,
     origins: Arc<Origins>,
+    /// Set if openraft passes placeholders instead of entries.
+    pub(in crate::raft) deferred: Option<DeferredReader>,
     config: StateConfig,
     reader: Arc<ArcSwap<StateReader>>,
     applied: latest_value::Sender<AppliedTo>,
@@ -198,6 +201,7 @@ impl StateStore {
                 throttle: WriteThrottle::default(),
                 generations,
                 origins,
+                deferred: None,
                 config,
                 reader,
                 applied,
@@ -499,6 +503,10 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
+        let entries = match &self.deferred {
+            Some(log) => Either::Left(log.resolve(entries.try_collect().await?)),
+            None => Either::Right(entries),
+        };
         self.apply_all(entries, false).await.map(drop).inspect_err(|error| self.fail(error))
     }
 

@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, stream};
 use openraft::AnyError;
 use openraft::error::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 
 use super::state::{Engagement, WitnessState};
+use crate::raft::replication::wire::VoteRequest;
 use crate::raft::types::{LeaderId, LogId, Responses, TypeConfig};
 use crate::types::NodeId;
 
@@ -75,7 +76,7 @@ impl WitnessClient {
     }
 
     /// Grants the vote that `candidate` has written before it campaigned (W7).
-    pub(in crate::raft) async fn vote(&self, request: &VoteRequest<TypeConfig>) -> Option<VoteResponse<TypeConfig>> {
+    pub(in crate::raft) async fn vote(&self, request: &VoteRequest) -> Option<VoteResponse<TypeConfig>> {
         let (candidate, last) = (request.vote.leader_id, request.last_log_id);
         if request.leadership_transfer {
             let series = self.state.series_of(self.id)?;

@@ -27,8 +27,9 @@ pub(super) struct Candidate<'a> {
 pub(super) async fn adopt_term(node: &Failover, term: Term) {
     let vote = Vote::new(term, NodeId::ZERO);
     let last_log_id = Some(LogId { leader_id: vote.leader_id, index: 0 });
-    // The flag makes openraft ignore the current leader. The call fails only if Raft has stopped.
-    let _ = node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer: true }).await;
+    // A transfer makes openraft ignore the current leader. The calls fail only if Raft has stopped.
+    let leadership_transfer_from = node.raft.with_raft_state(|state| *state.vote_ref()).await.ok();
+    let _ = node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from }).await;
 }
 
 /// Whether this record or an earlier one shows that this member has lost data, which it has not received again.

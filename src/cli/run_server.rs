@@ -422,6 +422,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         verify: Some(config.verify),
         read_leases: config.read_leases,
         local_reads: config.local_reads,
+        ignore_witness_floor: config.ignore_witness_floor,
         history: Some(config.history),
         advertised: Some(config.advertised),
         console_origins: config.console_origins,

@@ -53,6 +53,7 @@ impl ResolvedConfig {
             ("rtt", span(self.rtt)),
             ("read_leases", self.read_leases.into()),
             ("local_reads", self.local_reads.into()),
+            ("ignore_witness_floor", self.ignore_witness_floor.map(|entry| entry.to_string()).into()),
         ]
     }
 

@@ -59,6 +59,7 @@ use crate::types::limits::{
     ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX,
     TXN_OPERATIONS_CEILING, VALUE_BYTES_MAX,
 };
+use crate::types::{LogIndex, LogPosition, NodeId, Term};
 
 /// The default client port.
 pub const CLIENT_PORT_DEFAULT: u16 = 7480;
@@ -210,6 +211,8 @@ pub(crate) struct ResolvedConfig {
     pub read_leases: bool,
     /// Whether this member serves linearizable reads under a grant from the leader.
     pub local_reads: bool,
+    /// An entry that the witness requires, and without which the voters may elect a leader.
+    pub(crate) ignore_witness_floor: Option<LogPosition>,
     /// TLS on both ports.
     pub tls: TlsSettings,
     /// Where the node behaves as etcd does.
@@ -283,6 +286,7 @@ impl ResolvedConfig {
             rtt,
             read_leases: settings.read_leases.unwrap_or(false),
             local_reads: settings.local_reads.unwrap_or(false),
+            ignore_witness_floor: settings.ignore_witness_floor.as_deref().map(witness_floor).transpose()?,
             tls,
             listen,
             etcd: etcd_behaviour(&settings)?,
@@ -402,6 +406,16 @@ fn remove_silent_after(settings: &NodeSettings, rtt: Duration) -> Result<Option<
     let Some(after) = settings.remove_silent_after else { return Ok(None) };
     let least = Span(REMOVE_SILENT_AFTER_MIN.max(rtt * 1_000));
     Ok(Some(between("remove_silent_after", after, least, Span(REMOVE_SILENT_AFTER_MAX))?.0))
+}
+
+fn witness_floor(text: &str) -> Result<LogPosition, ConfigError> {
+    let numbers: Vec<_> = text.split('-').map(str::parse).collect();
+    let [Ok(term), Ok(leader), Ok(index)] = numbers[..] else {
+        return invalid(format!(
+            "--ignore-witness-floor is '{text}'; give the entry that the alarm member_forgot names, such as 2-1-7"
+        ));
+    };
+    Ok(LogPosition { term: Term::new(term), leader: NodeId::new(leader), index: LogIndex::new(index) })
 }
 
 const BOOTSTRAP_DELAY_MAX: Duration = Duration::from_secs(60 * 60);

@@ -165,6 +165,10 @@ pub(crate) struct NodeSettings {
     /// this member. Needs format level 10, --read-leases on every voter, and --rtt between sites [default: false]
     #[arg(long, env = "QUORATE_LOCAL_READS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub local_reads: Option<bool>,
+    /// Elect a leader without this log entry, which the witness requires and the alarm member_forgot names. The writes
+    /// that only a lost disk or a copy of a member has are then lost. Set it on all voters
+    #[arg(long, env = "QUORATE_IGNORE_WITNESS_FLOOR", hide_env_values = true, value_name = "ENTRY")]
+    pub ignore_witness_floor: Option<String>,
     /// Memory budget of this node; sizes its caches and buffers [default: the container's limit, or half of the
     /// machine's memory up to 4GiB]
     ///

@@ -20,6 +20,8 @@ use crate::raft::{Fatal, Leader, RaftNode, Timers};
 use crate::transport::Transport;
 use crate::types::{ClusterId, Member, NodeId};
 
+type RaftSetting = Box<dyn Fn(&RaftNode) + Send>;
+
 /// Holds the reason once this node knows that it was removed from the cluster.
 #[derive(Clone, Default)]
 pub(super) struct Removal {
@@ -65,7 +67,7 @@ pub(super) struct Context {
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
     /// The calls that wait for Raft to start. `set_raft` holds the lock, so that a concurrent one is not lost.
-    raft_settings: Mutex<Vec<fn(&RaftNode)>>,
+    raft_settings: Mutex<Vec<RaftSetting>>,
 }
 
 impl Context {
@@ -101,11 +103,11 @@ impl Context {
     }
 
     /// Calls `configure` now, or when Raft starts.
-    pub(super) fn configure_raft(&self, configure: fn(&RaftNode)) {
+    pub(super) fn configure_raft(&self, configure: impl Fn(&RaftNode) + Send + 'static) {
         let mut settings = self.raft_settings.lock();
         match self.started() {
             Some(raft) => configure(raft),
-            None => settings.push(configure),
+            None => settings.push(Box::new(configure)),
         }
     }
 

@@ -221,6 +221,9 @@ impl Node {
         }
         let node = Self(Arc::new(parts), submitter);
         node.enable(NodeFeatures { audit, verify: options.verify, read_leases: options.read_leases });
+        if let Some(entry) = options.ignore_witness_floor {
+            node.0.context.configure_raft(move |raft| raft.ignore_witness_floor(entry));
+        }
         if options.local_reads {
             node.enable_local_reads();
         }

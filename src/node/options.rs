@@ -6,6 +6,7 @@ use super::{Node, SecuritySettings, VerifyConfig};
 use crate::audit::AuditLog;
 use crate::raft::RaftNode;
 use crate::tls::NodeTls;
+use crate::types::LogPosition;
 
 #[derive(Default)]
 pub(crate) struct NodeOptions {
@@ -20,6 +21,7 @@ pub(crate) struct NodeOptions {
     pub(crate) verify: Option<VerifyConfig>,
     pub(crate) read_leases: bool,
     pub(crate) local_reads: bool,
+    pub(crate) ignore_witness_floor: Option<LogPosition>,
     pub(crate) cluster_token: Option<String>,
     pub(crate) security: SecuritySettings,
     /// The size of the cache of changes for watches; `None` for the default.

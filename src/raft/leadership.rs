@@ -90,8 +90,8 @@ pub(super) struct Leadership {
     checkpoint_wait_ms: Arc<AtomicU64>,
     /// When this node rejected the leader's last entries or snapshot for lack of disk space.
     rejected_ms: Arc<AtomicU64>,
-    /// The term of the last leader whose log conflicts with this node's state, or 0.
-    forked_term: Arc<AtomicU64>,
+    /// Whether the last leader's log is of another history than this node's.
+    is_forked: Arc<AtomicBool>,
     /// The latest result of [`Self::watch_quorum`].
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
@@ -114,7 +114,7 @@ impl Leadership {
             leader_is_unreachable: Arc::default(),
             checkpoint_wait_ms: Arc::new(AtomicU64::new(NEVER)),
             rejected_ms: Arc::new(AtomicU64::new(NEVER)),
-            forked_term: Arc::default(),
+            is_forked: Arc::default(),
             outage,
             detector: FailureDetector::default(),
             leader_changes: Counter::default(),
@@ -145,9 +145,9 @@ impl Leadership {
         self.leader_is_unreachable.store(is_unreachable, Ordering::Relaxed);
     }
 
-    /// Stops following this leader and earlier ones. Its read indexes would refer to another history.
-    pub(super) fn note_forked(&self, leader: LeaderId) {
-        self.forked_term.fetch_max(leader.term.get(), Ordering::Relaxed);
+    /// While this is set, no other member counts as the leader. Its read indexes would refer to another history.
+    pub(super) fn set_forked(&self, is_forked: bool) {
+        self.is_forked.store(is_forked, Ordering::Relaxed);
     }
 
     /// Records whether entries or a snapshot from the leader fit on the disk, and passes that result on.
@@ -318,7 +318,7 @@ impl Leadership {
         match metrics.current_leader {
             // openraft names the last leader it voted for; only a node in the leader state may propose.
             Some(id) if id == self.me && metrics.state.is_leader() => Leader::Me,
-            Some(_) if metrics.vote.leader_id.term.get() <= self.forked_term.load(Ordering::Relaxed) => Leader::None,
+            Some(_) if self.is_forked.load(Ordering::Relaxed) => Leader::None,
             Some(id) if id != self.me => match metrics.membership_config.membership().get_node(&id) {
                 Some(member) => Leader::Other(id, member.clone()),
                 None => Leader::None,

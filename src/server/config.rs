@@ -72,6 +72,7 @@ pub struct MemberConfig {
     pub(crate) backup_buffer_bytes: Option<usize>,
     /// `--initial-cluster-token`.
     pub(crate) cluster_token: Option<String>,
+    pub(crate) ignore_witness_floor: Option<crate::types::LogPosition>,
     pub(crate) probes: Option<ProbeFrontEnd>,
     /// The response to `GET /v1/settings`. It must have no secrets.
     pub(crate) settings: SettingValues,
@@ -131,6 +132,7 @@ impl MemberConfig {
             watch_cache_bytes: None,
             backup_buffer_bytes: None,
             cluster_token: None,
+            ignore_witness_floor: None,
             probes: None,
             settings: SettingValues::new(),
         }

@@ -268,6 +268,7 @@ impl Server {
             verify: config.verify,
             read_leases: config.read_leases,
             local_reads: config.local_reads,
+            ignore_witness_floor: config.ignore_witness_floor,
             cluster_token: config.cluster_token.clone(),
             security: config.security(),
             watch_cache_bytes: config.watch_cache_bytes,

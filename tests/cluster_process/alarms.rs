@@ -9,7 +9,7 @@ use crate::disk::{Disk, Fault};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// The output of `quorate alarms` against one node.
-fn alarms(node: &Member, flags: &[&str]) -> String {
+pub(crate) fn alarms(node: &Member, flags: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let Output { stdout, stderr, .. } =
         command.args(["alarms", "--endpoint", &node.url("")]).args(flags).output().unwrap();

@@ -61,6 +61,7 @@ mod registers;
 mod restore;
 mod restore_steps;
 mod returning;
+mod rolled_back;
 mod runbook;
 #[path = "../../src/test_support/scale.rs"]
 mod scale;

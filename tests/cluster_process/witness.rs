@@ -115,7 +115,7 @@ async fn a_site_that_lacks_writes_stays_down_and_is_recovered_without_the_witnes
 }
 
 /// Copies the data directory of a running node, as a snapshot of its disk would.
-fn snapshot_disk(node: &mut Member) -> PathBuf {
+pub(crate) fn snapshot_disk(node: &mut Member) -> PathBuf {
     let copy = node.dir.with_extension("copy");
     node.signal("STOP");
     assert!(std::process::Command::new("cp").arg("-a").args([&node.dir, &copy]).status().unwrap().success());
@@ -205,6 +205,32 @@ async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_l
     }
     fs::rename(&aside, &store).unwrap();
     await_alarm_output(&cluster.nodes[1], &["was elected without entry"]).await;
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    cluster.start_all().await;
+    await_alarm_output(&cluster.nodes[1], &["was elected without entry"]).await;
+}
+
+#[apply(concurrent_test!)]
+async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes_to_a_copy() {
+    let mut cluster = with_witness().await;
+    until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
+    let copy = snapshot_disk(&mut cluster.nodes[0]);
+    cluster.nodes[1].kill();
+    let node = &mut cluster.nodes[0];
+    until(node, "put lost yes --output json", "\"mod_revision\"").await;
+    roll_back(&mut cluster, copy);
+    let node = &cluster.nodes[0];
+    await_alarm_output(node, &["requires entry", "--ignore-witness-floor"]).await;
+    let alarms = crate::alarms::alarms(node, &[]);
+    let entry = alarms.split_once("requires entry ").unwrap().1.split([',', ' ']).next().unwrap();
+    cluster.nodes[0].kill();
+    for node in &mut cluster.nodes {
+        node.settings.flags.push(format!("--ignore-witness-floor={entry}"));
+    }
+    cluster.start_all().await;
+    redundant(&cluster.nodes[1]).await;
+    until(&cluster.nodes[1], "get kept", "yes").await;
+    crate::alarms::await_no_alarms(&cluster.nodes[1]).await;
 }
 
 #[apply(concurrent_test!)]

@@ -66,7 +66,7 @@ fn rolled_back(raft: &RaftNode, has_leader: bool) -> Option<(String, Cause)> {
             "it can't be elected with the witness",
             "start the other members; if there is still no leader, they all lack acknowledged writes: bring back this \
              member's newer disk, or run 'quorate recover', which loses those writes unless an archive has them. If a copy of \
-             a member has run instead, see docs/runbooks.md#a-member-lost-acknowledged-entries",
+             a member has run instead, stop it, and restart all members with --ignore-witness-floor and that entry",
         )
     };
     let detail = format!("this member's disk was rolled back to an earlier copy: {evidence}; {effect}");
@@ -85,9 +85,9 @@ fn forked_leader(raft: &RaftNode) -> Option<(String, Cause)> {
              histories; {} keeps its data, and rejects that leader",
             name_of(raft, raft.id())
         ),
-        action: "stop the clients, and copy that member's data directory before you restart it; to keep its history, \
-                 stop all members and run 'quorate recover' there (with a witness, add --fence-witness); to keep the \
-                 leader's history, empty that directory",
+        action: "stop the clients and all members, and copy their data directories; then run 'quorate recover' on a \
+                 member whose history you keep (with a witness, add --fence-witness); see \
+                 docs/runbooks.md#a-member-lost-acknowledged-entries",
     };
     // The leader need not be the member that was rolled back.
     Some(("cluster".to_owned(), cause))
@@ -103,7 +103,7 @@ fn lost_floor(raft: &RaftNode) -> Option<(String, Cause)> {
              acknowledged writes may be missing"
         ),
         action: "stop the clients; to get those writes back, stop all members, and run 'quorate recover' on the newer \
-                 disk or restore the archive",
+                 disk or restore the archive; to accept the loss, remove snapshots/lost.witness and restart this node",
     };
     Some(("cluster".to_owned(), cause))
 }

@@ -157,6 +157,7 @@ impl Verifier {
         // at the same time, one member then learns of the other's, and they are not both quarantined.
         let announced = self.state().finding.clone();
         let Some(mine) = self.raft.integrity().newest_mark() else { return };
+        let shares_log = self.raft.watch_log_match();
         tokio::time::sleep((self.peers.timers.heartbeat * SETTLE_HEARTBEATS).min(TICK)).await;
         let ask = |id| async move { (id, self.ask(id, Request::Mark(mine.index)).await) };
         let answers = Answers::of(mine.index, join_all(self.others().into_iter().map(ask)).await);
@@ -167,8 +168,8 @@ impl Verifier {
         let Some(finding) = self.state().finding.clone() else { return self.confirm_copy(mine, &answers).await };
         let kind = if announced.is_some_and(|known| known.is_hidden()) { finding.kind } else { FindingKind::Hash };
         match verdict::witnesses(&self.raft.roster(), &kind, mine, answers.votes()) {
-            // After a fork, this replica may have the only copy of acknowledged writes.
-            Some(witnesses) if self.config.repairs && self.raft.forked_leader().is_none() => {
+            // If the logs differ, this replica may have the only copy of acknowledged writes.
+            Some(witnesses) if self.config.repairs && shares_log() => {
                 let witnesses = self.set_witnesses(&witnesses);
                 tracing::error!(
                     witnesses,

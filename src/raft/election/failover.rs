@@ -274,11 +274,11 @@ impl Failover {
         witness: Option<NodeId>,
     ) -> bool {
         let (me, membership) = (self.peers.me, self.leadership.membership());
-        let last_log_id = self.last_log_id();
-        if witness.is_none() && self.peers.witness.is_below_floor(last_log_id) {
+        let request = VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), self.last_log_id());
+        if witness.is_none() && self.peers.witness.bars_vote(&request, &membership) {
             return false;
         }
-        let request = Request::PreVote(VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), last_log_id));
+        let request = Request::PreVote(request);
         let mut responses = FuturesUnordered::new();
         for (id, member) in voters(&membership) {
             if id != me && Some(id) != suspect {

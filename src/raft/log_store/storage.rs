@@ -1,6 +1,6 @@
 //! Implements openraft's `RaftLogReader` and `RaftLogStorage` on top of `wal`.
 //!
-//! It follows the contract of both traits in 0.10.0-alpha.37. Entries are readable when `append` returns, and flushed
+//! It follows the contract of both traits in 0.10.2. Entries are readable when `append` returns, and flushed
 //! when its callback fires. Votes are durable on return. Writes keep their order.
 
 use std::fmt::Debug;

@@ -35,6 +35,7 @@ use crate::raft::read::local::LocalReads;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
 use crate::raft::replication::contacts::Contacts;
+use crate::raft::replication::forked_leader::ForkedLeader;
 use crate::raft::replication::lost_entries::AckTracker;
 use crate::raft::replication::network::{NetworkFactory, Peers};
 use crate::raft::replication::quorum_watch::QuorumWatch;
@@ -136,6 +137,7 @@ impl RaftNode {
     ) -> Result<Self, OpenError> {
         let (cluster, me, timers) = (identity.cluster, identity.me, config.timers);
         let (log, (store, state)) = open_stores(config, cluster, metrics, &fatal).await?;
+        let forked_leader = ForkedLeader::open(config.data_dir.join("log"))?;
 
         let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
         let counters = metrics.register(LatencyMetrics::register);
@@ -148,6 +150,7 @@ impl RaftNode {
 
         let (shutdown, tasks, serving) = (CancellationToken::new(), TaskTracker::new(), ServingRuntime::new(serving));
         let leadership = Leadership::new(me, raft.server_metrics());
+        leadership.set_forked(forked_leader.get().is_some());
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
         let proposals = metrics.register(ProposerMetrics::register);
         let (proposer, proposer_loop) = Proposer::new(&source, &log, proposals, serving.clone(), shutdown.clone());
@@ -168,7 +171,7 @@ impl RaftNode {
             refusals,
             votes,
             decompressor: MessageDecompressor::default(),
-            forked_leader: <_>::default(),
+            forked_leader,
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
         tasks.spawn(proposer_loop.run());

@@ -11,6 +11,7 @@ use crate::clock;
 use crate::raft::membership_change::Roster;
 use crate::raft::replication::messages::{Request, Response};
 use crate::raft::replication::network::{Peers, unexpected};
+use crate::raft::types::LogId;
 use crate::raft::witness::objects::WitnessStores;
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};
 use crate::raft::witness::state::StopPhase;
@@ -85,6 +86,21 @@ impl RaftNode {
     /// A leader that this node has rejected, and the committed entry that it lacks.
     pub(crate) fn forked_leader(&self) -> Option<(NodeId, LogPosition)> {
         self.0.server.forked_leader.get()
+    }
+
+    /// Returns a check of whether the leader's log has matched this node's applied entries since this call.
+    pub(crate) fn watch_log_match(&self) -> impl Fn() -> bool {
+        let before = self.0.server.forked_leader.matches();
+        move || {
+            let (leadership, applied) = (&self.0.leadership, self.applied().borrow().position.map(LogId::from));
+            let leads = leadership.leads() && applied.is_some_and(|id| id.leader_id == leadership.vote().leader_id);
+            self.forked_leader().is_none() && (leads || self.0.server.forked_leader.matches() > before)
+        }
+    }
+
+    /// Lets the data voters elect a leader that lacks this entry, if it is the floor in the witness's record.
+    pub(crate) fn ignore_witness_floor(&self, entry: LogPosition) {
+        let _ = self.peers().witness.ignored_floor.set(entry);
     }
 
     /// The witness, if these members can count on it for a quorum.

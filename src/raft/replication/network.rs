@@ -435,7 +435,7 @@ impl PeerClient {
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         if let Request::Vote(rpc) | Request::PreVote(rpc) = &request
-            && self.peers.witness.is_below_floor(rpc.last_log_id)
+            && self.peers.witness.is_below_floor(rpc)
         {
             return Err(PeerError::Refused("not sent: this log ends below the witness's floor".into()).into());
         }

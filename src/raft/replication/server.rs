@@ -118,7 +118,9 @@ impl PeerServer {
                 return Err(io::Error::other(identity_mismatch));
             }
             if decoded.forwarded_commands().is_none() {
-                self.forked_leader.check(&decoded, &self.raft, &self.state, &self.leadership).await?;
+                if let Some(response) = self.check_history(&decoded).await? {
+                    return Ok((response, None));
+                }
                 return Ok((self.answer(envelope.from, decoded).await?, None));
             }
             // Return this leader's stage times, for the follower's slow-request log.
@@ -137,14 +139,15 @@ impl PeerServer {
         Ok(match request {
             Request::Append(rpc) => {
                 self.check_disk_space(&rpc).await?;
-                let response = AppendResponse::from(self.raft.append_entries(rpc).await.map_err(io::Error::other)?);
+                let result = self.raft.append_entries(rpc).await.map_err(io::Error::other)?;
+                let response = AppendResponse::from(result.inspect(|last| self.note_match(*last)));
                 // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
                 if !matches!(response, AppendResponse::HigherVote(_)) {
                     self.leadership.heard();
                 }
                 Response::Append(response)
             }
-            Request::Vote(rpc) | Request::PreVote(rpc) if witness.is_below_floor(rpc.last_log_id) => {
+            Request::Vote(rpc) | Request::PreVote(rpc) if witness.bars_vote(&rpc, &self.leadership.membership()) => {
                 Response::Vote(VoteResponse { vote: self.leadership.vote(), vote_granted: false, last_log_id: None })
             }
             Request::Vote(rpc) => {

@@ -43,7 +43,7 @@ pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
     // Certain evidence is kept, because a later term or a later record would hide it.
     let mut known = node.peers.witness.rollback.lock();
     known.take_if(|known| !known.is_certain);
-    if known.is_none() {
+    if known.is_none() && !record.floor.is_some_and(|floor| node.peers.witness.ignores(floor)) {
         *known = Rollback::find(record, &local);
     }
     known.as_ref().is_some_and(|known| !known.is_repaired(&local))

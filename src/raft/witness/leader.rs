@@ -10,6 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
 use super::candidate::{adopt_term, is_rolled_back};
+use super::lost_floor;
 use super::progress::{Decision, ProgressTracker, Sample, TICK, engage_after};
 use super::series::{Series, Version};
 use super::state::{Engagement, StopPhase, WitnessState};
@@ -161,8 +162,11 @@ impl WitnessLeader<'_> {
                 state.log_ids.last().is_some_and(|last| last.index < floor.index)
                     || state.log_ids.get(floor.index).is_some_and(|own| own != floor)
             });
-            if is_lost.await.ok()? {
-                *self.state().lost_floor.lock() = newest.record.floor;
+            // No leader survives a restart, so this member has led in this term before a rollback.
+            let is_reused =
+                floor.leader_id == self.vote.leader_id && !self.series.has_written_floor_of(floor.leader_id);
+            if is_lost.await.ok()? || is_reused {
+                lost_floor::record(self.node, floor.into()).await;
             }
         }
         Some(newest)
@@ -250,7 +254,7 @@ impl WitnessLeader<'_> {
         }
     }
 
-    /// Ends a leadership that can't use the witness any more, because openraft's leaders never campaign.
+    /// Ends a leadership that can't use the witness any more, because openraft's leaders never campaign with it.
     async fn step_down(&self) {
         let (mut transferring, next_term) = (TICK, self.vote.leader_id.term.next());
         loop {

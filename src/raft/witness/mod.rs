@@ -9,6 +9,7 @@ mod candidate;
 mod fence;
 mod highest;
 mod leader;
+mod lost_floor;
 pub(super) mod objects;
 mod progress;
 pub(super) mod record;

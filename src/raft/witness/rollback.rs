@@ -28,7 +28,9 @@ impl Rollback {
         let vote = record.vote();
         // A candidate writes its vote for the next term before it saves that vote.
         if vote.node_id == local.me && vote.term > local.term.next() {
-            let evidence = format!("the witness has its vote of term {}, but it was in term {}", vote.term, local.term);
+            let floor = record.floor.map(|floor| format!("requires entry {floor} and ")).unwrap_or_default();
+            let evidence =
+                format!("the witness {floor}has its vote of term {}, but it was in term {}", vote.term, local.term);
             return Some(Self { evidence, is_certain: true, vote });
         }
         let floor = record.floor.filter(|floor| !record.is_fenced() && local.last < Some(LogId::from(*floor)))?;

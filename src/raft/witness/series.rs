@@ -45,6 +45,8 @@ struct SeriesCache {
     newest: Option<Version>,
     /// The highest number that any member is known to have seen.
     highest: u64,
+    /// The leader as which this process has last tried to raise the floor.
+    floor_writer: Option<LeaderId>,
     /// When the whole series was last listed.
     listed_at: Option<Instant>,
     /// `None` until the store has passed a race.
@@ -104,10 +106,15 @@ impl Series {
         self.cache.lock().newest.clone()
     }
 
-    /// Whether the first read has no result yet. That has a time limit, because the store may hang.
+    /// Whether the first read may still succeed. Each of its requests has a time limit, and an early error is retried.
     pub(super) fn awaits_first_read(&self) -> bool {
         let cache = self.cache.lock();
-        cache.newest.is_none() && cache.read_error.is_none() && self.created_at.elapsed() < REQUEST_TIMEOUT
+        cache.newest.is_none() && (cache.read_error.is_none() || self.created_at.elapsed() < REQUEST_TIMEOUT)
+    }
+
+    /// Whether this process has tried to raise the floor as this leader.
+    pub(super) fn has_written_floor_of(&self, leader: LeaderId) -> bool {
+        self.cache.lock().floor_writer == Some(leader)
     }
 
     pub(super) fn highest(&self) -> u64 {
@@ -161,6 +168,9 @@ impl Series {
         let number = base.number + 1;
         let mut record = Record { vote: (vote.term, vote.node_id), ..base.record };
         edit(&mut record);
+        if record.floor != base.record.floor {
+            self.cache.lock().floor_writer = Some(vote);
+        }
         let result = async { self.objects(&*self.store().await?).create(number, record.clone()).await }.await;
         if result == Ok(false) {
             return None;

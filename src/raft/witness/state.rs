@@ -1,8 +1,8 @@
-//! What this node keeps in memory about the witness. None of it survives a restart.
+//! What this node keeps in memory about the witness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,7 +13,8 @@ use super::rollback::Rollback;
 use super::series::Series;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::types::{LeaderId, LogId};
+use crate::raft::replication::wire::VoteRequest;
+use crate::raft::types::{LeaderId, LogId, StoredMembership};
 use crate::types::{LogPosition, NodeId};
 
 /// A member counts as stopping for this long after its last notice. By then it counts as silent.
@@ -57,6 +58,8 @@ pub(in crate::raft) struct WitnessState {
     pub(super) rollback: Mutex<Option<Rollback>>,
     /// A floor that this node's log lacked while it led. It was elected while the store could not be read.
     pub(in crate::raft) lost_floor: Mutex<Option<LogPosition>>,
+    /// The floor whose loss the operator has accepted.
+    pub(in crate::raft) ignored_floor: OnceLock<LogPosition>,
     /// Whether this member needs a leader, and that evidence keeps it from asking for the vote.
     pub(super) is_barred: AtomicBool,
     /// The last notice of each member that is stopping, and whether it may stop.
@@ -87,14 +90,26 @@ impl WitnessState {
         self.series_of(witness).map_or(0, |series| series.highest())
     }
 
-    /// Whether a log that ends at `last` is below the floor, or the floor is about to be read. Such a candidate could win
+    pub(super) fn ignores(&self, floor: LogPosition) -> bool {
+        self.ignored_floor.get() == Some(&floor)
+    }
+
+    /// Whether the candidate's log ends below the floor, or the floor is about to be read. Such a candidate could win
     /// only if voters were rolled back, or if a copy of a member has led.
-    pub(in crate::raft) fn is_below_floor(&self, last: Option<LogId>) -> bool {
+    pub(in crate::raft) fn is_below_floor(&self, request: &VoteRequest) -> bool {
         let Some(series) = self.series.lock().1.upgrade() else { return false };
-        series.awaits_first_read()
-            || series
-                .cached()
-                .is_some_and(|newest| !newest.record.is_fenced() && last < newest.record.floor.map(LogId::from))
+        // The target of a transfer has the whole log of a leader.
+        if series.awaits_first_read() && !request.leadership_transfer {
+            return true;
+        }
+        let floor = series.cached().filter(|newest| !newest.record.is_fenced()).and_then(|newest| newest.record.floor);
+        request.last_log_id < floor.filter(|floor| !self.ignores(*floor)).map(LogId::from)
+    }
+
+    /// [`Self::is_below_floor`], also before this node has begun to read the witness of `membership`.
+    pub(in crate::raft) fn bars_vote(&self, request: &VoteRequest, membership: &StoredMembership) -> bool {
+        WitnessLocation::of(membership).is_some_and(|(witness, _)| self.series_of(witness).is_none())
+            || self.is_below_floor(request)
     }
 
     /// What shows that this member was rolled back.

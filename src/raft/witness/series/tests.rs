@@ -329,17 +329,22 @@ async fn a_running_member_finds_the_fence_although_objects_were_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn elections_wait_for_the_first_read_but_not_for_a_store_that_fails_or_hangs() {
-    let (bucket, series) = begun().await;
-    assert!(series.awaits_first_read());
-    series.refresh().await.unwrap();
-    assert!(!series.awaits_first_read());
+async fn votes_wait_for_a_slow_first_read_and_for_retries_but_not_for_a_store_that_keeps_failing() {
+    use crate::raft::replication::wire::VoteRequest;
+    use crate::raft::witness::state::WitnessState;
+    let refuses = |series: &Arc<Series>, leadership_transfer| {
+        let (state, vote) = (WitnessState::default(), crate::raft::types::Vote::new(Term::new(1), NodeId::new(1)));
+        state.series.lock().1 = Arc::downgrade(series);
+        state.is_below_floor(&VoteRequest { vote, last_log_id: None, leadership_transfer })
+    };
+    let (bucket, _) = begun().await;
+    let (slow, failing) = (Arc::new(bucket.series()), Arc::new(Bucket::default().series()));
+    failing.refresh().await.unwrap_err();
+    assert!(refuses(&slow, false) && refuses(&failing, false));
+    assert!(!refuses(&slow, true));
 
-    let failed = Bucket::default().series();
-    failed.refresh().await.unwrap_err();
-    assert!(!failed.awaits_first_read());
-
-    let hanging = bucket.series();
     tokio::time::advance(REQUEST_TIMEOUT).await;
-    assert!(!hanging.awaits_first_read());
+    assert!(refuses(&slow, false) && !refuses(&failing, false));
+    slow.refresh().await.unwrap();
+    assert!(!refuses(&slow, false));
 }

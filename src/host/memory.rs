@@ -35,8 +35,7 @@ impl Hierarchy {
 
     /// `None` if this cgroup has no limit.
     fn available_in(&self, cgroup: &Path) -> Option<u64> {
-        let number = |file| number_in(&cgroup.join(file));
-        let (limit, usage) = (number(self.limit)?, number(self.usage)?);
+        let (limit, usage) = (self.limit_of(cgroup)?, number_in(&cgroup.join(self.usage))?);
         let statistics = fs::read_to_string(cgroup.join("memory.stat")).ok()?;
         let cache = self.cache.iter().filter_map(|name| field(&statistics, name)).sum();
         Some(limit.saturating_sub(usage.saturating_sub(cache)))
@@ -178,6 +177,15 @@ mod tests {
             ("pod/memory.stat", "file 800\nshmem 500\ninactive_file 200\nactive_file 100\n"),
         ];
         assert_eq!(available("0::/pod/node\n", &files), Some(400));
+    }
+
+    #[test]
+    fn the_lower_of_memory_high_and_memory_max_limits_the_available_memory() {
+        for (max, high, expected) in [("max", "700", 100), ("900", "700", 100), ("900", "max", 300), ("900", "500", 0)]
+        {
+            let files = [("memory.max", max), ("memory.high", high), ("memory.current", "600"), ("memory.stat", "")];
+            assert_eq!(available("0::/\n", &files), Some(expected), "{max} {high}");
+        }
     }
 
     #[test]

@@ -163,6 +163,8 @@ enum Command {
 /// Runs the command that the process was started with and gives its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
+    // This comes first, because parsing the command line already allocates.
+    let has_disabled_huge_pages = crate::host::memory::disable_huge_pages();
     let variables = std::env::vars_os().collect();
     let mut definition = environment::normalized(Cli::command(), &variables);
     let matches = definition.try_get_matches_from_mut(etcd::command_line(std::env::args_os().collect()));
@@ -178,6 +180,10 @@ pub fn run() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return failure::usage_of(&error.format(&mut definition), &definition),
     };
+    // The user's program would inherit the setting.
+    if has_disabled_huge_pages && matches!(cli.command, Command::Lock(_) | Command::Elect(_)) {
+        crate::host::memory::restore_huge_pages();
+    }
     cli.global.set_sources(sources);
     match dispatch(cli, &variables, &environment::unknown(&declared, &variables), warnings) {
         Ok(code) => code,

@@ -123,6 +123,24 @@ pub(crate) fn return_freed() {
     }
 }
 
+/// Disables transparent huge pages for this process and its future children. Returns whether that changed the setting.
+///
+/// With the host mode `always`, one written byte makes 2 MiB resident. mimalloc's `no_thp` only omits its own request
+/// for huge pages. Pages that are already huge stay so until they are freed, so call this before allocating.
+pub(crate) fn disable_huge_pages() -> bool {
+    #[cfg(target_os = "linux")]
+    if rustix::thread::transparent_huge_pages_are_disabled() == Ok(false) {
+        return rustix::thread::disable_transparent_huge_pages(true).is_ok();
+    }
+    false
+}
+
+/// Reverts [`disable_huge_pages`].
+pub(crate) fn restore_huge_pages() {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

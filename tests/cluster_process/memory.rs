@@ -105,3 +105,20 @@ async fn an_idle_node_returns_the_memory_of_its_write_buffer() {
     println!("{busy} MiB, then {} MiB", resident_mib(node));
     outcome.expect("the node returns half of the values' size");
 }
+
+#[cfg(target_os = "linux")]
+#[apply(concurrent_test!)]
+async fn a_server_disables_huge_pages_but_a_command_under_a_lock_keeps_the_setting_of_its_caller() {
+    let enabled_in = |status: &str| Some(status.lines().find(|line| line.starts_with("THP_enabled:"))?.ends_with('1'));
+    let enabled_for = |pid: u32| enabled_in(&std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap());
+    let cluster = filled_with(0, &[]).await;
+    let node = &cluster.nodes[0];
+    // Linux before 5.0 does not report the setting.
+    assert_ne!(enabled_for(node.pid().unwrap()), Some(true));
+
+    let mut lock = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    lock.args(["lock", "job", "--endpoint", &node.url(""), "--timeout", "30s", "--", "cat", "/proc/self/status"]);
+    let output = lock.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(enabled_in(&String::from_utf8_lossy(&output.stdout)), enabled_for(std::process::id()));
+}

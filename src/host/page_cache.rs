@@ -38,19 +38,32 @@ pub(crate) fn check_may_wait() -> io::Result<()> {
     Err(io::ErrorKind::WouldBlock.into())
 }
 
-/// Fills `into` from a file. During [`without_waiting`], fails if the kernel reports that the bytes are not cached.
+/// Fills `into` from a file. During [`without_waiting`], fails unless the kernel confirms that the bytes are cached.
 pub(crate) fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    if HAS_MISSED.get().is_some() {
-        use rustix::io::{Errno, ReadWriteFlags, preadv2};
-        match preadv2(file, &mut [io::IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT) {
-            Ok(len) if len == into.len() => return Ok(()),
-            Ok(_) | Err(Errno::AGAIN) => check_may_wait()?,
-            // Some file systems lack the flag. The plain read reports any other error.
-            Err(_) => {}
-        }
+    if HAS_MISSED.get().is_none() {
+        file.read_exact_at(into, offset)
+    } else if read_cached(file, into, offset) {
+        Ok(())
+    } else {
+        check_may_wait()
     }
-    file.read_exact_at(into, offset)
+}
+
+/// Returns whether `into` was filled without waiting. Any error is a miss: overlayfs, for example, refuses the flag. The
+/// blocking read that follows reports real errors.
+fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
+    // A simulated run must not depend on the host's file system or page cache.
+    if super::is_simulated() {
+        return file.read_exact_at(into, offset).is_ok();
+    }
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        let len = into.len();
+        preadv2(file, &mut [io::IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT) == Ok(len)
+    }
+    #[cfg(not(target_os = "linux"))]
+    false
 }
 
 /// Starts writeback of bytes that were just written, so that the disk works in parallel and a later fsync is short.
@@ -65,14 +78,13 @@ pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
     let _ = (file, bytes);
 }
 
-/// Starts reading a non-empty range from the disk. Returns whether its first byte was not cached.
+/// Starts reading a non-empty range from the disk. Returns whether its first byte may not be cached.
 #[cfg(target_os = "linux")]
 pub(crate) fn read_ahead(file: &File, bytes: Range<u64>) -> bool {
-    use rustix::io::{Errno, ReadWriteFlags, preadv2};
     // The hint comes first, so that the disk gets one request for all bytes.
     let len = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start));
     let _ = rustix::fs::fadvise(file, bytes.start, len, rustix::fs::Advice::WillNeed);
-    preadv2(file, &mut [std::io::IoSliceMut::new(&mut [0])], bytes.start, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN)
+    !read_cached(file, &mut [0], bytes.start)
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -109,12 +121,26 @@ mod tests {
         check_may_wait().unwrap();
     }
 
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_system_that_refuses_nowait_is_read_only_where_waiting_is_allowed() {
+        // procfs refuses the flag, like overlayfs.
+        let (file, mut bytes) = (File::open("/proc/self/status").unwrap(), [0; 5]);
+        assert!(without_waiting(|| read_exact_at(&file, &mut bytes, 0)).is_none());
+        assert!(read_ahead(&file, 0..5));
+        read_exact_at(&file, &mut bytes, 0).unwrap();
+        assert_eq!(&bytes, b"Name:");
+    }
+
+    #[cfg(target_os = "linux")]
     #[test]
     fn cached_bytes_are_read_without_waiting_and_a_partial_read_never_succeeds() {
         let (file, mut bytes) = (tempfile::tempfile().unwrap(), [0; 3]);
         file.write_all_at(b"abcd", 0).unwrap();
-        without_waiting(|| read_exact_at(&file, &mut bytes, 1)).unwrap().unwrap();
-        assert_eq!(&bytes, b"bcd");
+        let flag = rustix::io::ReadWriteFlags::NOWAIT;
+        let has_nowait = rustix::io::preadv2(&file, &mut [io::IoSliceMut::new(&mut [0])], 0, flag).is_ok();
+        let read = without_waiting(|| read_exact_at(&file, &mut bytes, 1)).transpose().unwrap();
+        assert_eq!(read.map(|()| bytes), has_nowait.then_some(*b"bcd"));
         assert!(without_waiting(|| read_exact_at(&file, &mut bytes, 2)).is_none_or(|read| read.is_err()));
     }
 }

@@ -138,6 +138,8 @@ fn the_readmes_requests_are_the_first_block_of_the_tutorial() {
 fn the_tutorial_works_as_printed() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
+    let log = fs::read_to_string(folder.path().join("dev.log")).expect("the log file is readable");
+    assert_eq!(log.matches("unoptimized").count(), usize::from(cfg!(debug_assertions)), "{log}");
     let (requests, commands): (Vec<_>, Vec<_>) = tour().into_iter().partition(|block| block.contains("curl "));
     assert_eq!(requests.len(), STATUSES.len(), "STATUSES does not match the tutorial's blocks");
     for (block, expected) in requests.iter().zip(STATUSES) {

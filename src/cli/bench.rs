@@ -2,6 +2,7 @@
 //!
 //! The report is printed even if requests failed. The exit code is 3 if no request succeeded.
 
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -9,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::Failure;
 use super::connect::{Global, ensure_file_limit};
 use super::output::Format;
-use super::terminal;
+use super::{terminal, version};
 use crate::config::{Size, Span, wait};
 use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Protocol, Report};
 
@@ -181,6 +182,10 @@ impl Load {
             other => Failure::unavailable(other.to_string()),
         })?;
         let mut out = global.out();
+        // A script may parse both streams as the JSON report.
+        if report.operations > 0 && (matches!(out.format, Format::Text) || std::io::stderr().is_terminal()) {
+            version::warn_if_unoptimized();
+        }
         match out.format {
             Format::Json => out.json(&report)?,
             Format::Text => out.text(&text_of(&report))?,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::connect::Global;
 use super::failure::note;
 use super::output::Format;
-use super::{Failure, Output, run_server};
+use super::{Failure, Output, run_server, version};
 use crate::config::{CLIENT_PORT_DEFAULT, ResolvedConfig, Size};
 
 /// Run a development cluster on this machine, in one process
@@ -41,6 +41,7 @@ impl Dev {
         }
         let nodes = ResolvedConfig::dev(self.nodes, &self.data_dir, self.port, self.memory)?;
         let banner = banner(&nodes, &self.data_dir);
+        version::warn_if_unoptimized();
         run_server::run_dev(nodes, move || {
             let mut out = Output::new(Format::Text);
             out.text(&banner)?;

@@ -105,6 +105,9 @@ async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), F
         memory = %config.memory.total,
         "starting"
     );
+    if let Some(warning) = build::UNOPTIMIZED_WARNING {
+        tracing::warn!("{warning}");
+    }
     let result = run_server(&server, &config, notifier, signals, || {}, &CancellationToken::new()).await;
     if let Some(probes) = probes {
         probes.stop().await;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use super::failure::note;
 use crate::state::Level;
 use crate::types::build;
 use crate::wire::StatusReply;
@@ -14,6 +15,13 @@ pub(super) fn of_this_program() -> &'static str {
     static TEXT: LazyLock<String> =
         LazyLock::new(|| build::describe(&build::reported_version(), Some(Level::NEWEST.get())));
     &TEXT
+}
+
+/// Warns on standard error if this program is unoptimized.
+pub(super) fn warn_if_unoptimized() {
+    if let Some(warning) = build::UNOPTIMIZED_WARNING {
+        note(&format!("warning: {warning}"));
+    }
 }
 
 /// The Quorate build that a node runs.

@@ -9,6 +9,13 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The commit, if the build named one.
 pub(crate) const COMMIT: Option<&str> = commit(option_env!("QUORATE_COMMIT"));
 
+/// The warning of a debug build. The compiler does not expose its optimization level, so debug assertions stand for it.
+pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
+    Some("this is an unoptimized debug build; for production and benchmarks, use 'cargo install' or --release")
+} else {
+    None
+};
+
 const fn commit(variable: Option<&str>) -> Option<&str> {
     let Some(text) = variable else { return None };
     let text = text.trim_ascii();

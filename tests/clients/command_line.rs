@@ -332,7 +332,9 @@ fn bench_reports_as_text_and_as_json() {
         assert_eq!((&report["kind"], &report["clients"]), (&kind.into(), &3.into()));
         assert!(report["operations"].as_u64() > Some(0) && report["latency_us"]["p99"].as_u64() > Some(0), "{report}");
     }
-    let text = String::from_utf8(bench("mixed", url.trim(), "text").stdout).unwrap();
+    let output = bench("mixed", url.trim(), "text");
+    assert_eq!(String::from_utf8_lossy(&output.stderr).contains("unoptimized"), cfg!(debug_assertions), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
     // On a busy machine, the run takes longer than `--duration`.
     let took = text
         .strip_prefix("mixed: 3 clients, 10 keys, 256-byte values, ")

@@ -232,6 +232,7 @@ async fn a_first_start_warns_of_a_misspelled_variable_but_not_of_corruption() {
         let warnings: Vec<_> =
             logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
         assert!(warnings.iter().any(|line| line.contains("QUORATE_DATADIR")), "{warnings:#?}");
+        assert_eq!(warnings.iter().any(|line| line.contains("unoptimized")), cfg!(debug_assertions), "{warnings:#?}");
         let reports_corruption = |line: &&str| CORRUPTION_LOG_TARGETS.iter().any(|who| line.contains(who));
         let damage: Vec<_> =
             warnings.into_iter().filter(reports_corruption).filter(|line| !line.contains("NOT encrypted")).collect();

@@ -26,7 +26,8 @@ COPY src src
 COPY docs/runbooks.md docs/
 # For `quorate --version`.
 ARG QUORATE_COMMIT
-RUN cargo build --profile dist --locked --bin quorate
+# The profile `dist` of releases takes much longer to build.
+RUN cargo build --release --locked --bin quorate
 
 FROM runtime
-COPY --from=build /src/target/dist/quorate /usr/local/bin/quorate
+COPY --from=build /src/target/release/quorate /usr/local/bin/quorate

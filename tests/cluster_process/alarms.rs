@@ -106,6 +106,7 @@ async fn a_follower_without_a_quorum_reports_no_leader() {
     await_alarm_output(left, &["quorum_lost"]).await;
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_hanging_fsync_raises_an_alarm_until_the_fsync_returns() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

@@ -101,6 +101,7 @@ async fn one_behind(cluster: &mut Cluster) -> (usize, usize) {
     (leader, behind)
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn an_interrupted_snapshot_transfer_resumes_and_resends_less_than_one_chunk() {
     without_elections(None, a_transfer_is_cut).await;

@@ -109,6 +109,7 @@ pub(crate) fn resident_mib(node: &Member) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1_024
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn memory_does_not_grow_with_ten_times_the_history() {
     /// The number of revisions, of 86 kB each, that fill the write buffer once.

@@ -260,6 +260,7 @@ async fn the_history_is_linearizable_when_the_leader_is_killed_during_a_membersh
 }
 
 /// Shows that the checker can fail a recorded history.
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_stale_read_in_a_recorded_history_is_detected() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -277,6 +278,7 @@ async fn a_stale_read_in_a_recorded_history_is_detected() {
     assert_eq!(violation.kind, ViolationKind::StaleRead, "{violation}");
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_history_recorded_at_full_speed_is_linearizable() {
     let (cluster, _links) = Links::start(&Settings::default()).await;

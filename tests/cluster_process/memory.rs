@@ -55,6 +55,7 @@ async fn has_metric(node: &Member, line: &str) -> bool {
     response.text().await.unwrap().lines().any(|other| other == line)
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn members_with_more_data_than_memory_stay_within_it_through_a_catch_up_and_a_scrub() {
     let flags = ["--memory=256MiB", "--snapshot-log-bytes=16MiB", "--catchup-limit=1GiB"];
@@ -90,6 +91,7 @@ async fn members_with_more_data_than_memory_stay_within_it_through_a_catch_up_an
     assert!(peak.get() < 256);
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn an_idle_node_returns_the_memory_of_its_write_buffer() {
     // The values stay below the size at which a checkpoint starts.

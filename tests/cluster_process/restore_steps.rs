@@ -74,6 +74,7 @@ async fn serves(site: &LostCluster, mut node: Member) {
     node.kill();
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_restore_killed_after_any_step_can_resume_and_no_node_starts_on_the_partial_data() {
     let site = lost().await;
@@ -104,6 +105,7 @@ async fn a_restore_killed_after_any_step_can_resume_and_no_node_starts_on_the_pa
     assert!(killed >= 15, "only {killed} were killed");
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_restore_reports_a_full_disk_and_resumes_once_there_is_space() {
     let site = lost().await;
@@ -200,6 +202,7 @@ impl Drop for Drill {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     let site = lost().await;

@@ -76,6 +76,7 @@ async fn start(nodes: usize) -> (Cluster, Vec<Disk>) {
     (cluster, disks)
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn the_slow_request_log_shows_fsync_and_replication_times_of_a_forwarded_write() {
     let (cluster, disks) = start(3).await;
@@ -102,6 +103,7 @@ async fn the_slow_request_log_shows_fsync_and_replication_times_of_a_forwarded_w
     assert!(line["status"] == "504" && line["apply_ms"].is_null(), "{line}");
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn slow_requests_are_logged_for_both_apis_even_if_they_time_out_or_are_cancelled() {
     let (cluster, disks) = start(1).await;
@@ -133,6 +135,7 @@ async fn slow_requests_are_logged_for_both_apis_even_if_they_time_out_or_are_can
     assert_eq!(line["status"], "cancelled");
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_flood_of_slow_requests_is_counted_and_throttled_and_a_lock_wait_is_not_slow() {
     const FLOOD: usize = 40;

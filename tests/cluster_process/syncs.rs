@@ -78,6 +78,7 @@ async fn equal(source: &Client, copy: &Client) -> BTreeMap<String, (String, u64)
     }
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_leaders() {
     let (mut source, links) = Links::start(&Settings::default()).await;
@@ -142,6 +143,7 @@ async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_lead
     copy.converged().await;
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_mirror_fails_over_from_a_partitioned_member_of_the_source_cluster() {
     let (source, links) = Links::start(&Settings::default()).await;

@@ -112,6 +112,7 @@ async fn nodes_started_one_by_one_report_ready_to_systemd_without_a_quorum() {
     assert_eq!(readyz(&cluster.nodes[0]).await, 503);
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_hanging_disk_extends_the_systemd_start_timeout_and_does_not_trip_the_watchdog() {
     let mut cluster = alone(&[]).await;

@@ -54,6 +54,7 @@ async fn manifests(repository: &Repository) -> usize {
     repository.list(&Layout::new(CLUSTER).chain(), None).await.unwrap().len()
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_pipe_as_identity_file_fails_instead_of_blocking() {
     let archive = archive().await;

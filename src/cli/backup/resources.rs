@@ -78,6 +78,8 @@ pub(super) fn yield_to_node(parent: u32) -> Result<(), Failure> {
             failure::note(&format!("can't raise the OOM score of this process: {error}"));
         }
     }
+    #[cfg(not(target_os = "linux"))]
+    let _ = parent;
     if let Some(bytes) = memory::available_bytes().filter(|bytes| *bytes < MEMORY_NEEDED) {
         return Err(Failure::unavailable(lacks_memory(bytes, &format!("needs {}", size(MEMORY_NEEDED)))));
     }

@@ -179,6 +179,7 @@ async fn openrafts_suite_passes_with_the_real_stores() {
 }
 
 /// The temporary file of the first attempt is a symbolic link to `/dev/full`.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_snapshot_that_failed_on_a_full_disk_is_retried() {
     let dir = tempfile::tempdir().unwrap();

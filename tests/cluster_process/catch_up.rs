@@ -107,10 +107,20 @@ async fn an_interrupted_snapshot_transfer_resumes_and_resends_less_than_one_chun
     without_elections(None, a_transfer_is_cut).await;
 }
 
+/// Waits for a snapshot of all writes so far. No other is due then, which could overtake a transfer.
+async fn await_current_snapshot(node: &Member) {
+    let applied = node.status().await.unwrap().applied_index;
+    let request = http().get(node.url("/v1/snapshot")).header("quorate-timeout", "60s").timeout(PATIENCE);
+    request.send().await.unwrap().error_for_status().unwrap();
+    let current = async || node.status().await.filter(|status| status.snapshot_index >= applied);
+    crate::verification::until("a current snapshot", current).await;
+}
+
 async fn a_transfer_is_cut() -> Result<(), String> {
     let (mut cluster, links) = Links::start(&Settings::flags(&FLAGS)).await;
     let (leader, behind) = one_behind(&mut cluster).await;
     let term = cluster.nodes[leader].status().await.unwrap().term;
+    await_current_snapshot(&cluster.nodes[leader]).await;
     cluster.nodes[behind].start();
     links.know(&cluster);
     let (mut cuts, mut one_part_each) = (0, 0);

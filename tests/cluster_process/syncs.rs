@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -15,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::links::Links;
 use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
+use crate::verification::until;
 
 const KEYS: u64 = 5;
 
@@ -49,9 +52,9 @@ async fn count(client: Client, key: u64, stop: CancellationToken) -> u64 {
     number
 }
 
-/// Checks that every key's value only increases at the mirror. Returns the number of events.
-async fn watch(client: Client, stop: CancellationToken) -> u64 {
-    let (mut last, mut seen) = (BTreeMap::new(), 0);
+/// Checks that every key's value only increases at the mirror. Counts the events in `seen`.
+async fn watch(client: Client, seen: Arc<AtomicU64>, stop: CancellationToken) {
+    let mut last = BTreeMap::new();
     let mut messages = pin!(client.watch(&Selector::Range(range("copy/")), WatchOptions::default()));
     while let Some(Some(message)) = stop.run_until_cancelled(messages.next()).await {
         let Ok(WatchMessage::Changes { events, .. }) = message else { continue };
@@ -60,10 +63,19 @@ async fn watch(client: Client, stop: CancellationToken) -> u64 {
             let number: u64 = std::str::from_utf8(&record.value.unwrap()).unwrap().parse().unwrap();
             let before = last.insert(record.key.clone(), number).unwrap_or_default();
             assert!(number > before, "{:?}: {number} after {before}", record.key);
-            seen += 1;
+            seen.fetch_add(1, Ordering::Relaxed);
         }
     }
-    seen
+}
+
+/// Waits for more than 50 writes of each key, and more than 100 events at the mirror.
+async fn await_changes(source: &Client, seen: &AtomicU64) {
+    until("the writes", async || {
+        let written = contents(source, "k/").await.into_values().filter(|(_, version)| *version > 50);
+        (written.count() as u64 == KEYS).then_some(())
+    })
+    .await;
+    until("the events", async || (seen.load(Ordering::Relaxed) > 100).then_some(())).await;
 }
 
 async fn equal(source: &Client, copy: &Client) -> BTreeMap<String, (String, u64)> {
@@ -91,7 +103,8 @@ async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_lead
         ..SyncDeclaration::default()
     };
     here.put_sync(&"k".parse().unwrap(), &declaration, false, false).await.unwrap();
-    let watcher = tokio::spawn(watch(here.clone(), stop.clone()));
+    let seen = Arc::new(AtomicU64::new(0));
+    let watcher = tokio::spawn(watch(here.clone(), Arc::clone(&seen), stop.clone()));
     // Let the initial comparison finish, so that every change arrives through the watch.
     while here.syncs().await.unwrap().value.syncs[0].compared.is_none() {
         sleep(POLL).await;
@@ -121,13 +134,14 @@ async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_lead
         copy.ready().await;
         source.ready().await;
     }
+    await_changes(&there, &seen).await;
     stop.cancel();
     for writer in writers {
         assert!(writer.await.unwrap() > 50);
     }
     let found = equal(&there, &here).await;
     assert_eq!(found, contents(&there, "k/").await, "each version of the source is one of the copy");
-    assert!(watcher.await.unwrap() > 100);
+    watcher.await.unwrap();
 
     // Changes that the source compacted while the mirror was down are found by comparison.
     copy.nodes.iter_mut().for_each(crate::process::Member::kill);

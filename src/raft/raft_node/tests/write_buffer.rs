@@ -30,6 +30,9 @@ async fn writes_are_throttled_above_half_of_the_buffer_until_an_idle_node_has_em
         write(MIB).await;
         write(1).await;
     }
+    // Those writes may have filled the buffer. Its checkpoint would then leave less than an idle node cares to write.
+    node.reader().request_checkpoint();
+    until("the checkpoints have ended", || node.reader().overlay_bytes() == 0).await;
     while node.reader().overlay_bytes() < 4 * MIB {
         write(MIB).await;
     }

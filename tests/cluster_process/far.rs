@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
 use crate::crashes::RESUME_SLACK;
@@ -57,24 +58,18 @@ pub(crate) async fn median(samples: usize, mut request: impl FnMut(usize) -> req
     times[times.len() / 2]
 }
 
-/// The attempts at a measurement. Load on the machine slows down some attempts; an extra round trip slows down all.
-const TRIES: usize = 5;
-
-/// The lowest median of several attempts. Stops at the first one that is at most `enough`.
-async fn least_median(
-    samples: usize,
-    enough: Duration,
-    mut request: impl FnMut(usize) -> reqwest::RequestBuilder,
-) -> Duration {
-    let mut least = median(samples, &mut request).await;
-    let further = if trial_seconds().is_some() { 0 } else { TRIES - 1 };
-    for _ in 0..further {
-        if least <= enough {
-            break;
+/// Repeats `measure` until its median is within the limit for `round_trips`. It returns that median and the fsync time.
+/// Load on the machine slows down some attempts; an extra round trip slows down all.
+async fn assert_latency(what: &str, round_trips: u32, mut measure: impl AsyncFnMut() -> (Duration, Duration)) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let (took, fsync) = measure().await;
+        println!("{what} took {took:?}; fsync {fsync:?}");
+        if took <= allowed(round_trips, fsync) {
+            return;
         }
-        least = least.min(median(samples, &mut request).await);
+        assert!(trial_seconds().is_none() && Instant::now() < deadline, "{what} took {took:?}; fsync {fsync:?}");
     }
-    least
 }
 
 /// Checks that the node `at` serves stale and bounded reads of `key` without asking another member, and leaves the node
@@ -121,42 +116,39 @@ fn allowed(round_trips: u32, fsync: Duration) -> Duration {
 #[apply(concurrent_test!)]
 async fn puts_and_reads_take_one_round_trip_and_forwarded_puts_at_most_two() {
     let (cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let client = client();
-    let put = |at: usize| {
-        let url = cluster.nodes[at].url("/v1/kv/far");
-        let client = &client;
-        move |number: usize| client.put(&url).body(number.to_string())
-    };
-    let get = |at: usize, query: &str| {
-        let url = cluster.nodes[at].url(&format!("/v1/kv/far{query}"));
-        let client = &client;
-        move |_: usize| client.get(&url)
-    };
-    // Warm up the connections.
-    for at in [leader, follower] {
-        median(3, put(at)).await;
-        median(3, get(at, "")).await;
+    let (client, mut follower) = (client(), 0);
+    for (what, method, at_leader, round_trips) in [
+        ("a put", Method::PUT, true, 1),
+        ("a forwarded put", Method::PUT, false, 2),
+        ("a read at the leader", Method::GET, true, 1),
+        ("a read at a follower", Method::GET, false, 1),
+    ] {
+        assert_latency(what, round_trips, async || {
+            // A busy machine may have had an election since the last attempt.
+            let leader = cluster.leader().await;
+            follower = (leader + 1) % cluster.nodes.len();
+            let url = cluster.nodes[if at_leader { leader } else { follower }].url("/v1/kv/far");
+            let request = |number: usize| {
+                if method == Method::PUT { client.put(&url).body(number.to_string()) } else { client.get(&url) }
+            };
+            // Warm up the connections.
+            median(3, request).await;
+            let took = median(SAMPLES, request).await;
+            (took, fsync(&cluster, leader).await.max(fsync(&cluster, follower).await))
+        })
+        .await;
     }
-    let trips = |trips: u32| allowed(trips, Duration::ZERO);
-    let at_leader = least_median(SAMPLES, trips(1), put(leader)).await;
-    let forwarded = least_median(SAMPLES, trips(2), put(follower)).await;
-    let read_at_leader = least_median(SAMPLES, trips(1), get(leader, "")).await;
-    let read = least_median(SAMPLES, trips(1), get(follower, "")).await;
-    let fsync = fsync(&cluster, leader).await.max(fsync(&cluster, follower).await);
-    println!(
-        "put {at_leader:?}, at a follower {forwarded:?}; get {read_at_leader:?}, at a follower {read:?}; fsync {fsync:?}"
-    );
-    assert!(at_leader <= allowed(1, fsync), "a put took {at_leader:?}; fsync {fsync:?}");
-    assert!(forwarded <= allowed(2, fsync), "a forwarded put took {forwarded:?}; fsync {fsync:?}");
-    assert!(read_at_leader <= allowed(1, fsync), "a read at the leader took {read_at_leader:?}");
-    assert!(read <= allowed(1, fsync), "a read at a follower took {read:?}");
     assert_reads_are_local(&cluster, &links, follower, "far").await;
 }
 
 #[apply(concurrent_test!)]
 async fn many_writers_do_not_wait_for_each_others_round_trips() {
     let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
+    assert_latency("a put of the median writer", 1, async || measure_writers(&cluster).await).await;
+}
+
+/// The median latency of eight concurrent writers at the current leader, and that leader's fsync time.
+async fn measure_writers(cluster: &Cluster) -> (Duration, Duration) {
     let leader = cluster.leader().await;
     let url = cluster.nodes[leader].url("");
     let mut writers = tokio::task::JoinSet::new();
@@ -167,7 +159,7 @@ async fn many_writers_do_not_wait_for_each_others_round_trips() {
             median(2, |number| client.put(&url).body(number.to_string())).await;
             // Stagger the writers.
             sleep(RTT * writer / 8).await;
-            least_median(SAMPLES, allowed(1, Duration::ZERO), |number| client.put(&url).body(number.to_string())).await
+            median(SAMPLES, |number| client.put(&url).body(number.to_string())).await
         });
     }
     let mut medians = Vec::new();
@@ -175,9 +167,7 @@ async fn many_writers_do_not_wait_for_each_others_round_trips() {
         medians.push(median.unwrap());
     }
     medians.sort();
-    let fsync = fsync(&cluster, leader).await;
-    println!("the writers' medians are {medians:?}; fsync {fsync:?}");
-    assert!(medians[medians.len() / 2] <= allowed(1, fsync), "{medians:?}; fsync {fsync:?}");
+    (medians[medians.len() / 2], fsync(cluster, leader).await)
 }
 
 #[apply(concurrent_test!)]

@@ -60,6 +60,15 @@ async fn send(request: reqwest::RequestBuilder) -> (u16, Value) {
     (response.status().as_u16(), response.json().await.unwrap_or_default())
 }
 
+/// Repeats an idempotent request that an election has interrupted.
+async fn send_across_elections(request: reqwest::RequestBuilder) -> (u16, Value) {
+    until("a leader", async || {
+        let response = send(request.try_clone().unwrap()).await;
+        (!matches!(response.0, 503 | 504)).then_some(response)
+    })
+    .await
+}
+
 /// Writes data that hardly compresses.
 async fn put(node: &Member, data: Data, number: usize) -> (u16, Value) {
     let text = Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(number as u64), WRITE_BYTES);
@@ -109,7 +118,7 @@ async fn write_all(node: &Member, data: Data, writes: usize) {
 /// Fills the small disks, then checks restart and recovery. Returns the bytes written before puts were rejected.
 async fn check_full_disks(small: usize, data: Data) -> usize {
     let mut cluster = start(small).await;
-    send(http().put(cluster.nodes[0].url("/v1/kv/last"))).await;
+    send_across_elections(http().put(cluster.nodes[0].url("/v1/kv/last"))).await;
     let writes = fill(&cluster.nodes, small, data).await;
     assert!(cluster.nodes.iter_mut().all(Member::is_running));
 
@@ -118,16 +127,18 @@ async fn check_full_disks(small: usize, data: Data) -> usize {
     fs::write(cluster.nodes[0].dir.join("state/1.condemned"), "for the test").unwrap();
     cluster.start_all().await;
     for node in &cluster.nodes {
-        let (_, page) = send(http().get(node.url("/v1/kv?prefix=data/&count_only"))).await;
+        let (_, page) = send_across_elections(http().get(node.url("/v1/kv?prefix=data/&count_only"))).await;
         assert!(page["count"].as_u64().unwrap() >= writes as u64, "{page}");
     }
 
     let node = &cluster.nodes[0];
-    assert_eq!(send(http().delete(node.url("/v1/kv?prefix=data/"))).await.0, 200);
+    assert_eq!(send_across_elections(http().delete(node.url("/v1/kv?prefix=data/"))).await.0, 200);
     // Compaction keeps the deletes of its own revision.
-    let (_, deleted) = send(http().delete(node.url("/v1/kv/last"))).await;
-    let compact = http().post(node.url("/v1/compact")).json(&json!({ "revision": deleted["revision"] }));
-    assert_eq!(send(compact).await.0, 200);
+    send_across_elections(http().delete(node.url("/v1/kv/last"))).await;
+    let (_, left) = send_across_elections(http().get(node.url("/v1/kv?count_only"))).await;
+    assert_eq!(left["count"], 0, "{left}");
+    let compact = http().post(node.url("/v1/compact")).json(&json!({ "revision": left["revision"] }));
+    assert_eq!(send_across_elections(compact).await.0, 200);
     write_all(node, data, writes / 2).await;
     cluster.converged().await;
     writes * WRITE_BYTES

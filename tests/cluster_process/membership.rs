@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use crate::crashes::WRITERS;
 use crate::links::Links;
 use crate::load::Load;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http, without_elections};
 use crate::registers::Registers;
 
 /// Puts that are acknowledged between two changes.
@@ -56,7 +56,12 @@ pub(crate) async fn admin_request(at: &Member, method: &str, path: &str, body: &
 
 #[apply(concurrent_test!)]
 async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
+    without_elections(None, add_and_remove_members).await;
+}
+
+async fn add_and_remove_members() -> Result<(), String> {
     let mut cluster = Cluster::start(&Settings::default()).await;
+    let first_term = cluster.converged().await.term;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.await_scaled_writes(200).await;
 
@@ -71,14 +76,19 @@ async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
     admin_request(&cluster.nodes[1], "PATCH", &path, r#"{"role":"learner"}"#).await;
     await_members(&cluster.nodes[0], "n4 to learn", |members| votes(members, "n4") == Some(false)).await;
     load.await_scaled_writes(200).await;
+    // A lagging n4 would still list itself as a voter, which would end the wait for its promotion too early.
+    await_members(&later, "n4 to see its demotion", |members| votes(members, "n4") == Some(false)).await;
     admin_request(&later, "PATCH", &path, r#"{"role":"voter"}"#).await;
     await_members(&later, "n4 to vote again", |members| votes(members, "n4") == Some(true)).await;
 
     // Remove the leader. It transfers leadership first, and then reports that it was removed.
+    cluster.nodes.push(later);
     let leader = cluster.leader().await;
+    // After an election on a busy machine, n4 may lead.
+    let other = &cluster.nodes[if leader == 3 { 0 } else { 3 }];
     let removed = cluster.nodes[leader].status().await.unwrap();
-    admin_request(&later, "DELETE", &format!("/v1/cluster/members/{}", removed.id), "").await;
-    await_members(&later, "the leader to be out", |members| votes(members, &removed.name).is_none()).await;
+    admin_request(other, "DELETE", &format!("/v1/cluster/members/{}", removed.id), "").await;
+    await_members(other, "the leader to be out", |members| votes(members, &removed.name).is_none()).await;
     load.await_scaled_writes(200).await;
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -91,13 +101,17 @@ async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
         sleep(POLL).await;
     }
     let outcomes = load.stop().await;
-    assert!(outcomes.unknown.is_empty(), "nothing was killed: {:?}", outcomes.unknown);
 
     // The remaining members converge.
-    cluster.nodes[leader].kill();
-    cluster.nodes[leader] = later;
-    cluster.converged().await;
+    cluster.nodes.remove(leader).kill();
+    let term = cluster.converged().await.term;
     outcomes.check(&cluster).await;
+    // The leadership transfer takes one term, and must leave no outcome unknown. A failover may.
+    if !outcomes.unknown.is_empty() && term > first_term + 1 {
+        return Err(format!("term {term}, which was {first_term}; unknown outcomes: {:?}", outcomes.unknown));
+    }
+    assert!(outcomes.unknown.is_empty(), "nothing was killed: {:?}", outcomes.unknown);
+    Ok(())
 }
 
 #[apply(concurrent_test!)]

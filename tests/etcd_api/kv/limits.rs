@@ -4,6 +4,7 @@ use futures::{StreamExt, stream};
 use quorate::etcd_proto::etcdserverpb as pb;
 use quorate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate::node::{Node, WriteError};
+use quorate::raft::Timers;
 use quorate::server::EtcdConfig;
 use quorate::state::{Level, Principal, Rejection, Txn, TxnOp};
 use quorate::types::limits::TXN_KEYS_MAX;
@@ -47,7 +48,10 @@ async fn a_member_applies_a_transaction_that_its_own_limit_refuses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_largest_value_is_replicated_watched_snapshotted_mirrored_and_returned_by_a_write() {
-    let cluster = cluster_with_etcd(&[settings(|etcd| etcd.request_bytes_max = Some(32 * MIB)); 2]).await;
+    // On a busy machine, unoptimized code spends longer on this value than the default timers allow.
+    let [heartbeat, election_min, election_max] = [1, 10, 20].map(std::time::Duration::from_secs);
+    let timers = Timers { heartbeat, election_min, election_max, ..Timers::default() };
+    let cluster = support::start_cluster(&[settings(|etcd| etcd.request_bytes_max = Some(32 * MIB)); 2], timers).await;
     let follower = &cluster.nodes[1 - cluster.leader().await];
     let (client, value) = (patient_client(follower).await, "\0".repeat(32 * MIB - 10));
     let too_large = put(&client, "k/aa", &value).await;

@@ -49,8 +49,8 @@ pub(crate) fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> io::Re
     }
 }
 
-/// Returns whether `into` was filled without waiting. Any error is a miss: overlayfs, for example, refuses the flag. The
-/// blocking read that follows reports real errors.
+/// Returns whether `into` was filled without waiting. Any error is a miss: overlayfs, for example, refuses the flag.
+/// The blocking read that follows reports real errors.
 fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
     // A simulated run must not depend on the host's file system or page cache.
     if super::is_simulated() {

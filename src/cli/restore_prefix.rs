@@ -120,7 +120,7 @@ impl PrefixArgs {
         if survey.skipped_claims > 0 {
             note(&format!("lock and election claims are not restored; {} were skipped", survey.skipped_claims));
         }
-        if survey.keys == 0 && !self.scope.is_revert() {
+        if survey.keys == 0 && self.scope.change.is_none() {
             return Err(Failure::refused(format!(
                 "cluster {cluster} had no key with this prefix at revision {revision}; nothing was changed"
             )));

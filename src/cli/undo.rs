@@ -14,7 +14,7 @@ use super::fields::{self, Field};
 use super::output::{Format, json_text, readable};
 use super::prompt::ask;
 use super::run_server::signal;
-use super::undo_scope::{KeySample, UndoScope, warn_of_leased};
+use super::undo_scope::{KeySample, UndoScope, warn_of_leased, warn_of_split_transaction};
 use crate::client::{self, ChangesQuery, Client, UndoQuery};
 use crate::config::Span;
 use crate::types::WallTime;
@@ -305,7 +305,7 @@ async fn preview(
                 note("warning: this node's version does not report keys on live leases, and writes them too");
             }
             if totals.writes() > 0 && splits_transaction(client, query).await? {
-                note("warning: this revision also changed other keys; to revert all of it, give a shorter --prefix");
+                warn_of_split_transaction();
             }
             if totals.actions.is_empty() {
                 note_no_difference(query);

@@ -129,3 +129,8 @@ pub(super) fn warn_of_leased(keys: &KeySample) {
         ));
     }
 }
+
+/// Warns that only a part of one transaction is reverted.
+pub(super) fn warn_of_split_transaction() {
+    note("warning: this revision also changed other keys; to revert all of it, give a shorter --prefix");
+}

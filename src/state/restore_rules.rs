@@ -2,10 +2,13 @@
 //! (`undo`).
 
 use super::leases::Lease;
+use super::record::Record;
+use super::schema::stored_key;
+use super::space::{LiveValue, RecordSpace};
 use super::view::StateView;
 use crate::storage::Error;
-use crate::types::LeaseId;
 use crate::types::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
+use crate::types::{Key, KeyRange, LeaseId, Revision};
 
 /// What its lease means for a key that is restored.
 pub(crate) enum LeaseRule {
@@ -34,6 +37,53 @@ impl LeaseRule {
 /// ids do not count, because a restore can replace a lease.
 pub(crate) fn is_restored(old: (&[u8], bool), current: (&[u8], bool)) -> bool {
     old == current
+}
+
+impl RecordSpace {
+    /// The last version of a key that was deleted after the revision `after`, and is still absent at `through`.
+    pub(super) fn deleted_version(
+        &self,
+        key: &[u8],
+        after: Revision,
+        through: Revision,
+    ) -> Result<Option<LiveValue>, Error> {
+        let Some(change) = self.last_change(key, through)? else { return Ok(None) };
+        if change.revision <= after || self.find(key, through)?.is_some() {
+            return Ok(None);
+        }
+        self.find(key, Revision::new(change.revision.get() - 1))
+    }
+}
+
+impl StateView {
+    /// The last record of an absent key that was deleted after a revision. `after` must not be below
+    /// [`Self::oldest_revision`]. Blocks on the disk.
+    pub(crate) fn deleted_record(&self, key: &Key, after: Revision) -> Result<Option<Record>, Error> {
+        let space = &self.store.users;
+        let Some(last) = space.deleted_version(key.as_bytes(), after, self.revision())? else { return Ok(None) };
+        let meta = last.meta;
+        Ok(Some(Record { key: key.clone(), value: space.value(key.as_bytes(), last)?, meta }))
+    }
+
+    /// Visits each [`Self::deleted_record`] of a range, in key order.
+    pub(crate) fn each_deleted_record(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        mut visit: impl FnMut(Record) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut rest = Some(range.clone());
+        while let Some(range) = rest {
+            let (keys, next) = self.store.users.keys_changed_after(&range, after)?;
+            for key in keys {
+                if let Some(record) = self.deleted_record(&stored_key(key)?, after)? {
+                    visit(record)?;
+                }
+            }
+            rest = next;
+        }
+        Ok(())
+    }
 }
 
 /// The size of one transaction of a restore.

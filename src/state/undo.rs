@@ -92,7 +92,7 @@ pub(crate) enum UndoAction {
     Mirrored,
     /// It changed again between the reverted change and the preview.
     ChangedLater,
-    /// It was created again between the undone delete and the preview.
+    /// It was created again after the undone delete, and exists in the preview.
     Recreated,
     /// It is on a lease in the preview.
     LiveLease,
@@ -261,17 +261,12 @@ impl Planner<'_> {
             UndoMode::Rewind if self.is_same(key, old.as_ref(), seen)? => Selection::Unaffected,
             UndoMode::Undelete { through: None } if old.is_none() || seen.is_some() => Selection::Unaffected,
             UndoMode::Rewind | UndoMode::Undelete { through: None } => Selection::Restore(old),
-            UndoMode::Undelete { through: Some(through) } => {
-                let changed = self.changed_at(key, through)?;
-                if changed <= target || self.space.find(key, through)?.is_some() {
-                    Selection::Unaffected
-                } else if self.changed_at(key, preview)? > through {
-                    Selection::Skip(UndoAction::Recreated)
-                } else {
-                    let last = self.space.find(key, Revision::new(changed.get() - 1))?;
-                    last.map_or(Selection::Unaffected, |last| Selection::Restore(Some(last)))
-                }
-            }
+            UndoMode::Undelete { through: Some(through) } => match self.space.deleted_version(key, target, through)? {
+                None => Selection::Unaffected,
+                // Only presence counts, because a restore from an archive can't see the changes after `through`.
+                Some(_) if seen.is_some() => Selection::Skip(UndoAction::Recreated),
+                last => Selection::Restore(last),
+            },
             UndoMode::Revert { through } => {
                 // Values are compared, not revisions, so that several changes can be reverted from the newest back.
                 let result = self.space.find(key, through)?;

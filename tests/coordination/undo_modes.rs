@@ -55,6 +55,61 @@ async fn only_deleted_keys_come_back() {
 }
 
 #[tokio::test]
+async fn a_deleted_key_gets_the_value_of_its_last_delete_in_the_range() {
+    for uses_archive in [false, true] {
+        let (_node, http) = start().await;
+        write(&http, "again=1 back=1 changed=1 late=1 twice=1").await;
+        let (_folder, restore) = archive(&http).await;
+        for changes in
+            ["changed=2 new=2 twice", "twice=3 again back", "changed new twice", "again=5 back=5", "again late"]
+        {
+            write(&http, changes).await;
+        }
+        await_archived(&http).await;
+        let command = if uses_archive { &restore } else { "undo --prefix p/ --yes" };
+        assert_eq!(cli_json(&http, &format!("{command} --change 2..4 --only-deleted"))["create"], 4);
+        assert_eq!(contents(&http).await, "again=1 back=5 changed=2 new=2 twice=3");
+    }
+}
+
+#[tokio::test]
+async fn deletes_around_a_compaction_are_restored_in_two_ranges() {
+    let (_node, http) = start().await;
+    write(&http, "a=1 b=1").await;
+    let (_folder, restore) = archive(&http).await;
+    for changes in ["a=2", "a", "b=4"] {
+        write(&http, changes).await;
+    }
+    send(&http, "POST", "/v1/compact", r#"{"revision":3}"#).await;
+    write(&http, "b").await;
+    await_archived(&http).await;
+    let line = |range: &str| format!("{restore} --only-deleted --change {range}");
+    cli_failure(&http, &line("2..5"), 1, &["--change 4..5 first, and then --change 2..3"]);
+    for range in ["4..5", "2..3"] {
+        cli_output(&http, &line(range));
+    }
+    assert_eq!(contents(&http).await, "a=2 b=4");
+}
+
+#[tokio::test]
+async fn a_key_whose_lease_began_within_the_range_never_comes_back_without_one() {
+    let (_node, http) = start().await;
+    write(&http, "a=1").await;
+    let (_folder, restore) = archive(&http).await;
+    write(&http, "a=2").await;
+    for (id, key) in [(1, "p/live"), (2, "p/revoked")] {
+        send(&http, "POST", "/v1/leases", &json!({ "id": id, "ttl_seconds": 600 }).to_string()).await;
+        http.txn(json!({ "success": [{ "put": { "key": key, "value": "v", "lease": id } }] })).await;
+    }
+    assert!(http.send("DELETE", "/v1/leases/2", &[], String::new()).await.status().is_success());
+    let last = delete(&http, "p/live").await;
+    await_archived(&http).await;
+    let done = cli_json(&http, &format!("{restore} --change 2..{last} --only-deleted --new-leases"));
+    assert_eq!(json!([done["create"], done["lease_ended"]]), json!([1, 1]));
+    assert!(get(&http, "/v1/kv?prefix=p/live").await["items"][0]["lease"].as_u64() > Some(0));
+}
+
+#[tokio::test]
 async fn one_change_is_reverted_whole_unless_a_part_is_allowed() {
     for uses_archive in [false, true] {
         let (_node, http) = start().await;
@@ -66,7 +121,7 @@ async fn one_change_is_reverted_whole_unless_a_part_is_allowed() {
         await_archived(&http).await;
         let command = if uses_archive { &restore } else { "undo --prefix p/ --yes" };
         for _ in 0..2 {
-            cli_output(&http, &format!("{command} --change 2"));
+            assert!(!cli_output(&http, &format!("{command} --change 2")).contains("also changed"));
             assert_eq!(contents(&http).await, "a=1 b=1 x=3 y=4 z=4");
         }
         cli_failure(&http, &format!("{command} --change 3"), 1, &["p/y; nothing was changed", "--partial"]);
@@ -113,6 +168,8 @@ async fn a_revert_does_not_split_a_transaction_unnoticed() {
     let half = cli_output(&http, "undo --prefix p/a --change 2 --partial --dry-run");
     assert!(half.contains("also changed other keys") && half.contains("--preview-revision 2 --partial"), "{half}");
     assert_eq!(contents(&http).await, "a=50 b=250");
+    let half = cli_output(&http, &format!("{} --change 2", restore.replace("--prefix p/", "--prefix p/a")));
+    assert!(half.contains("also changed other keys"), "{half}");
 }
 
 #[tokio::test]

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::batches::for_each_page;
+use super::batches::{Batch, for_each_page};
+use crate::cli::Failure;
 use crate::cli::undo_scope::KeySample;
-use crate::state::{Record, StateView};
+use crate::state::{ChangePosition, LeaseRule, Record, StateView};
 use crate::storage::Error;
-use crate::types::{KeyRange, LeaseId};
+use crate::types::{Key, KeyRange, LeaseId};
 use crate::wire;
 
 /// The write of one key.
@@ -33,6 +34,8 @@ pub(super) struct Difference {
     pub(super) leased: KeySample,
     /// Keys that had a lease. They may have expired, or their owner may have resigned.
     pub(super) detached: KeySample,
+    /// Keys whose lease began and ended within the change, so that its TTL is unknown.
+    pub(super) lease_ended: KeySample,
 }
 
 /// The archived states that the running cluster is compared with.
@@ -51,6 +54,62 @@ fn content(record: &Record) -> (&[u8], bool) {
 }
 
 impl Comparison {
+    /// The state whose history has the values to restore. Only the deletes of several revisions need it, because a put
+    /// may precede them.
+    fn history(&self) -> Option<&StateView> {
+        self.after_change.as_ref().filter(|view| self.only_deleted && view.revision() > self.old.revision().next())
+    }
+
+    /// Fails if the values to restore were compacted before the change ended.
+    pub(super) fn check_history(&self) -> Result<(), Failure> {
+        let Some(view) = self.history().filter(|view| view.oldest_revision() > self.old.revision()) else {
+            return Ok(());
+        };
+        let (first, last) = (self.old.revision().next(), view.revision());
+        let middle = view.oldest_revision().get().min(last.get() - 1);
+        Err(Failure::refused(format!(
+            "history was compacted during revisions {first} to {last}, so the last values of the deleted keys are \
+             unknown; nothing was changed. Restore --change {}..{last} first, and then --change {first}..{middle}",
+            middle + 1
+        )))
+    }
+
+    /// Whether one revision is reverted that is known to have changed keys outside the prefix. Blocks on the disk.
+    pub(super) fn splits_transaction(&self, prefix: &KeyRange) -> Result<bool, Error> {
+        let before = self.old.revision();
+        let Some(view) = &self.after_change else { return Ok(false) };
+        if self.only_deleted || view.revision() != before.next() || view.oldest_revision() > before {
+            return Ok(false);
+        }
+        let end = ChangePosition::after(view.revision());
+        Ok(view.past_changes(&KeyRange::all(), before, end, |change| prefix.contains(&change.key))?.is_some())
+    }
+
+    /// The first state that has the lease of a record, or any state if it needs none.
+    fn state_with_lease(&self, record: &Record) -> Result<Option<&StateView>, Error> {
+        for view in std::iter::once(&self.old).chain(self.history()) {
+            if !matches!(LeaseRule::of(view, record.key.as_bytes(), record.meta.lease)?, LeaseRule::Ended) {
+                return Ok(Some(view));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the records to restore for these sorted keys. Blocks on the disk.
+    pub(super) fn read(&self, keys: &[Key]) -> Result<Batch, Error> {
+        let mut batch = Batch::default();
+        for key in keys {
+            let record = match self.history() {
+                Some(view) => view.deleted_record(key, self.old.revision())?,
+                None => self.old.get(key)?,
+            };
+            let Some(record) = record else { continue };
+            let view = self.state_with_lease(&record)?.unwrap_or(&self.old);
+            batch.extend(view, vec![record])?;
+        }
+        Ok(batch)
+    }
+
     /// Compares a range, in which the running cluster has exactly the keys `live`. Blocks on the disk.
     pub(super) fn compare(
         &self,
@@ -59,6 +118,17 @@ impl Comparison {
         difference: &mut Difference,
     ) -> Result<(), Error> {
         let mut live: BTreeMap<_, _> = live.into_iter().map(|record| (record.key.clone(), record)).collect();
+        if let Some(view) = self.history() {
+            return view.each_deleted_record(range, self.old.revision(), |last| {
+                let key = last.key.as_bytes();
+                if !live.contains_key(key) && self.state_with_lease(&last)?.is_none() {
+                    difference.lease_ended.add(key);
+                } else {
+                    self.decide(key, Some(&last), None, live.get(key), difference);
+                }
+                Ok(())
+            });
+        }
         for_each_page(&self.old, range, |page| {
             for old in page {
                 let key = old.key.as_bytes();

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 
-use super::batches::{Batch, blocking, successor};
+use super::batches::{blocking, successor};
 use super::difference::{Comparison, Difference, PlannedWrite};
 use super::writer::Writer;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::fields::Field;
 use crate::cli::prompt::ask;
-use crate::cli::undo_scope::{KeySample, UndoScope};
+use crate::cli::undo_scope::{KeySample, UndoScope, warn_of_split_transaction};
 use crate::state::BatchSize;
 use crate::types::{Key, KeyRange};
 use crate::wire::{Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnRequest};
@@ -66,7 +66,7 @@ fn split(writes: &[PlannedWrite]) -> Vec<&[PlannedWrite]> {
     parts
 }
 
-async fn write(writer: &mut Writer, comparison: &Comparison, part: &[PlannedWrite]) -> Result<(), Failure> {
+async fn write(writer: &mut Writer, comparison: &Arc<Comparison>, part: &[PlannedWrite]) -> Result<(), Failure> {
     let mut base = TxnRequest::default();
     let mut put_keys = Vec::new();
     for PlannedWrite { key, value_bytes, mod_revision } in part {
@@ -77,13 +77,8 @@ async fn write(writer: &mut Writer, comparison: &Comparison, part: &[PlannedWrit
             None => base.success.push(TxnOp::Delete(TxnDelete { selector: Selector::Key(key.clone()) })),
         }
     }
-    let view = comparison.old.clone();
-    let batch = blocking(move || {
-        let records = put_keys.iter().filter_map(|key| view.get(key).transpose()).collect::<Result<_, _>>()?;
-        let mut batch = Batch::default();
-        batch.extend(&view, records)?;
-        Ok(batch)
-    });
+    let comparison = Arc::clone(comparison);
+    let batch = blocking(move || Ok(comparison.read(&put_keys)?));
     writer.commit(&batch.await?, &base).await
 }
 
@@ -109,8 +104,9 @@ pub(super) async fn restore(
     scope: UndoScope,
     route: Option<&str>,
 ) -> Result<Vec<Field>, Failure> {
+    comparison.check_history()?;
     let comparison = Arc::new(comparison);
-    let Difference { writes: planned, already_restored, changed_later, leased, detached } =
+    let Difference { writes: planned, already_restored, changed_later, leased, detached, lease_ended } =
         compare(writer, &comparison, prefix).await?;
     let parts = split(&planned);
     let actions = actions(&planned);
@@ -118,6 +114,7 @@ pub(super) async fn restore(
     for (keys, text) in [
         (&leased, "keys on live leases are skipped"),
         (&detached, "keys that had a lease are skipped; give --new-leases to restore them"),
+        (&lease_ended, "keys whose lease began and ended within the change are skipped"),
         (&changed_later, "keys that were changed again can't be reverted"),
     ] {
         keys.names().iter().for_each(|keys| note(&format!("{text}: {keys}")));
@@ -126,12 +123,9 @@ pub(super) async fn restore(
     let left_out = [&already_restored, &leased, &detached].into_iter().find_map(KeySample::names);
     let conflicts = changed_later.names().or(left_out.filter(|_| scope.is_revert() && !planned.is_empty()));
     scope.check(conflicts, parts.len() <= 1)?;
-    if let Some(change) = scope.change.filter(|change| scope.only_deleted && change.first < change.last) {
-        note(&format!(
-            "warning: keys come back as they were before revision {}; puts within the range are not restored. For a \
-             key that had one, give --change with only the revision of its delete",
-            change.first
-        ));
+    let (states, selected) = (Arc::clone(&comparison), prefix.clone());
+    if !planned.is_empty() && blocking(move || Ok(states.splits_transaction(&selected)?)).await? {
+        warn_of_split_transaction();
     }
     match parts.len() {
         0 => note("nothing to put back under this prefix; check that --to-revision, --to-time or --change is right"),
@@ -156,6 +150,7 @@ pub(super) async fn restore(
         ("changed_later", changed_later),
         ("live_lease", leased),
         ("detached", detached),
+        ("lease_ended", lease_ended),
     ];
     let mut report = vec![("keys", json!(planned.len()))];
     report.extend(actions.into_iter().chain(skipped).map(|(action, keys)| (action, json!(keys.count))));

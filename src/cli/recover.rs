@@ -12,7 +12,7 @@ use std::io::{BufRead, IsTerminal as _};
 use std::path::PathBuf;
 
 pub(super) use self::archives::ArchiveArgs;
-use self::archives::Archives;
+use self::archives::{Archives, NewestArchive};
 pub(super) use self::report::result;
 use self::report::{consequences, fields, needs_no_recovery, text};
 use self::witness::{OldWitness, warn_unfenced};
@@ -270,14 +270,14 @@ async fn build<'a>(
             let state = recovery.load(None).await.map_err(Failure::of_recovery)?;
             return Ok((recovery, state));
         };
-        let staged = archive.download(&recovery).await?;
-        let loaded = recovery.load(Some(&staged)).await;
-        let mut state = loaded.map_err(|error| archive.with_override(Failure::of_recovery(error)))?;
-        let replayed = recovery.catch_up(&mut state, staged);
-        let mismatches = replayed.map_err(|error| archive.with_override(restore_failure(error.into())))?;
-        if mismatches.count() > 0 && !mismatches.is_resolved() {
-            note(&format!("warning: {mismatches}. Check the data, or compare it with a 'quorate restore'"));
-        }
+        let continued = continue_from(archive, &recovery).await;
+        let state = match continued {
+            Ok(state) => state,
+            Err(failure) => {
+                archives.fall_back(failure)?;
+                continue;
+            }
+        };
         // The archived entries may declare a target that the survivor does not know.
         if !archives.add_declared(state.machine.applied().targets.iter()).await? {
             return Ok((recovery, state));
@@ -285,6 +285,17 @@ async fn build<'a>(
         let name = archives.newest().map_or("", |archive| &archive.location.name);
         note(&format!("continuing from archive {name}, which was declared later and reaches {}", archives.end()));
     }
+}
+
+/// Builds the state at the end of an archive.
+async fn continue_from(archive: NewestArchive<'_>, recovery: &PendingRecovery<'_>) -> Result<RecoveredState, Failure> {
+    let staged = archive.download(recovery).await?;
+    let mut state = recovery.load(Some(&staged)).await.map_err(Failure::of_recovery)?;
+    let mismatches = recovery.catch_up(&mut state, staged).map_err(|error| restore_failure(error.into()))?;
+    if mismatches.count() > 0 && !mismatches.is_resolved() {
+        note(&format!("warning: {mismatches}. Check the data, or compare it with a 'quorate restore'"));
+    }
+    Ok(state)
 }
 
 /// Reports the data that was found, and changes nothing.

@@ -230,3 +230,26 @@ async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_n
     assert_eq!((&stale["revision"], &stale["may_be_stale"]), (&current["revision"], &json!(true)));
     assert!(warnings.contains("may be stale"), "{warnings}");
 }
+
+#[apply(concurrent_test!)]
+async fn an_equally_new_archive_replaces_one_whose_objects_are_corrupt() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    declare(&cluster, "main", "").await;
+    cluster.converged().await;
+    cluster.nodes[2].kill();
+    run(&cluster.nodes[0], "put offsite yes --offsite").await;
+    kill_all(&mut cluster);
+    let [main, copy] = ["main", "copy"].map(|name| cluster.dir.path().join(name));
+    assert!(Command::new("cp").arg("-r").args([&main, &copy]).status().unwrap().success());
+
+    let line = format!("recover --data-dir n3 --archive {}", copy.display());
+    let (preview, _) = with_warnings(&cluster, &line);
+    let preferred = if preview["source_archive"] == "main" { &main } else { &copy };
+    for object in files(preferred).iter().filter(|path| path.extension().is_some_and(|end| end == "zst")) {
+        fs::write(object, vec![0_u8; fs::read(object).unwrap().len()]).unwrap();
+    }
+    let (done, warnings) = with_warnings(&cluster, &format!("{line} --as-new-cluster --yes"));
+    assert!(warnings.contains("an equally new one"), "{warnings}");
+    assert_ne!(done["source_archive"], preview["source_archive"]);
+    assert_serves(&mut cluster.nodes[2], &["early", "offsite"], &[]).await;
+}

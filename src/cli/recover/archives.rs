@@ -52,6 +52,8 @@ pub(super) struct Archive {
     pub(super) location: ArchiveLocation,
     pub(super) is_ignored: bool,
     pub(super) comparison: Result<Comparison, ReadFailure>,
+    /// Why its data could not be used, if an equally new archive was taken instead.
+    pub(super) data_error: Option<String>,
 }
 
 /// What a readable archive has.
@@ -176,7 +178,7 @@ impl<'a> Archives<'a> {
         if let Err(ReadFailure { reason, .. }) = &comparison {
             note(&format!("warning: archive {} was not compared, and may have newer writes: {reason}", location.name));
         }
-        self.all.push(Archive { location, is_ignored, comparison });
+        self.all.push(Archive { location, is_ignored, comparison, data_error: None });
     }
 
     async fn read(
@@ -206,13 +208,31 @@ impl<'a> Archives<'a> {
         })
     }
 
-    /// The archive to continue from; `None` if the survivor has the newest data.
-    pub(super) fn newest(&self) -> Option<NewestArchive<'_>> {
-        let usable = self.all.iter().filter(|archive| !archive.is_ignored).filter_map(|archive| {
+    /// The archives that can add to the surviving data.
+    fn usable(&self) -> impl Iterator<Item = NewestArchive<'_>> {
+        self.all.iter().filter(|archive| !archive.is_ignored && archive.data_error.is_none()).filter_map(|archive| {
             let comparison = archive.comparison.as_ref().ok()?;
             Some(NewestArchive { location: &archive.location, plan: comparison.plan.as_ref()?, comparison })
-        });
-        usable.max_by_key(|archive| (archive.plan.end, !archive.plan.is_encrypted(), !archive.lacks_key()))
+        })
+    }
+
+    /// The archive to continue from; `None` if the survivor has the newest data.
+    pub(super) fn newest(&self) -> Option<NewestArchive<'_>> {
+        self.usable().max_by_key(|archive| (archive.plan.end, !archive.plan.is_encrypted(), !archive.lacks_key()))
+    }
+
+    /// Replaces the newest archive, which has failed, by an equally new one. Returns the failure if there is none.
+    pub(super) fn fall_back(&mut self, failure: Failure) -> Result<(), Failure> {
+        let Some(failed) = self.newest() else { return Err(failure) };
+        let (url, name, end) = (failed.location.url.clone(), &failed.location.name, failed.plan.end);
+        if !self.usable().any(|other| other.location.url != url && other.plan.end == end && !other.lacks_key()) {
+            return Err(failed.with_override(failure));
+        }
+        note(&format!("warning: archive {name} can't be used, so an equally new one is tried: {failure}"));
+        if let Some(archive) = self.all.iter_mut().find(|archive| archive.location.url == url) {
+            archive.data_error = Some(failure.to_string());
+        }
+        Ok(())
     }
 
     /// The last entry that the recovery keeps.
@@ -282,7 +302,7 @@ impl NewestArchive<'_> {
     }
 
     /// Adds the way to recover without this archive to an error.
-    pub(super) fn with_override(&self, failure: Failure) -> Failure {
+    fn with_override(&self, failure: Failure) -> Failure {
         let name = &self.location.name;
         failure.with(&format!(
             "nothing was changed. To continue without this archive, and lose the writes that only it has, give \
@@ -292,7 +312,7 @@ impl NewestArchive<'_> {
 
     pub(super) async fn download(&self, recovery: &PendingRecovery<'_>) -> Result<StagedCatchUp, Failure> {
         let Comparison { repository, identities, .. } = self.comparison;
-        let failed = |error| self.with_override(archive::stage_failure(repository, &error));
+        let failed = |error| archive::stage_failure(repository, &error);
         let stage = Stage::open(&recovery.stage()).map_err(failed)?;
         let bar = archive::bytes_bar("fetching", self.plan.bytes());
         let count = |progress: Progress| bar.inc(progress.bytes());

@@ -213,6 +213,7 @@ fn source_fields(survivor: &Survivor, archives: &Archives<'_>) -> [Field; 5] {
 fn archive_json(archives: &Archives<'_>, archive: &Archive) -> Value {
     let status = match &archive.comparison {
         Err(_) => "unreadable",
+        Ok(_) if archive.data_error.is_some() => "unreadable",
         Ok(found) if found.last.is_none() => "empty",
         Ok(found) if found.plan.is_some() && archive.is_ignored => "ignored",
         Ok(found) if archives.unreached(found).is_some() => "gap",
@@ -224,6 +225,6 @@ fn archive_json(archives: &Archives<'_>, archive: &Archive) -> Value {
         "url": redacted(&archive.location.url),
         "status": status,
         "last_log": archive.comparison.as_ref().ok().and_then(|found| found.last).map(|last| last.to_string()),
-        "error": archive.comparison.as_ref().err().map(|error| &error.reason),
+        "error": archive.comparison.as_ref().err().map(|error| &error.reason).or(archive.data_error.as_ref()),
     })
 }

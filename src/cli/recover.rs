@@ -4,6 +4,7 @@
 //! nothing.
 
 mod archives;
+mod preflight;
 mod report;
 mod stores;
 mod witness;
@@ -13,6 +14,7 @@ use std::path::PathBuf;
 
 pub(super) use self::archives::ArchiveArgs;
 use self::archives::{Archives, NewestArchive};
+use self::preflight::Preflight;
 pub(super) use self::report::result;
 use self::report::{consequences, fields, needs_no_recovery, text};
 use self::witness::{OldWitness, warn_unfenced};
@@ -138,10 +140,12 @@ impl Recover {
     async fn recover(&self, global: &Global, survivor: &Survivor, encryption: Encryption<'_>) -> Result<(), Failure> {
         let ConfiguredArchives { targets, allow } = self.configured_archives()?;
         let parser = DeclarationParser { allow, ..DECLARE };
+        let knows_config = !targets.is_empty() || self.encryption.config.is_some();
         let mut archives = Archives::compare(&self.archives, survivor, targets, &parser).await?;
         self.check_witness(survivor, &archives, &parser).await?;
+        let preflight = Preflight::run(global, survivor, !archives.all.is_empty(), knows_config).await;
         if !self.as_new_cluster {
-            return report_only(global, survivor, &archives);
+            return report_only(global, survivor, &archives, &preflight);
         }
         let options = RecoverOptions {
             name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -159,13 +163,20 @@ impl Recover {
         let notice = if self.from.is_some() { encryption.notice() } else { "" };
         let fencing =
             if self.fence_witness { "The witness will be fenced: the old cluster loses its failover.\n" } else { "" };
-        let report = text(&fields(survivor, &archives)) + &consequences(survivor, &archives) + fencing + notice;
+        let report = text(&fields(survivor, &archives))
+            + &consequences(survivor, &archives)
+            + &preflight.text()
+            + fencing
+            + notice;
         if !self.yes {
             ask(survivor.survey().cluster, &report)?;
         } else if matches!(global.output, Format::Text) {
             let mut out = global.out();
             out.text(&report)?;
             out.finish()?;
+        } else if let Some(warning) = preflight.member_warning() {
+            // The JSON report is printed only after the recovery.
+            note(&format!("warning: {warning}"));
         }
         encryption.begin()?;
         let (recovery, state) = build(survivor, &options, &mut archives).await?;
@@ -184,7 +195,7 @@ impl Recover {
             outcome.push(("witness", format!("{url}/{folder}").into()));
             outcome.push(("witness_fenced", self.fence_witness.into()));
         }
-        self.print(global, fields(survivor, &archives), outcome, &created, &others)
+        self.print(global, [fields(survivor, &archives), preflight.fields()].concat(), outcome, &created, &others)
     }
 
     /// Checks that the survivor's witness can be fenced, or warns that it will not be.
@@ -299,13 +310,19 @@ async fn continue_from(archive: NewestArchive<'_>, recovery: &PendingRecovery<'_
 }
 
 /// Reports the data that was found, and changes nothing.
-fn report_only(global: &Global, survivor: &Survivor, archives: &Archives<'_>) -> Result<(), Failure> {
+fn report_only(
+    global: &Global,
+    survivor: &Survivor,
+    archives: &Archives<'_>,
+    preflight: &Preflight,
+) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&object(fields(survivor, archives)))?,
+        Format::Json => out.json(&object([fields(survivor, archives), preflight.fields()].concat()))?,
         Format::Text => {
             out.text(&text(&fields(survivor, archives)))?;
             out.text(&consequences(survivor, archives))?;
+            out.text(&preflight.text())?;
             if !needs_no_recovery(survivor, archives) {
                 let accepting = survivor.survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
                 out.text(&format!(

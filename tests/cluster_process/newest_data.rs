@@ -244,6 +244,7 @@ async fn an_equally_new_archive_replaces_one_whose_objects_are_corrupt() {
 
     let line = format!("recover --data-dir n3 --archive {}", copy.display());
     let (preview, _) = with_warnings(&cluster, &line);
+    assert!(preview["warnings"].to_string().contains("no [[backup]] target"), "{preview}");
     let preferred = if preview["source_archive"] == "main" { &main } else { &copy };
     for object in files(preferred).iter().filter(|path| path.extension().is_some_and(|end| end == "zst")) {
         fs::write(object, vec![0_u8; fs::read(object).unwrap().len()]).unwrap();

@@ -31,7 +31,8 @@ pub(crate) fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i3
     if output.status.code() != Some(0) {
         return Err((output.status.code(), errors));
     }
-    assert_eq!(errors, "");
+    // The proxy of a link accepts connections for a stopped node too.
+    assert!(errors.lines().all(|line| line.contains("old members still respond")), "{errors}");
     Ok(serde_json::from_slice(&output.stdout).unwrap())
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use tokio::time::{Instant, sleep};
 
 use crate::membership::{await_members, cluster_of, votes};
+use crate::newest_data::with_warnings;
 use crate::operator::quorate;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 use crate::recovering::{await_log, recover};
@@ -124,6 +125,26 @@ async fn an_old_member_does_not_stop_a_recovered_one_but_a_second_recovery_does(
     cluster.nodes[2].start();
     assert_holds_back(&cluster.nodes[2], "began from older data").await;
     assert_holds_back(&cluster.nodes[0], "began from newer data").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_recovery_beside_running_members_warns_first_and_still_succeeds() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    run(&cluster.nodes[0], "put a 1");
+    cluster.converged().await;
+    cluster.nodes[2].kill();
+    let text = run(&cluster.nodes[2], "recover --data-dir n3");
+    assert!(text.contains("old members still respond: n1"), "{text}");
+    let preview = recover(&cluster.nodes[2], &[]).unwrap();
+    let names: Vec<_> = preview["responding_members"].as_array().unwrap().iter().map(|one| &one["name"]).collect();
+    assert_eq!(names, ["n1", "n2"]);
+    let (done, warnings) = with_warnings(&cluster, "recover --data-dir n3 --as-new-cluster --yes");
+    assert!(warnings.contains("second cluster") && done["responding_members"][1]["name"] == "n2", "{done} {warnings}");
+
+    cluster.nodes[..2].iter_mut().for_each(Member::kill);
+    let preview = recover(&cluster.nodes[0], &[]).unwrap();
+    assert!(preview["responding_members"].as_array().unwrap().is_empty(), "{preview}");
+    assert!(preview["warnings"][0].as_str().unwrap().contains("give --config"), "{preview}");
 }
 
 /// A stopped cluster that has grown from one member. That member still lists only itself, and has lost its directory.

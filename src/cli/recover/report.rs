@@ -123,9 +123,6 @@ pub(super) fn consequences(survivor: &Survivor, archives: &Archives<'_>) -> Stri
         ));
     }
     lines.extend(archives.newest().map_or_else(|| outcome_of_survivor(survey), outcome_of_archive));
-    if archives.all.is_empty() && survivor.identity().is_some() {
-        lines.push("No archive is known. If the cluster has one, give --config or --archive.".to_owned());
-    }
     if survivor.witness().is_some() {
         lines.push(
             "Witness: make sure that the other site's members are stopped, not paused or cut off. The new cluster has no \

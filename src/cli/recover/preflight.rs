@@ -1,0 +1,118 @@
+//! Warnings before the recovery of a data directory: old members that still run, and unknown backup targets.
+//!
+//! Neither stops the recovery, because a rehearsal on a copy runs beside the live cluster.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::cli::connect::Global;
+use crate::cli::connection::Connection;
+use crate::cli::fields::Field;
+use crate::node::Survivor;
+use crate::types::{ClusterId, Member};
+
+/// The timeout of each of the two probes of a member. All members are probed at once.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An old member at whose address a process responds.
+struct RespondingMember {
+    name: String,
+    peer_addr: String,
+    /// Whether the process reported the old cluster's id. TLS or authentication can hide the id.
+    is_confirmed: bool,
+}
+
+impl RespondingMember {
+    fn json(&self) -> Value {
+        json!({ "name": self.name, "peer_addr": self.peer_addr, "confirmed": self.is_confirmed })
+    }
+
+    fn text(&self) -> String {
+        let doubt = if self.is_confirmed { "" } else { ", cluster id unknown" };
+        format!("{} ({}{doubt})", self.name, self.peer_addr)
+    }
+}
+
+/// The results of the checks.
+#[derive(Default)]
+pub(super) struct Preflight {
+    responding: Vec<RespondingMember>,
+    archive_warning: Option<&'static str>,
+}
+
+impl Preflight {
+    /// `knows_config` says whether the node's `[[backup]]` blocks are known. A snapshot file gets no checks.
+    pub(super) async fn run(global: &Global, survivor: &Survivor, knows_archive: bool, knows_config: bool) -> Self {
+        if survivor.identity().is_none() {
+            return Self::default();
+        }
+        // The address of a lost machine may have a new owner, which must not get a token or a password.
+        let anonymous =
+            Connection { token: None, token_file: None, login: None, password_file: None, ..global.given() };
+        let survey = survivor.survey();
+        // The survivor's own address responds if this directory is a copy.
+        let members = survey.members.iter().filter(|(_, member, _)| !member.is_witness());
+        let probes = join_all(members.map(|(_, member, _)| probe(&anonymous, member, survey.cluster))).await;
+        let archive_warning = match (knows_archive, knows_config) {
+            (false, _) => Some("No archive is known. If the cluster has one, give --config or --archive."),
+            (true, false) => Some("The directory records no [[backup]] target. If the node has one, give --config."),
+            (true, true) => None,
+        };
+        Self { responding: probes.into_iter().flatten().collect(), archive_warning }
+    }
+
+    /// The warning about old members; `None` if none responds.
+    pub(super) fn member_warning(&self) -> Option<String> {
+        let members: Vec<String> = self.responding.iter().map(RespondingMember::text).collect();
+        (!members.is_empty()).then(|| {
+            format!(
+                "The addresses of old members still respond: {}. If a majority runs, the quorum is not lost, and a \
+                 recovery creates a second cluster. Unless this is a rehearsal, check 'quorate status' there, and stop \
+                 all old members before you recover.",
+                members.join(", ")
+            )
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.archive_warning.map(str::to_owned).into_iter().chain(self.member_warning()).collect()
+    }
+
+    /// The lines for the text report.
+    pub(super) fn text(&self) -> String {
+        self.warnings().iter().fold(String::new(), |text, warning| text + "Warning: " + warning + "\n")
+    }
+
+    /// The fields for the JSON report.
+    pub(super) fn fields(&self) -> Vec<Field> {
+        let responding: Value = self.responding.iter().map(RespondingMember::json).collect();
+        vec![("responding_members", responding), ("warnings", json!(self.warnings()))]
+    }
+}
+
+/// Requests a member's status. If that fails, only tests whether its peer port is open.
+async fn probe(connection: &Connection, member: &Member, cluster: ClusterId) -> Option<RespondingMember> {
+    let reported = reported_cluster(connection, &member.client_url).await;
+    let responds = match reported {
+        Some(id) => id == cluster.get(),
+        None => matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(member.peer_addr.as_str())).await, Ok(Ok(_))),
+    };
+    responds.then(|| RespondingMember {
+        name: member.name.clone(),
+        peer_addr: member.peer_addr.clone(),
+        is_confirmed: reported.is_some(),
+    })
+}
+
+async fn reported_cluster(connection: &Connection, client_url: &str) -> Option<u64> {
+    if client_url.is_empty() {
+        return None;
+    }
+    let client = connection.client_once(client_url).ok()?;
+    let status = timeout(PROBE_TIMEOUT, Box::pin(client.status())).await.ok()?.ok()?;
+    Some(status.value.cluster_id)
+}

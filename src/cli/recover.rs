@@ -31,7 +31,7 @@ use crate::node::{
     ConfiguredArchives, DeclarationParser, NewCluster, PendingRecovery, RecoverError, RecoverOptions, RecoverySource,
     Survivor,
 };
-use crate::raft::{LogConfig, RecoveredState, RevisionBump, WitnessLocation};
+use crate::raft::{FormerMembers, LogConfig, RecoveredState, RevisionBump, WitnessLocation};
 use crate::types::{ClusterId, Revision};
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
@@ -72,6 +72,9 @@ pub(super) struct Recover {
     /// rehearse on a copy
     #[arg(long)]
     pub(super) fence_witness: bool,
+    /// After a recovery without --fence-witness: only fence the old cluster's witness; the node may be running
+    #[arg(long, conflicts_with_all = ["as_new_cluster", "fence_witness", "from"])]
+    pub(super) fence_former_witness: bool,
     /// Recover from this snapshot file instead of a node's data
     #[arg(long, value_name = "FILE", requires_all = ["name", "peer_addr"])]
     pub(super) from: Option<PathBuf>,
@@ -101,11 +104,14 @@ impl Recover {
         if self.from.is_none() {
             self.data_dir = node_directory(&self.data_dir);
         }
-        let asks = self.as_new_cluster && !self.yes;
+        let asks = (self.as_new_cluster || self.fence_former_witness) && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
             return Err(Failure::usage(
                 "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
             ));
+        }
+        if self.fence_former_witness {
+            return Box::pin(self.fence_after_recovery(global)).await;
         }
         // A mistyped path must not create a directory.
         let writes = self.as_new_cluster && self.from.clone().unwrap_or_else(|| self.data_dir.join("LOCK")).exists();
@@ -128,7 +134,10 @@ impl Recover {
             RecoverySource::Unfinished(unfinished) => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
                 if self.fence_witness {
-                    note("warning: the witness is fenced only if the interrupted command had --fence-witness too");
+                    note(
+                        "warning: the witness is fenced only if the interrupted command had --fence-witness too; if \
+                         not, run 'quorate recover --fence-former-witness' next",
+                    );
                 }
                 let created = unfinished.finish().map_err(Failure::of_recovery)?;
                 return self.print(global, Vec::new(), result(&created), &created, &[]);
@@ -196,6 +205,26 @@ impl Recover {
             outcome.push(("witness_fenced", self.fence_witness.into()));
         }
         self.print(global, [fields(survivor, &archives), preflight.fields()].concat(), outcome, &created, &others)
+    }
+
+    /// Fences the witness that an earlier recovery has recorded. Neither locks nor changes the directory.
+    async fn fence_after_recovery(&self, global: &Global) -> Result<(), Failure> {
+        let Some(location) = FormerMembers::read_witness(&self.data_dir) else {
+            return Err(Failure::usage(format!(
+                "{} has no readable record of a former witness; run this as the node's user, on the node that was \
+                 recovered. If that directory is gone, delete the old cluster's folder from the witness's store",
+                self.data_dir.display()
+            )));
+        };
+        let url = format!("{}/{}", location.url, location.folder);
+        let parser = DeclarationParser { allow: self.configured_archives()?.allow, ..DECLARE };
+        let witness = OldWitness::open(Some(location), &parser, &self.archives.store).await?;
+        if !self.yes {
+            super::prompt::ask(&format!("The witness {url} will be fenced: the old cluster loses its failover."))
+                .await?;
+        }
+        witness.fence().await?;
+        super::fields::print(global, vec![("witness", url.into()), ("witness_fenced", true.into())])
     }
 
     /// Checks that the survivor's witness can be fenced, or warns that it will not be.

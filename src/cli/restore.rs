@@ -257,6 +257,7 @@ impl Restore {
             as_new_cluster: folder.is_none(),
             accept_lost_end: false,
             fence_witness: false,
+            fence_former_witness: false,
             archives: recover::ArchiveArgs::disabled(),
             from: Some(PathBuf::from(self.from)),
             name: self.name,

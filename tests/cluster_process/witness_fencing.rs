@@ -58,3 +58,29 @@ async fn a_witness_that_only_the_archive_names_is_fenced() {
     let (done, _) = with_warnings(&cluster, &format!("{line} --archive {archive} --fence-witness"));
     assert!(done["witness"].as_str().unwrap().contains(&second) && done["witness_fenced"] == true, "{done}");
 }
+
+#[apply(concurrent_test!)]
+async fn a_forgotten_fence_is_added_while_the_recovered_node_runs() {
+    let mut cluster = with_witness().await;
+    until(&cluster.nodes[1], "snapshot save copy", "revision").await;
+    cluster.nodes[1].kill();
+    reaches(&cluster.nodes[0], "quorate_witness_engaged", 1.0).await;
+    cluster.nodes[0].kill();
+    let line = "recover --data-dir n2 --fence-former-witness --yes";
+    let (code, error) = quorate(&cluster.nodes[1], "", line).unwrap_err();
+    assert!(code == 2 && error.contains("no readable record of a former witness"), "{error}");
+
+    let (recovered, warnings) = with_warnings(&cluster, "recover --data-dir n2 --as-new-cluster --yes");
+    assert!(warnings.contains("--fence-former-witness"), "{warnings}");
+    cluster.nodes[1].start();
+    cluster.nodes[1].ready().await;
+    let (code, error) = quorate(&cluster.nodes[1], "", line.trim_end_matches(" --yes")).unwrap_err();
+    assert!(code == 2 && error.contains("give --yes"), "{error}");
+    for _ in 0..2 {
+        let (done, _) = with_warnings(&cluster, line);
+        assert!(done["witness"] == recovered["witness"] && done["witness_fenced"] == true, "{done}");
+    }
+    cluster.nodes[0].start();
+    until(&cluster.nodes[0], "doctor", "the witness was fenced").await;
+    assert_eq!(quorate(&cluster.nodes[0], "", "put split yes --timeout 1s").unwrap_err().0, 3);
+}

@@ -23,8 +23,8 @@ impl OldWitness {
     ) -> Result<Self, Failure> {
         let Some(location) = location else {
             return Err(Failure::usage(
-                "this data names no witness; omit --fence-witness. If it was recovered already, delete the old \
-                 cluster's folder from the witness's store instead",
+                "this data names no witness; omit --fence-witness. If it was recovered already, run \
+                 'quorate recover --fence-former-witness' on it instead",
             ));
         };
         let options = store_options(args)?;
@@ -37,7 +37,7 @@ impl OldWitness {
         Ok(Self { location, store })
     }
 
-    /// Call it before the new data is swapped in, which no longer names the witness.
+    /// A recovery calls it before the new data is swapped in, so that a failure leaves the directory unchanged.
     pub(super) async fn fence(&self) -> Result<(), Failure> {
         let fenced = self.location.fence(&self.store, false).await;
         fenced.map_err(|error| failure(&self.location, &format!("{error}; the fence may have been stored")))
@@ -47,7 +47,8 @@ impl OldWitness {
 pub(super) fn warn_unfenced(WitnessLocation { url, folder, .. }: &WitnessLocation) {
     note(&format!(
         "warning: the witness is not fenced, so the old cluster's other site can start and serve as a second cluster. \
-         Unless this is a rehearsal, recover with --as-new-cluster --fence-witness, or delete {url}/{folder} afterwards"
+         Unless this is a rehearsal, recover with --as-new-cluster --fence-witness. After the recovery, \
+         'quorate recover --data-dir DIR --fence-former-witness' fences {url}/{folder}"
     ));
 }
 

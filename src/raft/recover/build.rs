@@ -116,13 +116,14 @@ impl RecoveredState {
         into: &Path,
         config: LogConfig,
     ) -> Result<Recovered, RecoverError> {
+        let witness = self.witness();
         let Self { mut machine, membership, draft, .. } = self;
         let mut position = next_position(&machine, initial_member.id)?;
         position.term = position.term.max(term.next());
         let former = FormerMembers::of(&membership);
         set_membership(&mut machine, position, initial_member, &[])?;
         let recovered = finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await?;
-        former.write(into).map_err(RecoverError::io("record the former members in", into))?;
+        former.write(witness, into).map_err(RecoverError::io("record the former members in", into))?;
         Ok(recovered)
     }
 }

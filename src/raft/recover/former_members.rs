@@ -2,6 +2,8 @@
 //!
 //! The new cluster's first member has it, and reports it to the others. It lets the leader recognize join flags that
 //! were meant for the old cluster. An unreadable file counts as missing.
+//!
+//! The file also names the old witness, so that it can be fenced later.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -11,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock;
 use crate::raft::store::membership::decode_membership;
+use crate::raft::witness::record::WitnessLocation;
 
 const FILE: &str = "log/former-members.json";
 
@@ -25,6 +28,20 @@ pub(crate) struct FormerMembers {
     pub(crate) voters: usize,
     /// When this record stops applying, in milliseconds since the Unix epoch.
     pub(crate) expires_at: u64,
+}
+
+/// The contents of the file. The witness is not sent to other nodes, and does not expire.
+#[derive(Default, Serialize, Deserialize)]
+struct Contents {
+    #[serde(flatten)]
+    members: FormerMembers,
+    witness: Option<WitnessLocation>,
+}
+
+impl Contents {
+    fn read(data_dir: &Path) -> Self {
+        fs::read(data_dir.join(FILE)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
 }
 
 impl FormerMembers {
@@ -44,12 +61,17 @@ impl FormerMembers {
     }
 
     pub(crate) fn read(data_dir: &Path) -> Self {
-        fs::read(data_dir.join(FILE)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+        Contents::read(data_dir).members
     }
 
-    pub(super) fn write(&self, data_dir: &Path) -> io::Result<()> {
+    /// The witness of the cluster that this directory was recovered from.
+    pub(crate) fn read_witness(data_dir: &Path) -> Option<WitnessLocation> {
+        Contents::read(data_dir).witness
+    }
+
+    pub(super) fn write(self, witness: Option<WitnessLocation>, data_dir: &Path) -> io::Result<()> {
         let mut file = File::create(data_dir.join(FILE))?;
-        file.write_all(&serde_json::to_vec(self)?)?;
+        file.write_all(&serde_json::to_vec(&Contents { members: self, witness })?)?;
         file.sync_all()?;
         File::open(data_dir.join("log"))?.sync_all()
     }

@@ -89,6 +89,45 @@ async fn members_that_were_each_restored_hold_back_until_only_one_copy_is_left()
     await_alarm(&cluster.nodes[0], "other_cluster", None).await;
 }
 
+/// Loses a cluster, and restores it on one node after the others have started with empty directories.
+async fn assert_empty_nodes_wait_for(restored: usize) {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    run(&cluster.nodes[0], "put a 1");
+    run(&cluster.nodes[0], "snapshot save saved.snapshot");
+    cluster.nodes.iter_mut().for_each(wipe);
+    let empty = [(restored + 1) % 3, (restored + 2) % 3];
+    for index in empty {
+        cluster.nodes[index].start();
+    }
+    // They are a majority of the list, but a bootstrap needs all of it.
+    for index in empty {
+        await_log(&cluster.nodes[index], "the cluster is not bootstrapped yet").await;
+        assert_eq!(quorate(&cluster.nodes[index], "", "put a 2 --timeout 1s").unwrap_err().0, 3);
+    }
+
+    let Member { name, peer_addr, .. } = &cluster.nodes[restored];
+    let line = format!("restore --from saved.snapshot --data-dir {name} --name {name} --peer-addr {peer_addr} --yes");
+    let (done, _) = with_warnings(&cluster, &line);
+    cluster.nodes[restored].start();
+    cluster.ready().await;
+    for node in &cluster.nodes {
+        await_members(node, "a promotion", |members| votes(members, &node.name) == Some(true)).await;
+        assert_eq!(done["new_cluster_id"], node.status().await.unwrap().cluster_id);
+        assert_eq!(run(node, "get a"), "1");
+        await_alarm(node, "other_cluster", None).await;
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn empty_nodes_wait_for_a_restored_node_that_is_first_in_the_list() {
+    assert_empty_nodes_wait_for(0).await;
+}
+
+#[apply(concurrent_test!)]
+async fn empty_nodes_wait_for_a_restored_node_that_is_last_in_the_list() {
+    assert_empty_nodes_wait_for(2).await;
+}
+
 #[apply(concurrent_test!)]
 async fn a_restored_node_that_took_a_write_only_raises_the_alarm_also_after_a_crash() {
     let mut cluster = restored_on_each_member().await;

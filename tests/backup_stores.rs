@@ -274,7 +274,7 @@ async fn missing_bucket(url: &str) {
     assert!(error.to_string().contains("does not exist"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(concurrent_test!)]
 async fn backup_and_restore_work_with_an_s3_server() {
     let Some(url) = variable("QUORATE_TEST_S3_URL") else { return };
     run_suite(&url).await;
@@ -284,21 +284,21 @@ async fn backup_and_restore_work_with_an_s3_server() {
     assert!(matches!(&error, ProbeError::Store { source, .. } if source.is_transient()), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(concurrent_test!)]
 async fn backup_and_restore_work_with_an_azure_server() {
     let Some(url) = variable("QUORATE_TEST_AZ_URL") else { return };
     run_suite(&url).await;
     missing_bucket("az://quorate-no-such-container/x").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(concurrent_test!)]
 async fn backup_and_restore_work_with_a_google_cloud_storage_server() {
     let Some(url) = variable("QUORATE_TEST_GS_URL") else { return };
     run_suite(&url).await;
     missing_bucket("gs://quorate-no-such-bucket/x").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(concurrent_test!)]
 async fn a_server_that_ignores_create_only_conditions_is_refused() {
     let Some(url) = variable("QUORATE_TEST_LYING_GS_URL") else { return };
     let base = std::env::var("QUORATE_TEST_LYING_GS_BASE").unwrap();
@@ -307,14 +307,14 @@ async fn a_server_that_ignores_create_only_conditions_is_refused() {
     assert!(matches!(error, ProbeError::Replaces { .. }), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(concurrent_test!)]
 async fn backup_and_restore_work_with_a_local_folder() {
     let folder = tempfile::tempdir().unwrap();
     run_suite(&format!("file://{}", folder.path().display())).await;
     marker::check(&below(&format!("file://{}", folder.path().display()), "writers")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(concurrent_test!)]
 async fn archived_objects_can_be_decoded_with_the_age_and_zstd_tools() {
     if variable("QUORATE_TEST_AGE").is_none() {
         return;

@@ -3,8 +3,7 @@
 //! Endpoints that make a node connect to an address are not fuzzed through the port; only their bodies are parsed.
 
 #[path = "../src/test_support/fuzz.rs"]
-mod fuzz;
-mod support;
+mod fuzzer;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -24,6 +23,8 @@ use quorate::state::{Batch, snapshot};
 use quorate::types::{ClusterId, Sink};
 use quorate::workload::history;
 
+use crate::support;
+
 fn fixture(name: &str) -> Vec<u8> {
     std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)).unwrap()
 }
@@ -34,27 +35,27 @@ fn examples(formats: &[&str]) -> Vec<Vec<u8>> {
     str::from_utf8(&text).unwrap().lines().map(|line| hex::decode(line.split_once(' ').unwrap().1).unwrap()).collect()
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn fuzzed_batches_round_trip() {
     let formats = ["commands-v1", "commands-v2", "commands-v4", "commands-v5", "commands-v5-users", "mirrors-v1"];
-    fuzz::run(examples(&formats), |bytes| {
+    fuzzer::run(examples(&formats), |bytes| {
         let Ok(commands) = Batch::from(bytes::Bytes::copy_from_slice(bytes)).commands() else { return false };
         assert_eq!(Batch::new(&commands).commands(), Ok(commands));
         true
     });
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn fuzzed_snapshots_are_refused() {
     let sound = ["snapshot-v1.snapshot", "snapshot-v2.snapshot"].map(fixture);
-    fuzz::run(&sound, |bytes| {
+    fuzzer::run(&sound, |bytes| {
         let is_taken = snapshot::verify_stream(bytes).is_ok();
         assert_eq!(is_taken, sound.iter().any(|file| file == bytes));
         is_taken
     });
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn fuzzed_objects_of_archives_are_read_or_refused() {
     let (identities, public) = Identities::generate();
     let sealed = [vec![], vec![public]].map(|keys| {
@@ -63,7 +64,7 @@ fn fuzzed_objects_of_archives_are_read_or_refused() {
         writer.finish().unwrap().1
     });
     let objects = examples(&["backup-manifest-v1", "backup-proof-v1", "backup-segment-v1"]);
-    fuzz::run(objects.into_iter().chain(sealed), |bytes| {
+    fuzzer::run(objects.into_iter().chain(sealed), |bytes| {
         let is_whole = |mut reader: SegmentReader<&[u8]>| {
             std::iter::from_fn(|| reader.next_entry().transpose()).all(|entry| entry.is_ok())
         };
@@ -75,7 +76,7 @@ fn fuzzed_objects_of_archives_are_read_or_refused() {
     });
 }
 
-#[test]
+#[apply(concurrent_test!)]
 #[allow(deprecated, reason = "the only public way to the parser of settings")]
 fn fuzzed_settings_are_resolved_or_refused() {
     let node = "name = 'n1'\ndata_dir = 'none'\n";
@@ -84,13 +85,13 @@ fn fuzzed_settings_are_resolved_or_refused() {
         "value_bytes_max = '1MiB'\ncatchup_limit = '5MB/s'\nconnections_max = 9\nremove_silent_after = '9h'\nwrite_time_target = '1s'",
         "[[backup]]\nname = 'main'\nurl = 'file:///none'\nflush_interval = '1s'\ndrill = '0 3 * * 1'",
     ];
-    fuzz::run(more.map(|more| format!("{node}{more}")), |bytes| {
+    fuzzer::run(more.map(|more| format!("{node}{more}")), |bytes| {
         let Ok(text) = quorate::codec::text::read(bytes) else { return false };
         config::Settings::from_toml(&text, Path::new("quorate.toml")).and_then(config::ServeConfig::resolve).is_ok()
     });
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn fuzzed_addresses_names_and_declarations_are_read_or_refused() {
     let layout = layout::Layout::new(ClusterId::new(7));
     let texts = [
@@ -105,7 +106,7 @@ fn fuzzed_addresses_names_and_declarations_are_read_or_refused() {
         r#"{"source":["http://h:1"],"data":[{"from":"a/","to":"b/"}],"period_ms":1000}"#,
         r#"{"revision":3,"events":[{"type":"delete","key":"a","mod_revision":3}]}"#,
     ];
-    fuzz::run(texts, |bytes| {
+    fuzzer::run(texts, |bytes| {
         let text = String::from_utf8_lossy(bytes);
         address::parse(&text).is_ok()
             | text.parse::<Sink>().is_ok()
@@ -120,21 +121,21 @@ fn fuzzed_addresses_names_and_declarations_are_read_or_refused() {
     });
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn fuzzed_files_of_secrets_are_read_or_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("secret");
     Identities::generate_into(&path).unwrap();
     let age = std::fs::read_to_string(&path).unwrap();
-    fuzz::run([age, "export AWS_ACCESS_KEY_ID='me'\r\n".into(), "5a".repeat(32)], |bytes| {
+    fuzzer::run([age, "export AWS_ACCESS_KEY_ID='me'\r\n".into(), "5a".repeat(32)], |bytes| {
         std::fs::remove_file(&path).and_then(|()| std::fs::write(&path, bytes)).unwrap();
         Identities::from_file(&path).is_ok() | credentials::read(&path).is_ok() | MasterKeys::parse(bytes).is_ok()
     });
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn fuzzed_histories_are_read_or_refused() {
-    fuzz::run([fixture("history-v1.history")], |bytes| history::read(bytes, &mut |_| {}).is_ok());
+    fuzzer::run([fixture("history-v1.history")], |bytes| history::read(bytes, &mut |_| {}).is_ok());
 }
 
 /// Request line, headers and body.
@@ -177,13 +178,13 @@ fn status_of(address: &str, request: &[u8], patience: Duration) -> Option<u16> {
     Some(str::from_utf8(&line[9..]).unwrap().parse().unwrap())
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn fuzzed_requests_cause_no_internal_error_and_the_node_keeps_serving() {
     let node = support::single_node().await;
     let address = node.url.trim_start_matches("http://");
     let requests = REQUESTS.map(|(line, headers, body)| format!("{line} HTTP/1.1\r\n{headers}\r\n{body}"));
     let read = || status_of(address, b"GET /v1/kv HTTP/1.1", support::PATIENCE);
-    fuzz::run(requests, |request| {
+    fuzzer::run(requests, |request| {
         let status = status_of(address, request, Duration::from_millis(200));
         assert_ne!(status, Some(500));
         status.is_some_and(|status| status < 300)

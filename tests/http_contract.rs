@@ -3,10 +3,6 @@
 //! Not covered here: `revision_compacted` (`cluster_process/compaction.rs`), `internal` (unit tests, since a healthy
 //! node never returns it), and the limits of the accept loop (`src/listener/accept/tests.rs`).
 
-#[path = "support/http.rs"]
-mod http;
-mod support;
-
 use std::collections::BTreeSet;
 
 use crate::http::{Headers, Http, Refused, header, problem_of, refused};
@@ -18,7 +14,9 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-#[tokio::test]
+use crate::support;
+
+#[apply(current_thread_test!)]
 async fn a_key_is_created_updated_read_and_deleted() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -65,7 +63,7 @@ async fn a_key_is_created_updated_read_and_deleted() {
     assert_eq!(http.revision().await, before + 3, "a delete of nothing makes no revision");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn keys_and_values_are_any_bytes() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -91,7 +89,7 @@ async fn raw(url: &str, request: &str) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn paths_are_not_normalized() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -113,7 +111,7 @@ async fn paths_are_not_normalized() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn if_match_and_if_none_match_are_checked_against_the_current_revision_of_the_key() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -141,7 +139,7 @@ async fn if_match_and_if_none_match_are_checked_against_the_current_revision_of_
     assert_eq!(http.send("DELETE", "/v1/kv/k", &[("if-match", &current)], "").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_accept_header_selects_the_raw_value_or_the_json_record_and_their_etags_differ() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -186,7 +184,7 @@ async fn the_accept_header_selects_the_raw_value_or_the_json_record_and_their_et
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn if_match_accepts_the_etag_of_a_value_or_a_record_but_no_weak_one() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -210,7 +208,7 @@ async fn if_match_accepts_the_etag_of_a_value_or_a_record_but_no_weak_one() {
     assert_eq!(unless.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn head_reports_the_length_of_every_value() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -223,7 +221,7 @@ async fn head_reports_the_length_of_every_value() {
     assert_eq!((unchanged.status().as_u16(), header(unchanged.headers(), "content-length")), (304, String::new()));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_client_receives_an_early_rejection_after_sending_a_large_request_body() {
     let cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -248,7 +246,7 @@ async fn a_client_receives_an_early_rejection_after_sending_a_large_request_body
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn multipart_forms_are_refused_and_urlencoded_bodies_are_stored_verbatim() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -264,7 +262,7 @@ async fn multipart_forms_are_refused_and_urlencoded_bodies_are_stored_verbatim()
     assert_eq!(http.get("/v1/kv/k").await.text().await.unwrap(), "a=b+c&d");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn metrics_come_in_the_format_that_is_asked_for() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -292,7 +290,7 @@ async fn metrics_come_in_the_format_that_is_asked_for() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn http_2_works_with_prior_knowledge() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let http = Http::new(&node.url);
@@ -311,7 +309,7 @@ async fn http_2_works_with_prior_knowledge() {
     http.refused(&Refused { headers: rebound, ..refused("GET", "/v1/kv/k", 400, "bad_request") }).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn listings_are_complete_and_ordered_at_one_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -352,7 +350,7 @@ async fn listings_are_complete_and_ordered_at_one_revision() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_ndjson_stream_returns_the_whole_range() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -378,7 +376,7 @@ async fn an_ndjson_stream_returns_the_whole_range() {
     assert!(records.len() == 1_000 && records.is_sorted_by(|a, b| a.key > b.key) && records[0].value.is_none());
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_range_delete_needs_an_explicit_range() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -400,7 +398,7 @@ async fn a_range_delete_needs_an_explicit_range() {
     assert_eq!(delete("prefix=").await, 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn transactions_compare_and_write_in_one_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -441,7 +439,7 @@ async fn transactions_compare_and_write_in_one_revision() {
     assert!(http.txn(absent).await.succeeded);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn transactions_support_range_compares_nesting_and_previous_and_kept_values() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -481,7 +479,7 @@ async fn transactions_support_range_compares_nesting_and_previous_and_kept_value
     assert_eq!((json!(gone), &body[5]["delete"]["deleted"]), (json!(["new", "two"]), &json!(2)));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn reads_honour_the_requested_consistency_level_and_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -510,7 +508,7 @@ async fn reads_honour_the_requested_consistency_level_and_revision() {
     assert!(http.refused(&late).await.retryable);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn bad_requests_get_the_matching_problem_document_and_change_nothing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -581,7 +579,7 @@ async fn bad_requests_get_the_matching_problem_document_and_change_nothing() {
     assert_eq!((before.revision, before.state_hash), (after.revision, after.state_hash));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn bad_transactions_get_the_matching_problem_document_and_change_nothing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -623,7 +621,7 @@ async fn bad_transactions_get_the_matching_problem_document_and_change_nothing()
     assert_eq!(http.list("").await.count, 0);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn status_health_and_metrics_describe_the_node() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -651,7 +649,7 @@ async fn status_health_and_metrics_describe_the_node() {
     assert!(document["paths"]["/v1/kv/{key}"]["put"].is_object());
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_downloaded_snapshot_matches_its_digest() {
     use base64::Engine as _;
     let node = support::single_node().await;
@@ -668,7 +666,7 @@ async fn a_downloaded_snapshot_matches_its_digest() {
     assert_eq!(header(&headers, "repr-digest"), format!("sha-256=:{digest}:"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn request_ids_are_echoed_and_detail_headers_are_sent_on_request() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -683,7 +681,7 @@ async fn request_ids_are_echoed_and_detail_headers_are_sent_on_request() {
     assert_eq!(header(detailed.headers(), "quorate-consistency"), "stale");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_stream_beyond_the_concurrency_limit_is_refused_with_429() {
     let node = support::single_node_with(|config| config.streams_max = 1).await;
     let http = Http::new(&node.url);
@@ -700,7 +698,7 @@ async fn a_stream_beyond_the_concurrency_limit_is_refused_with_429() {
     assert_eq!(http.send("GET", "/v1/kv?keys_only", ndjson, "").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn any_node_takes_any_request() {
     let cluster = support::cluster(3).await;
     let https: Vec<Http> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();
@@ -735,7 +733,7 @@ async fn any_node_takes_any_request() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_member_that_lost_its_leader_reports_not_ready_and_no_leader() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -766,7 +764,7 @@ async fn a_member_that_lost_its_leader_reports_not_ready_and_no_leader() {
     assert_eq!(refused.leader, None, "the error must not name a lost leader");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_leadership_moves_on_request_through_any_node() {
     let mut cluster = support::cluster(3).await;
     let https: Vec<Http> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();
@@ -807,7 +805,7 @@ async fn the_leadership_moves_on_request_through_any_node() {
     assert_eq!(cluster.nodes[leader].node.status().term, term, "nothing was begun");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn members_are_changed_through_any_node_and_invalid_changes_are_explained() {
     let mut cluster = support::cluster(3).await;
     let https: Vec<Http> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();
@@ -893,7 +891,7 @@ async fn members_are_changed_through_any_node_and_invalid_changes_are_explained(
     assert_eq!((reported.after.voters, reported.after.reachable), (2, 2));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_leader_without_a_quorum_steps_down() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -928,7 +926,7 @@ async fn a_leader_without_a_quorum_steps_down() {
     assert_eq!(http.get("/v1/kv/k?consistency=stale").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn requests_from_foreign_web_pages_are_refused() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let http = Http::new(&node.url);
@@ -943,7 +941,7 @@ async fn requests_from_foreign_web_pages_are_refused() {
     assert_eq!(http.revision().await, 0, "nothing was written");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn malformed_http_gets_a_problem_document_too() {
     let node = support::single_node().await;
     let long = "x".repeat(70_000);
@@ -968,7 +966,7 @@ async fn malformed_http_gets_a_problem_document_too() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_large_content_length_without_a_body_blocks_no_other_client() {
     let node = support::single_node_with(|api| api.in_flight_bytes_max = 17 * 1024 * 1024).await;
     let http = Http::new(&node.url);
@@ -989,7 +987,7 @@ async fn a_large_content_length_without_a_body_blocks_no_other_client() {
     assert_eq!(&answer, b"HTTP/1.1 413");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn without_a_quorum_requests_fail_within_their_deadline_and_state_their_outcome() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -1027,7 +1025,7 @@ async fn without_a_quorum_requests_fail_within_their_deadline_and_state_their_ou
     http.refused(&Refused { headers: local, ..refused("GET", bounded, 503, "stale_beyond_bound") }).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn backup_targets_are_added_changed_and_removed() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -1075,7 +1073,7 @@ async fn backup_targets_are_added_changed_and_removed() {
     http.refused(&refused("GET", "/v1/backups/main", 404, "backup_not_found")).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn without_a_backup_target_offsite_durability_is_refused() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -1114,7 +1112,7 @@ async fn set_quota(http: &Http, path: &str, limit: u64) -> Value {
     response.json().await.unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_full_quota_rejects_writes_on_any_node_until_space_is_freed() {
     let cluster = support::cluster(3).await;
     let [http, other] = [0, 1].map(|at| Http::new(&cluster.nodes[at].url));
@@ -1179,7 +1177,7 @@ async fn a_full_quota_rejects_writes_on_any_node_until_space_is_freed() {
     http.put("t/e", "x".repeat(1_000)).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn bad_quotas_get_the_matching_problem_document_and_change_nothing() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);

@@ -2,17 +2,13 @@
 //!
 //! A cluster serves a few kinds of request, and then every node is scraped. The descriptions are not checked.
 
-#[path = "support/http.rs"]
-#[allow(dead_code, reason = "only plain requests are needed here")]
-mod http;
-mod support;
-
 use std::collections::BTreeSet;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::http::Http;
+use crate::support;
 
 const METRICS: &str = include_str!("../docs/reference/metrics.md");
 
@@ -45,7 +41,7 @@ fn series(text: &str) -> BTreeSet<String> {
     names.filter(|name| name.starts_with("quorate_")).collect()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn every_metric_is_documented_and_every_documented_one_exists() {
     let cluster = support::cluster(3).await;
     for node in &cluster.nodes {

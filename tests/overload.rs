@@ -3,11 +3,6 @@
 //! The tests set low limits, fill them with requests that can't finish yet, and wait for `/metrics` to show that.
 //! `scripts/overload` measures throughput and latency under real load.
 
-#[path = "support/http.rs"]
-#[allow(dead_code, reason = "each test file uses its part")]
-mod http;
-mod support;
-
 use std::time::Duration;
 
 use quorate::api::model::{OutcomeKind, Problem};
@@ -18,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::http::{Headers, Http, header, problem_of};
+use crate::support;
 use crate::support::PATIENCE;
 
 const MIB: usize = 1024 * 1024;
@@ -104,7 +100,7 @@ async fn assert_exempt_paths_are_served(http: &Http) {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_request_over_the_limit_is_refused_and_its_connection_stays_open() {
     let node = support::single_node_with(|api| api.in_flight_max = 1).await;
     let http = Http::new(&node.url);
@@ -135,7 +131,7 @@ async fn a_request_over_the_limit_is_refused_and_its_connection_stays_open() {
     assert_eq!(excess.answer().await.0, 200, "the slot is free again");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn request_bodies_over_the_memory_limit_are_refused_before_they_are_read() {
     let node = support::single_node_with(|api| api.in_flight_bytes_max = 16 * MIB).await;
     let http = Http::new(&node.url);
@@ -178,7 +174,7 @@ async fn request_bodies_over_the_memory_limit_are_refused_before_they_are_read()
     http.put("k", vec![b'y'; MIB]).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn unread_responses_use_bounded_memory() {
     // With this idle timeout the reader below never counts as stalled.
     let limits = (MIB, Duration::from_secs(3_600));
@@ -239,7 +235,7 @@ async fn unread_responses_use_bounded_memory() {
     assert_eq!(http.send("POST", "/v1/txn", &[], txn).await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn writes_that_would_wait_too_long_are_refused_soon() {
     // A leader without a quorum accepts writes until its lease ends. Long timers leave time to send one.
     let timers =
@@ -273,7 +269,7 @@ async fn writes_that_would_wait_too_long_are_refused_soon() {
     assert_eq!(http.get("/healthz").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn monitoring_is_served_beyond_the_connection_limit() {
     let node = support::single_node_with(|api| api.connections_per_ip_max = 2).await;
     let http = Http::new(&node.url);

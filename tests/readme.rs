@@ -4,10 +4,8 @@
 //! The status of each `curl` is checked here, and response bodies in the contract tests. Needs bash and curl.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -40,13 +38,7 @@ fn documented_statuses(block: &str) -> Vec<u16> {
 
 /// The first of [`PORTS`] consecutive free ports.
 fn base_port() -> u16 {
-    /// Gives each concurrent test its own range.
-    static CLUSTERS: AtomicU16 = AtomicU16::new(0);
-    let all_free = |base: &u16| (*base..*base + PORTS).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
-    // Below the ephemeral range, so that no outgoing connection takes a port before its node listens.
-    let own = CLUSTERS.fetch_add(500, Ordering::Relaxed);
-    let start = 22_000 + own + u16::try_from(std::process::id() % 8_500).expect("below 8,500");
-    (start..start + 500).step_by(usize::from(PORTS)).find(all_free).expect("eight neighbouring ports are free")
+    crate::ports::reserve(PORTS)
 }
 
 /// A cluster of three nodes in one process, stopped when the test ends.
@@ -127,14 +119,14 @@ fn curl(arguments: &[&str]) -> Output {
     Command::new("curl").arg("--silent").args(arguments).output().expect("curl is installed")
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_readmes_requests_are_the_first_block_of_the_tutorial() {
     let mut requests = blocks(include_str!("../README.md"));
     requests.retain(|block| block.starts_with("curl "));
     assert_eq!(requests, tour()[..1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_tutorial_works_as_printed() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
@@ -153,7 +145,7 @@ fn the_tutorial_works_as_printed() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn requests_on_the_api_page_get_the_documented_statuses() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
@@ -168,7 +160,7 @@ fn requests_on_the_api_page_get_the_documented_statuses() {
 }
 
 /// Each script starts its own cluster, and checks its own results.
-#[test]
+#[apply(concurrent_test!)]
 fn the_example_scripts_succeed() {
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("the program has a parent folder");
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default());

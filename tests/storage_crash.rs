@@ -123,7 +123,7 @@ fn write_until_killed(directory: &Path) {
 
 fn start_child(directory: &Path) -> Child {
     Command::new(std::env::current_exe().expect("the path of this test"))
-        .args(["--exact", "killed_writers_lose_only_an_unflushed_tail", "--nocapture"])
+        .args(["--exact", "storage_crash::killed_writers_lose_only_an_unflushed_tail", "--nocapture"])
         .env(DIRECTORY_VARIABLE, directory)
         .stdout(Stdio::piped())
         .spawn()
@@ -135,7 +135,7 @@ fn flushed(line: &str) -> Option<u64> {
     line.split_once("flushed ").and_then(|(_, number)| number.trim().parse().ok())
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn killed_writers_lose_only_an_unflushed_tail() {
     if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
         write_until_killed(Path::new(&directory));
@@ -144,7 +144,7 @@ fn killed_writers_lose_only_an_unflushed_tail() {
     kill_writers(&TempDir::new().expect("a temporary directory"));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn killed_writers_of_an_encrypted_store_lose_only_an_unflushed_tail() {
     let home = TempDir::new().expect("a temporary directory");
     Keyring::create(home.path(), &masters()).expect("a keyring");

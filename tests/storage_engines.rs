@@ -59,13 +59,13 @@ impl Medium for Encrypted {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_encrypted_sled_engine_passes_the_conformance_suite() {
     conformance::check(|| Encrypted::new(Directory::new()));
     conformance::check(|| Encrypted::new(Directory::starved()));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_encrypted_store_hides_its_rows_detects_tampering_and_frees_deleted_rows() {
     let all = |engine: &dyn Engine| {
         let (start, end) = (Bound::Unbounded, Bound::Unbounded);
@@ -98,17 +98,17 @@ impl Medium for Disk {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_sled_engine_passes_the_conformance_suite() {
     conformance::check(Directory::new);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_sled_engine_passes_the_conformance_suite_with_cache_evictions_and_reopening() {
     conformance::check(Directory::starved);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_in_memory_engine_passes_the_conformance_suite() {
     conformance::check(|| Disk(MemoryEngine::new()));
 }
@@ -125,7 +125,7 @@ impl Medium for Part {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_key_prefix_section_of_an_engine_passes_the_conformance_suite() {
     conformance::check(|| Part(MemoryEngine::new()));
 }
@@ -148,7 +148,7 @@ fn names(engine: &impl Engine) -> Vec<String> {
     pairs.iter().map(|(key, _)| String::from_utf8_lossy(key).into_owned()).collect()
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_crash_keeps_all_flushed_commits_and_a_prefix_of_the_unflushed_commits() {
     for (keep, expected) in [(0, vec!["a"]), (1, vec!["a", "b"]), (2, vec!["a", "b", "c"]), (9, vec!["a", "b", "c"])] {
         let disk = MemoryEngine::new();
@@ -163,7 +163,7 @@ fn a_crash_keeps_all_flushed_commits_and_a_prefix_of_the_unflushed_commits() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_failed_commit_applies_nothing_and_the_engine_keeps_failing_until_a_restart() {
     let disk = MemoryEngine::new();
     disk.fail(FaultPoint::Commit, 2);
@@ -175,7 +175,7 @@ fn a_failed_commit_applies_nothing_and_the_engine_keeps_failing_until_a_restart(
     assert_eq!(names(&disk), ["a"]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_failed_flush_makes_nothing_durable_and_the_engine_keeps_failing_until_a_restart() {
     let disk = MemoryEngine::new();
     disk.commit(vec![put("a")]).expect("commit");
@@ -188,7 +188,7 @@ fn a_failed_flush_makes_nothing_durable_and_the_engine_keeps_failing_until_a_res
     disk.flush().expect("flush");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_read_fault_fails_only_one_read() {
     let disk = MemoryEngine::new();
     disk.fail(FaultPoint::Read, 2);
@@ -197,7 +197,7 @@ fn an_injected_read_fault_fails_only_one_read() {
     disk.get(b"a").expect("the fault has struck");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn opening_a_directory_locked_by_another_engine_fails_with_in_use() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
@@ -208,7 +208,7 @@ fn opening_a_directory_locked_by_another_engine_fails_with_in_use() {
     directory.open().expect("the directory is free again");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn short_lived_threads_can_share_one_engine() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
@@ -257,7 +257,7 @@ fn copy_store(from: &Path, to: &Path) {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_corrupt_store_is_refused_or_opens_at_an_older_state_but_returns_no_wrong_data() {
     let pristine = Directory::new();
     let engine = pristine.open().expect("open");
@@ -304,7 +304,7 @@ fn metadata_files(directory: &Directory, prefix: &str) -> Vec<PathBuf> {
     found
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_store_killed_before_creating_its_next_metadata_log_keeps_all_keys() {
     let directory = Directory::new();
     for number in 0..5 {
@@ -324,7 +324,7 @@ fn a_store_killed_before_creating_its_next_metadata_log_keeps_all_keys() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_store_without_its_metadata_snapshot_is_corrupt() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
@@ -360,7 +360,7 @@ fn earlier_and_now() -> (Directory, Directory) {
     (earlier, now)
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_store_with_one_file_replaced_by_an_older_version_is_rejected_as_corrupt_on_open() {
     let (earlier, now) = earlier_and_now();
     let (earlier, now) = (earlier.0.path().join("state"), now.0.path().join("state"));
@@ -385,7 +385,7 @@ fn a_store_with_one_file_replaced_by_an_older_version_is_rejected_as_corrupt_on_
     assert!(kinds[Path::new("slabs")] > 0 && kinds[Path::new("metadata")] > 0 && kinds[Path::new("")] > 0, "{kinds:?}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_store_copied_with_its_modification_times_opens_with_or_without_the_stamps_file() {
     let (earlier, now) = earlier_and_now();
     // Three cases: killed between two flushes, closed cleanly, and closed by a version that wrote no `stamps` file.
@@ -404,7 +404,7 @@ fn a_store_copied_with_its_modification_times_opens_with_or_without_the_stamps_f
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_closed_store_opens_after_a_copy_that_rounds_or_drops_modification_times() {
     let (_, original) = earlier_and_now();
     let like_tar = |time: SystemTime| {
@@ -460,13 +460,13 @@ fn read_until_stuck() {
 }
 
 #[cfg(target_os = "linux")]
-#[test]
+#[apply(concurrent_test!)]
 fn a_read_that_never_returns_is_reported_as_corruption() {
     if std::env::var_os(ENDLESS_VARIABLE).is_some() {
         read_until_stuck();
     }
     let child = std::process::Command::new(std::env::current_exe().expect("the path of this test"))
-        .args(["--exact", "a_read_that_never_returns_is_reported_as_corruption", "--nocapture"])
+        .args(["--exact", "storage_engines::a_read_that_never_returns_is_reported_as_corruption", "--nocapture"])
         .env(ENDLESS_VARIABLE, "1")
         .output()
         .expect("run the child");
@@ -549,17 +549,17 @@ fn replay<M: Medium>(medium: &M, history: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    #[test]
+    #[apply(concurrent_test!)]
     fn encrypted_sled_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {
         replay(&Encrypted::new(Directory::new()), history);
     }
 
-    #[test]
+    #[apply(concurrent_test!)]
     fn sled_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {
         replay(&Directory::new(), history);
     }
 
-    #[test]
+    #[apply(concurrent_test!)]
     fn the_in_memory_engine_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {
         replay(&Disk(MemoryEngine::new()), history);
     }
@@ -578,7 +578,7 @@ fn noise(seed: usize, len: usize) -> Vec<u8> {
         .collect()
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_leaf_that_sled_truncates_is_detected_by_the_flush_that_wrote_it() {
     let directory = Directory::new();
     let engine = directory.open().unwrap();

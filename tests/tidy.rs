@@ -629,8 +629,9 @@ fn sizes_and_names(source: &Source) -> Vec<Finding> {
                     format!("`{}` has {lines} lines of code; {FUNCTION_CODE_LINES_MAX} at most", signature.ident);
                 self.1.push(self.0.finding(first, what));
             }
-            let is_test =
-                attributes.iter().any(|attribute| attribute.path().segments.iter().any(|s| s.ident == "test"));
+            let is_test = attributes
+                .iter()
+                .any(|attribute| attribute.path().segments.iter().any(|s| s.ident == "test" || s.ident == "apply"));
             if is_test && signature.ident.to_string().starts_with("test_") {
                 self.1.push(self.0.finding(first, "a test is named for the behaviour it shows, without `test_`"));
             }
@@ -679,7 +680,8 @@ fn headers(source: &Source) -> Vec<Finding> {
 /// Without the default harness, a function marked `#[test]` is dropped silently.
 fn unregistered_tests(source: &Source) -> Vec<Finding> {
     let is_test = |line: &str| ["#[test]", "#[tokio::test"].iter().any(|start| line.trim_start().starts_with(start));
-    let lines = source.text.lines().zip(1..).filter(|_| source.path.starts_with("tests/cluster_process/"));
+    let is_suite = source.path.starts_with("tests/") && !source.path.starts_with("tests/tidy");
+    let lines = source.text.lines().zip(1..).filter(|_| is_suite);
     let what = "this test never runs: mark it `#[apply(concurrent_test!)]`";
     lines.filter(|(line, _)| is_test(line)).map(|(_, number)| source.finding(number, what)).collect()
 }
@@ -886,6 +888,20 @@ fn the_repository_root_contains_only_allowlisted_entries() {
     assert!(unlisted.is_empty(), "not listed in tests/tidy.rs: {unlisted:?}");
 }
 
+/// Cargo does not look for tests by itself here.
+#[test]
+fn every_suite_is_part_of_the_test_program() {
+    for entry in fs::read_dir(root().join("tests")).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        let is_other = name.starts_with('.') || ["fixtures", "sim_alone", "suites", "tidy"].contains(&name);
+        assert!(
+            is_other || include_str!("suites.rs").contains(&format!("mod {name};")),
+            "tests/suites.rs lacks {name}"
+        );
+    }
+}
+
 /// `cargo install --git` searches every package of a checkout, and fails if more than one has binaries.
 #[test]
 fn only_one_package_has_binaries() {
@@ -993,7 +1009,7 @@ mod violations {
     fn an_unregistered_process_test_is_detected() {
         let code = "#[tokio::test]\nasync fn f() {}\n#[apply(concurrent_test!)]\nasync fn g() {}\n#[test]\nfn h() {}";
         check(unregistered_tests, "tests/cluster_process/a.rs", code, &[1, 5]);
-        check(unregistered_tests, "tests/coordination/a.rs", code, &[]);
+        check(unregistered_tests, "tests/tidy/a.rs", code, &[]);
     }
 
     #[test]

@@ -1,14 +1,13 @@
 //! `doctor --bundle` against servers that hang, send too much, are older, or are not Quorate.
 
-#[path = "../support/bundle.rs"]
-mod archive;
+use crate::bundle as archive;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use self::archive::Bundle;
-use crate::command_line::STATUS;
+use crate::clients::command_line::STATUS;
 use crate::fake::{Reaction, Server, json, nobody, problem};
 
 fn bundle(dir: &Path, file: &str, endpoints: &str) -> Output {
@@ -17,7 +16,7 @@ fn bundle(dir: &Path, file: &str, endpoints: &str) -> Output {
     command.args(["doctor", "--bundle", file, "--endpoint", endpoints, "--timeout", "3s"]).output().unwrap()
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_support_bundle_records_each_bad_response_and_still_collects_the_other_responses() {
     let server = Server::start(|_, request| {
         let echo = |status| Reaction::Answer {
@@ -58,7 +57,7 @@ fn a_support_bundle_records_each_bad_response_and_still_collects_the_other_respo
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn doctor_fails_but_writes_a_bundle_with_the_errors_if_no_node_is_reachable() {
     let dir = tempfile::tempdir().unwrap();
     let output = bundle(dir.path(), "b.tar.gz", &nobody());
@@ -69,7 +68,7 @@ fn doctor_fails_but_writes_a_bundle_with_the_errors_if_no_node_is_reachable() {
     assert_eq!(dir.path().read_dir().unwrap().count(), 1, "no temporary file is left");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_unwritable_bundle_path_is_reported_before_any_request() {
     let (dir, server) = (tempfile::tempdir().unwrap(), Server::script([Reaction::HangUp]));
     std::fs::write(dir.path().join("old"), "kept").unwrap();

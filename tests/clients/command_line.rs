@@ -1,6 +1,6 @@
 //! What the program prints and how it exits: golden scripts over the real binary and a server with fixed answers.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test --test clients` rewrites the expected outputs; read the difference before keeping
+//! `UPDATE_GOLDENFILES=1 cargo test clients::` rewrites the expected outputs; read the difference before keeping
 //! it.
 
 use std::error::Error;
@@ -221,28 +221,28 @@ fn script(name: &str) {
     goldenscript::run(&mut Runner::new(), path).expect("the script can be read");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn help_texts_match_the_golden_file() {
     script("help");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn wrong_usage_is_one_line_and_exit_code_2() {
     script("usage");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn text_and_json_outputs_match_the_golden_file() {
     script("output");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_cli_checks_history_files_for_linearizability_and_rejects_invalid_files() {
     script("history");
 }
 
 /// A minimal container image has no root certificates.
-#[test]
+#[apply(concurrent_test!)]
 fn without_root_certificates_http_works_and_the_https_error_names_the_missing_package() {
     let server = Server::start(|_, request| react(request));
     let quorate = |arguments: &[&str]| {
@@ -262,7 +262,7 @@ fn without_root_certificates_http_works_and_the_https_error_names_the_missing_pa
     assert!(code == Some(2) && errors.contains("the package ca-certificates"), "{code:?}: {errors}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_closed_standard_output_ends_a_command_quietly() {
     let server = Server::start(|_, request| react(request));
     for arguments in [&["get", "greeting"][..], &["list"], &["--help"], &["completions", "bash"], &["status"]] {
@@ -299,7 +299,7 @@ fn echo_server() -> (Child, String) {
     (echo, url)
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn bench_refuses_to_start_without_a_file_descriptor_for_each_client() {
     let (_echo, url) = echo_server();
     let bench = |limit: &str| {
@@ -317,7 +317,7 @@ fn bench_refuses_to_start_without_a_file_descriptor_for_each_client() {
     assert!(said.contains("--clients is 200") && said.contains("the open file limit is 100;"), "{said}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn bench_reports_as_text_and_as_json() {
     let (_echo, url) = echo_server();
     let bench = |kind: &str, endpoint: &str, format: &str| {
@@ -345,7 +345,7 @@ fn bench_reports_as_text_and_as_json() {
     assert_eq!(String::from_utf8_lossy(&output.stderr), "quorate: no request succeeded\n");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn settings_come_from_flags_over_environment_over_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.toml");
@@ -382,7 +382,7 @@ pub(crate) fn at_terminal(mut command: Command, typed: &str) -> String {
     String::from_utf8(seen).unwrap()
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn deleting_all_keys_at_a_terminal_shows_their_number_and_needs_confirmation() {
     let server = Server::start(|_, request| react(request));
     let delete = |arguments: &[&str], typed: &str| {
@@ -404,7 +404,7 @@ fn deleting_all_keys_at_a_terminal_shows_their_number_and_needs_confirmation() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn unknown_environment_variables_cause_a_warning() {
     let server = Server::start(|_, request| react(request));
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -421,7 +421,7 @@ fn unknown_environment_variables_cause_a_warning() {
     assert!(said.lines().any(|line| line.contains(" WARN ") && line.contains("QUORATE_ZONES")), "{said}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn quotes_and_whitespace_around_variables_are_ignored() {
     let server = Server::start(|_, request| react(request));
     let run = |variables: &[(&str, &str)], arguments: &[&str]| {
@@ -446,7 +446,7 @@ fn quotes_and_whitespace_around_variables_are_ignored() {
     assert!(blank.ends_with("; unknown environment variables: QUORATE_DATADIR\n"), "{blank}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_secret_given_in_place_of_its_file_is_not_printed() {
     let mut runner = Runner::new();
     for (command, flag) in [

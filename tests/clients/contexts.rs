@@ -89,7 +89,7 @@ impl Home {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn flags_override_variables_and_variables_override_the_context() {
     let home = Home::new();
     for (line, expected) in [
@@ -108,7 +108,7 @@ fn flags_override_variables_and_variables_override_the_context() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn credentials_are_sent_only_to_the_endpoints_that_they_were_configured_with() {
     let home = Home::new();
     for (line, expected) in [
@@ -134,7 +134,7 @@ fn credentials_are_sent_only_to_the_endpoints_that_they_were_configured_with() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn every_kind_of_command_uses_the_context() {
     let home = Home::new();
     for line in [
@@ -157,7 +157,7 @@ fn every_kind_of_command_uses_the_context() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn context_set_saves_only_the_given_flags_and_keeps_the_other_settings() {
     let home = Home::empty();
     let path = |name: &str| json!(home.dir.path().canonicalize().unwrap().join(name));
@@ -176,7 +176,7 @@ fn context_set_saves_only_the_given_flags_and_keeps_the_other_settings() {
     assert_eq!(home.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_current_context_is_marked_in_the_list_and_unset_when_it_is_removed() {
     let home = Home::new();
     let list = home.ok("context list");
@@ -191,7 +191,7 @@ fn the_current_context_is_marked_in_the_list_and_unset_when_it_is_removed() {
     assert_eq!(home.run("context show").code, Some(2));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_invalid_context_command_is_explained_and_changes_nothing() {
     let home = Home::new();
     let before = fs::read(home.file()).unwrap();
@@ -218,7 +218,7 @@ fn an_invalid_context_command_is_explained_and_changes_nothing() {
     assert!(home.run("get k").errors.contains("the context 'a' is in use"));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_malformed_contexts_file_is_kept_and_fails_only_the_commands_that_read_it() {
     let home = Home::new();
     fs::write(home.file(), "\ncurrent = ").unwrap();
@@ -231,7 +231,7 @@ fn a_malformed_contexts_file_is_kept_and_fails_only_the_commands_that_read_it() 
     home.ok("tls init --node n1");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_current_context_that_does_not_exist_is_reported_and_can_be_replaced() {
     let home = Home::new();
     fs::write(home.file(), fs::read_to_string(home.file()).unwrap().replace("= \"a\"", "= \"A\"")).unwrap();
@@ -241,7 +241,7 @@ fn a_current_context_that_does_not_exist_is_reported_and_can_be_replaced() {
     assert_eq!(home.reached("get k").0, ["B Bearer token-b"]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_symlinked_contexts_file_stays_a_symlink_and_may_contain_relative_paths() {
     let (home, url) = (Home::new(), |home: &Home| home.servers[2].url.clone());
     let linked = home.dir.path().join("dotfiles.toml");
@@ -254,7 +254,7 @@ fn a_symlinked_contexts_file_stays_a_symlink_and_may_contain_relative_paths() {
     assert_eq!(home.reached("get k").0, ["C Bearer token-c"]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn concurrent_changes_to_the_contexts_file_are_all_kept() {
     let home = Home::empty();
     let start = |number| home.command(&format!("context set c{number} --endpoint @A")).stdout(Stdio::null()).spawn();

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::command_line::at_terminal;
+use crate::clients::command_line::at_terminal;
 use crate::fake::{self, Reaction, Server};
 
 const TEXT: &str = "a\u{1b}[2J\u{9b}\nb";
@@ -34,7 +34,7 @@ fn quorate(server: &Server, line: &str) -> Command {
     command
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn tables_json_values_exports_and_errors_are_escaped_on_a_terminal() {
     let server = server();
     let error = format!("config check {TEXT}");
@@ -44,7 +44,7 @@ fn tables_json_values_exports_and_errors_are_escaped_on_a_terminal() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_pipe_gets_exact_values_and_json_and_one_line_per_row() {
     let server = server();
     let piped = |line| String::from_utf8(quorate(&server, line).output().unwrap().stdout).unwrap();

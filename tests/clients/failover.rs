@@ -35,7 +35,7 @@ async fn watch(servers: &[&Server], count: usize) -> Vec<WatchMessage> {
     tokio::time::timeout(PATIENCE, messages.take(count).map(Result::unwrap).collect()).await.unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_delivers_events_from_a_leaderless_member_and_then_resumes_at_the_next_endpoint() {
     let cut_off = member(&[progress(1, None), changes(2), progress(3, None), changes(99)]);
     let healthy = member(&[progress(3, Some("n2")), changes(4)]);
@@ -44,7 +44,7 @@ async fn a_watch_delivers_events_from_a_leaderless_member_and_then_resumes_at_th
     assert!(healthy.requests()[0].target.ends_with("from_revision=4"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_fails_over_when_its_member_stops_responding_or_closes_the_stream() {
     let silent = member(&[progress(1, Some("n1"))]);
     let stopping = member(&[WatchMessage::End { revision: 1, reason: "it stops".to_owned() }]);
@@ -52,14 +52,14 @@ async fn a_watch_fails_over_when_its_member_stops_responding_or_closes_the_strea
     assert_eq!(watch(&[&silent, &stopping, &healthy], 2).await, [progress(1, Some("n1")), changes(2)]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_reconnects_less_often_after_finding_every_member_leaderless() {
     let leaderless = member(&(1..=6).map(|revision| progress(revision, None)).collect::<Vec<_>>());
     let revisions: Vec<_> = watch(&[&leaderless], 5).await.iter().map(WatchMessage::revision).collect();
     assert_eq!(revisions, [1, 2, 1, 6, 1]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_keepalive_tries_every_endpoint_with_a_short_timeout_before_using_a_longer_timeout() {
     let renewed = json(200, r#"{"id":1,"ttl_seconds":5}"#);
     let (first, second) = (Server::script([Reaction::Silence, renewed]), Server::script([Reaction::HangUp]));

@@ -11,7 +11,7 @@ fn man(dir: &Path) -> Output {
     command.arg("man").arg(dir).output().unwrap()
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn every_command_has_a_man_page() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("man/man1");
@@ -35,7 +35,7 @@ fn every_command_has_a_man_page() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_file_as_the_man_page_output_directory_is_a_usage_error() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let output = man(file.path());

@@ -49,21 +49,21 @@ fn half(reaction: Reaction) -> Reaction {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_that_was_never_sent_goes_to_the_next_endpoint() {
     let server = Server::script([put_done()]);
     assert_eq!(put(&client(&[&nobody(), &server.url])).await.unwrap(), 7);
     assert_eq!(server.requests().len(), 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_error_response_is_reported_in_preference_to_a_connection_error_of_another_endpoint() {
     let survivor = Server::start(|_, _| problem(503, "no_quorum", true, "not_applied"));
     let error = get(&client(&[&nobody(), &survivor.url, &nobody()])).await.unwrap_err();
     assert!(error.to_string().contains(&format!("{}: because of no_quorum", survivor.url)), "{error}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_whose_connection_broke_has_an_unknown_outcome_and_is_not_retried() {
     for breaking in [Reaction::HangUp, half(put_done())] {
         let (broken, other) = (Server::script([breaking]), Server::script([put_done()]));
@@ -78,7 +78,7 @@ fn idempotent_client(endpoints: &[&str]) -> Client {
     Client::builder().endpoints(endpoints).timeout(Duration::from_secs(5)).retry_writes(true).build().unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_with_an_idempotency_key_is_retried_until_its_outcome_is_known() {
     let unknown = || problem(504, "outcome_unknown", false, "unknown");
     let (broken, other) = (Server::script([Reaction::HangUp]), Server::script([unknown(), put_done()]));
@@ -98,7 +98,7 @@ fn unavailable() -> Reaction {
     problem(503, "no_leader", true, "not_applied")
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_client_omits_idempotency_keys_if_the_cluster_does_not_support_them() {
     let refusal = |code: &str, detail: &str| {
         let Reaction::Answer { status, headers, body } = problem(409, code, false, "not_applied") else { panic!() };
@@ -119,7 +119,7 @@ async fn the_client_omits_idempotency_keys_if_the_cluster_does_not_support_them(
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_client_drops_an_idempotency_key_based_on_the_reason_field_and_not_the_error_text() {
     for (status, code, reason, expected) in [
         (409, "conflict", "format_level_too_low", [true, false, false]),
@@ -139,7 +139,7 @@ async fn the_client_drops_an_idempotency_key_based_on_the_reason_field_and_not_t
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn no_request_fails_after_the_server_closes_an_idle_connection() {
     let Reaction::Answer { status, headers, body } = put_done() else { panic!("it answers") };
     let server = Server::script([Reaction::Last { status, headers, body }, put_done()]);
@@ -152,7 +152,7 @@ async fn no_request_fails_after_the_server_closes_an_idle_connection() {
     assert_eq!(server.requests().len(), 2);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_that_times_out_has_an_unknown_outcome() {
     let (silent, other) = (Server::script([Reaction::Silence]), Server::script([put_done()]));
     let client = client(&[&silent.url, &other.url]);
@@ -163,7 +163,7 @@ async fn a_write_that_times_out_has_an_unknown_outcome() {
     assert_eq!((silent.requests().len(), other.requests().len()), (1, 0));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_that_surely_was_not_applied_is_sent_again() {
     let no_leader = problem(503, "no_leader", true, "not_applied");
     let (first, second) = (Server::script([no_leader.clone()]), Server::script([no_leader, put_done()]));
@@ -171,7 +171,7 @@ async fn a_write_that_surely_was_not_applied_is_sent_again() {
     assert_eq!((first.requests().len(), second.requests().len()), (2, 2));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_unknown_outcome_is_reported_as_unknown_even_if_it_is_retryable() {
     for retryable in [true, false] {
         let server = Server::script([problem(504, "outcome_unknown", retryable, "unknown")]);
@@ -182,7 +182,7 @@ async fn an_unknown_outcome_is_reported_as_unknown_even_if_it_is_retryable() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_with_a_failed_precondition_is_not_retried() {
     let refusal = problem(412, "precondition_failed", false, "not_applied");
     let (server, other) = (Server::script([refusal]), Server::script([put_done()]));
@@ -191,7 +191,7 @@ async fn a_write_with_a_failed_precondition_is_not_retried() {
     assert_eq!((server.requests().len(), other.requests().len()), (1, 0));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_read_is_retried_at_the_next_endpoint_after_a_disconnect_a_timeout_or_a_503() {
     let unready = problem(503, "not_ready", true, "not_applied");
     for trouble in [Reaction::HangUp, half(value()), Reaction::Silence, unready] {
@@ -204,7 +204,7 @@ async fn a_read_is_retried_at_the_next_endpoint_after_a_disconnect_a_timeout_or_
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_client_keeps_using_the_last_endpoint_that_responded() {
     let server = Server::script([value()]);
     let broken = Server::script([Reaction::HangUp]);
@@ -215,7 +215,7 @@ async fn the_client_keeps_using_the_last_endpoint_that_responded() {
     assert_eq!((broken.requests().len(), server.requests().len()), (1, 3));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn unreachable_endpoints_give_unavailable_within_the_deadline() {
     let client = Client::builder().endpoints([nobody(), nobody()]).timeout(Duration::from_secs(1)).build().unwrap();
     let began = tokio::time::Instant::now();
@@ -225,7 +225,7 @@ async fn unreachable_endpoints_give_unavailable_within_the_deadline() {
     assert!(began.elapsed() < Duration::from_secs(20));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_response_that_is_not_from_quorate_is_an_error() {
     let page = || Reaction::Answer { status: 200, headers: Vec::new(), body: b"<html>hello".into() };
     let error = get(&client(&[&Server::script([page()]).url])).await.unwrap_err();
@@ -235,7 +235,7 @@ async fn a_response_that_is_not_from_quorate_is_an_error() {
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_absent_key_is_not_an_error() {
     let server = Server::script([problem(404, "key_not_found", false, "not_applied")]);
     let client = client(&[&server.url]);
@@ -245,7 +245,7 @@ async fn an_absent_key_is_not_an_error() {
     assert_eq!((deleted.deleted, deleted.revision), (0, 7));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn options_are_encoded_in_the_request() {
     let server = Server::start(|_, request| if request.method == "GET" { value() } else { put_done() });
     let client = client(&[&server.url]);
@@ -265,7 +265,7 @@ async fn options_are_encoded_in_the_request() {
     assert_eq!(put_absent.header("if-none-match"), Some("*"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_listing_follows_its_cursors() {
     let page = |items: &str, next: &str| json(200, &format!(r#"{{"revision":7,"count":3,"items":[{items}]{next}}}"#));
     let item = |key: &str| {
@@ -280,7 +280,7 @@ async fn a_listing_follows_its_cursors() {
     assert_eq!(targets, ["/v1/kv?start=&end=", "/v1/kv?start=&end=&cursor=x%2F%3D"]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn enabling_authentication_is_retried_with_the_setup_secret_and_then_with_the_new_token() {
     let done = || json(201, r#"{"id":"1","user":"root","token":"new","expires_unix_ms":null}"#);
     let refused = || problem(401, "unauthenticated", false, "not_applied");

@@ -38,7 +38,7 @@ fn client(server: &Server) -> Client {
     Client::builder().endpoints([server.url.clone()]).build().unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_interrupted_download_is_restarted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a.snapshot");
@@ -50,7 +50,7 @@ async fn an_interrupted_download_is_restarted() {
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_failed_download_keeps_the_existing_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a.snapshot");
@@ -63,7 +63,7 @@ async fn a_failed_download_keeps_the_existing_file() {
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_snapshot_without_a_digest_is_not_trusted() {
     let mut headers = headers(CONTENT);
     headers.pop();
@@ -72,14 +72,14 @@ async fn a_snapshot_without_a_digest_is_not_trusted() {
     assert!(matches!(error, Error::Integrity(_)), "{error}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_unwritable_file_is_a_local_error() {
     let server = Server::script([whole()]);
     let error = client(&server).save_snapshot("/nonexistent/a.snapshot".as_ref()).await.unwrap_err();
     assert!(matches!(error, Error::Local { .. }), "{error}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_download_from_an_unreachable_endpoint_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let client = Client::builder().endpoints([nobody()]).timeout(Duration::from_millis(200)).build().unwrap();
@@ -89,7 +89,7 @@ async fn a_download_from_an_unreachable_endpoint_times_out() {
     assert!(began.elapsed() < Duration::from_secs(20));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_dash_as_the_snapshot_path_means_standard_output_or_standard_input() {
     let directory = tempfile::tempdir().unwrap();
     let run = |arguments: &[&str], input: Stdio| -> Output {

@@ -10,8 +10,8 @@ use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
 
-use crate::process::{Cluster, Settings, http};
-use crate::registers::Registers;
+use crate::cluster_process::process::{Cluster, Settings, http};
+use crate::cluster_process::registers::Registers;
 
 /// Writes the JWKS of a new issuer to `path`. Returns a function that signs claims.
 pub(crate) fn issuer(path: &Path) -> impl Fn(&Value) -> String + use<> {

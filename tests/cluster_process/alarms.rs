@@ -5,8 +5,8 @@ use std::process::{Command, Output};
 use quorate::api::model::AlarmsReply;
 use tokio::time::{Instant, sleep};
 
-use crate::disk::{Disk, Fault};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// The output of `quorate alarms` against one node.
 pub(crate) fn alarms(node: &Member, flags: &[&str]) -> String {
@@ -114,7 +114,7 @@ async fn a_hanging_fsync_raises_an_alarm_until_the_fsync_returns() {
     cluster.start_all().await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     disks[follower].set(Fault::SyncHangs);
-    crate::catch_up::put(&cluster.nodes[leader], "key", "value".into()).await;
+    crate::cluster_process::catch_up::put(&cluster.nodes[leader], "key", "value".into()).await;
     reaches(&cluster.nodes[follower], "quorate_alarm{name=\"disk_stalled\",subject=\"log\"}", 1.0).await;
     await_alarm_output(&cluster.nodes[leader], &["disk_stalled"]).await;
     disks[follower].clear(Fault::SyncHangs);

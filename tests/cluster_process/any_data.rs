@@ -13,9 +13,9 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::archive::Archived;
-use crate::process::{Member, PATIENCE, POLL, Settings, http};
-use crate::recovering::recover;
+use crate::cluster_process::archive::Archived;
+use crate::cluster_process::process::{Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::recovering::recover;
 
 /// Ids and TTLs at the limits of etcd's API, and beyond what JSON numbers hold.
 const LEASES: [(i64, u64); 5] =

@@ -23,8 +23,8 @@ use quorate::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LogPosition};
 use tokio::time::{Instant, sleep};
 
-use crate::load::{Load, Outcomes};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::load::{Load, Outcomes};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// The name of the backup target in all tests.
 const MAIN: &str = "main";

@@ -11,8 +11,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::access::issuer;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::cluster_process::access::issuer;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 
 /// A data directory at format level 1. Enabling authentication raises it only as far as users need.
 const OLD_DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/cluster-c32aca7.tar.gz");
@@ -231,7 +231,7 @@ async fn a_node_that_has_not_joined_refuses_all_but_probes_and_monitoring() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
     node.start();
-    crate::recovering::await_log(node, "starting").await;
+    crate::cluster_process::recovering::await_log(node, "starting").await;
     assert_eq!(Pending::anonymous_status(node).await, 503);
     for path in ["/v1/auth", "/v1/auth/users", "/v1/auth/tokens", "/v1/syncs", "/v1/kv/a?consistency=stale"] {
         assert_eq!(ask(node, "", &format!("GET {path}"), Value::Null).await.0, 503, "{path}");
@@ -316,13 +316,13 @@ async fn a_foreign_cluster_with_auth_enabled_at_a_members_address_does_not_block
     other.start();
     other.ready().await;
     for _ in 0..40 {
-        crate::catch_up::put(other, "key", Vec::new()).await;
+        crate::cluster_process::catch_up::put(other, "key", Vec::new()).await;
     }
     request_ok(other, "", "POST /v1/auth/enable", json!({ "user": "root" })).await;
     other.kill();
-    crate::alarms::reaches(own, reachable, 0.0).await;
+    crate::cluster_process::alarms::reaches(own, reachable, 0.0).await;
     other.peer_addr = taken;
     other.start();
-    crate::alarms::reaches(own, reachable, 1.0).await;
-    crate::catch_up::put(own, "key", Vec::new()).await;
+    crate::cluster_process::alarms::reaches(own, reachable, 1.0).await;
+    crate::cluster_process::catch_up::put(own, "key", Vec::new()).await;
 }

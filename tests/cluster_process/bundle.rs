@@ -1,8 +1,7 @@
 //! `doctor --bundle` through a context, on a cluster with mTLS, authentication and encryption: complete, without
 //! secrets or values, and still written without permissions or a quorum.
 
-#[path = "../support/bundle.rs"]
-mod archive;
+use crate::bundle as archive;
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +10,7 @@ use std::process::{Command, Output};
 use quorate::tls::ClientTls;
 
 use self::archive::Bundle;
-use crate::process::{Cluster, Settings, address};
+use crate::cluster_process::process::{Cluster, Settings, address};
 
 /// Part of every secret and value that the test makes up.
 const PLANTED: &str = "hunter2";
@@ -77,10 +76,10 @@ async fn a_support_bundle_covers_every_member_and_has_no_secret_even_when_the_cl
     fs::write(home.join("ada"), &ada).unwrap();
     let stuck = async {
         while !quorate(home, "sync list --output json").contains("refused") {
-            tokio::time::sleep(crate::process::POLL).await;
+            tokio::time::sleep(crate::cluster_process::process::POLL).await;
         }
     };
-    tokio::time::timeout(crate::process::PATIENCE, stuck).await.expect("the feed reports its error");
+    tokio::time::timeout(crate::cluster_process::process::PATIENCE, stuck).await.expect("the feed reports its error");
 
     let whole = bundle(home, "whole", "");
     assert_eq!(whole.errors(), [""; 0]);

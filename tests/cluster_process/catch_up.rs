@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::links::Links;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http, without_elections};
+use crate::cluster_process::links::Links;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http, without_elections};
 
 /// The bandwidth limit makes a snapshot transfer last long enough to be interrupted several times.
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--catchup-limit", "1MiB/s"];
@@ -113,7 +113,7 @@ async fn await_current_snapshot(node: &Member) {
     let request = http().get(node.url("/v1/snapshot")).header("quorate-timeout", "60s").timeout(PATIENCE);
     request.send().await.unwrap().error_for_status().unwrap();
     let current = async || node.status().await.filter(|status| status.snapshot_index >= applied);
-    crate::verification::until("a current snapshot", current).await;
+    crate::cluster_process::verification::until("a current snapshot", current).await;
 }
 
 async fn a_transfer_is_cut() -> Result<(), String> {

@@ -9,8 +9,8 @@ use quorate::types::WallTime;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::disk::{Disk, Fault};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// How far the clock is ahead, in seconds.
 const AHEAD: u64 = 7_200;

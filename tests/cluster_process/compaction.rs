@@ -5,7 +5,7 @@ use quorate::api::model::{CompactReply, Listing, Problem};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::process::{Cluster, Member, PATIENCE, Settings, address, http};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, address, http};
 
 /// Revisions of one key.
 const VERSIONS: u64 = 60;

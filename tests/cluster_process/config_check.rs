@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::{address, files};
-use crate::setup::alone;
+use crate::cluster_process::process::{address, files};
+use crate::cluster_process::setup::alone;
 
 /// The exit code and all output of a command that is run in `dir`.
 fn quorate(dir: &Path, env: &[(&str, &str)], line: &str) -> (Option<i32>, String) {

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::bundle::{quorate, run};
-use crate::process::{Cluster, Settings};
+use crate::cluster_process::bundle::{quorate, run};
+use crate::cluster_process::process::{Cluster, Settings};
 
 #[apply(concurrent_test!)]
 async fn restore_sends_the_credentials_of_a_context_only_to_that_contexts_endpoints() {

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::load::Load;
-use crate::process::{Cluster, Member, PATIENCE, Settings, client_builder};
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, client_builder};
 
 /// Writers of a test: enough that rounds carry several commands, few enough for two cores.
 pub(crate) const WRITERS: usize = 12;
@@ -47,7 +47,7 @@ async fn a_killed_leader_loses_no_acknowledged_write_and_writes_resume() {
 #[apply(concurrent_test!)]
 async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    let mut outcomes = crate::load::Outcomes::default();
+    let mut outcomes = crate::cluster_process::load::Outcomes::default();
     for _ in 0..3 {
         let mut load = Load::start(&cluster.endpoints(), WRITERS);
         load.await_scaled_writes(400).await;

@@ -11,8 +11,8 @@ use quorate::types::{Key, LeaseId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::links::Links;
-use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::links::Links;
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http};
 
 /// The deadline of each request.
 const DEADLINE: &str = "55s";

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::crashes::{RESUME_SLACK, RESUME_WITHIN, WRITERS};
-use crate::links::Links;
-use crate::load::{Load, Outcomes, put};
-use crate::process::{Cluster, PATIENCE, POLL, Settings, http, without_elections};
-use crate::recorder::Answer;
+use crate::cluster_process::crashes::{RESUME_SLACK, RESUME_WITHIN, WRITERS};
+use crate::cluster_process::links::Links;
+use crate::cluster_process::load::{Load, Outcomes, put};
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http, without_elections};
+use crate::cluster_process::recorder::Answer;
 
 /// How far a response may exceed its deadline on a busy machine. The sum stays below the default deadline of 5 s.
 const DEADLINE_SLACK: Duration = Duration::from_millis(3_500);

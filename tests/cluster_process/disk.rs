@@ -10,8 +10,8 @@ use std::process::Command;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::process::Cluster;
-use crate::trace::Trace;
+use crate::cluster_process::process::Cluster;
+use crate::cluster_process::trace::Trace;
 
 /// Preloaded into each node; built by the C compiler.
 const SHIM: &str = include_str!("shim.c");
@@ -63,7 +63,7 @@ impl Disk {
     pub(crate) fn under(cluster: &mut Cluster) -> Vec<Self> {
         // The library compares paths, and sees the canonical paths of open files.
         let dir = cluster.dir.path().canonicalize().unwrap();
-        let disk = |node: &mut crate::process::Member| {
+        let disk = |node: &mut crate::cluster_process::process::Member| {
             node.dir = dir.join(&node.name);
             let disk = Self::of(&node.dir);
             node.settings.env.extend(disk.env());

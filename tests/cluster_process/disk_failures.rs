@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::disk::{Disk, Fault};
-use crate::load::Load;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// Checks that the process exits because of a log I/O failure.
 async fn assert_exits_on_log_failure(node: &mut Member) {

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::disk::{Disk, Fault, now};
-use crate::process::{Cluster, PATIENCE, POLL, Settings, client_builder};
-use crate::trace::Trace;
+use crate::cluster_process::disk::{Disk, Fault, now};
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, client_builder};
+use crate::cluster_process::trace::Trace;
 
 /// The most entries that a leader has in flight, as `OWN_ROUNDS_MAX` in `src/raft/proposer/` says.
 const ENTRIES_IN_FLIGHT: usize = 2;

@@ -11,14 +11,14 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::archive::Archived;
-use crate::catch_up::{counter, put};
-use crate::crashes::WRITERS;
-use crate::load::Load;
-use crate::membership::admin_request;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::{await_log, recover};
-use crate::returning::returned;
+use crate::cluster_process::archive::Archived;
+use crate::cluster_process::catch_up::{counter, put};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::Load;
+use crate::cluster_process::membership::admin_request;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
+use crate::cluster_process::recovering::{await_log, recover};
+use crate::cluster_process::returning::returned;
 
 const FLAG: &str = "--encryption-key-from";
 

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use crate::process::http;
-use crate::setup::alone;
+use crate::cluster_process::process::http;
+use crate::cluster_process::setup::alone;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 

@@ -1,7 +1,7 @@
 //! Tests of the append traffic of a new leader.
 
-use crate::catch_up::put;
-use crate::process::{Cluster, Member, PATIENCE, Settings, http, without_elections};
+use crate::cluster_process::catch_up::put;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http, without_elections};
 
 const VALUE_BYTES: usize = 256 * 1024;
 

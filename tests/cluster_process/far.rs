@@ -9,11 +9,11 @@ use std::time::Duration;
 use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::RESUME_SLACK;
-use crate::links::Links;
-use crate::load::Load;
-use crate::process::{Cluster, PATIENCE, POLL, Settings, client_builder, without_elections};
-use crate::registers::Registers;
+use crate::cluster_process::crashes::RESUME_SLACK;
+use crate::cluster_process::links::Links;
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, client_builder, without_elections};
+use crate::cluster_process::registers::Registers;
 use crate::scale::short_or_long;
 
 /// The one-way delay.
@@ -279,5 +279,5 @@ async fn a_reader_logs_why_it_gets_no_grant() {
     let has_warned = async || {
         cluster.nodes.iter().any(|node| node.logs().contains("the leader runs without --read-leases")).then_some(())
     };
-    crate::verification::until("a warning", has_warned).await;
+    crate::cluster_process::verification::until("a warning", has_warned).await;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate::api::model::NodeRole;
 use tokio::time::{Instant, sleep};
 
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 
 /// Waits until a process answers at all.
 async fn alive(node: &mut Member) {

@@ -13,9 +13,9 @@ use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::catch_up::counter;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
-use crate::verification::until;
+use crate::cluster_process::catch_up::counter;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
+use crate::cluster_process::verification::until;
 
 const DISK_BYTES: usize = 24 * 1024 * 1024;
 
@@ -220,7 +220,7 @@ async fn a_follower_without_disk_space_to_apply_a_delete_keeps_running_and_can_r
     while let (300.., problem) = send(http().delete(cluster.nodes[1].url("/v1/kv?prefix=data/"))).await {
         assert!(Instant::now() < deadline, "{problem}");
     }
-    crate::catch_up::put(&cluster.nodes[1], "after", Vec::new()).await;
+    crate::cluster_process::catch_up::put(&cluster.nodes[1], "after", Vec::new()).await;
     let node = &mut cluster.nodes[0];
     let other = leave_free(node, 500_000);
     for _ in 0..2 {
@@ -255,7 +255,7 @@ async fn a_compaction_whose_pages_exceed_the_free_space_finishes_in_steps() {
         (send(http().post(node.url("/v1/txn")).json(&json!({ "success": deletes }))).await.0 == 200).then_some(())
     })
     .await;
-    crate::catch_up::put(node, "last", Vec::new()).await;
+    crate::cluster_process::catch_up::put(node, "last", Vec::new()).await;
     let (_, left) = send(http().get(node.url("/v1/kv?prefix=data/&count_only"))).await;
     let deleted = 2_048 - left["count"].as_u64().unwrap();
     stop_with_short_log(&mut cluster.nodes[0], 2_048 + deleted).await;
@@ -300,7 +300,7 @@ async fn a_member_without_space_for_the_entry_that_enables_authentication_stops_
     }
     cluster.converged().await;
     cluster.nodes[0].terminate().await;
-    crate::alarms::reaches(&cluster.nodes[1], "quorate_member_reachable{member=\"n1\"}", 0.0).await;
+    crate::cluster_process::alarms::reaches(&cluster.nodes[1], "quorate_member_reachable{member=\"n1\"}", 0.0).await;
     write_all(&cluster.nodes[1], Data::LongValue, 32).await;
     let other = leave_free(&cluster.nodes[0], 700_000);
     cluster.nodes[0].start();
@@ -327,13 +327,14 @@ async fn with_unused_branch(flags: &[&str]) -> (Cluster, Value) {
     write_all(&cluster.nodes[1], Data::LongValue, 1).await;
     write_all(&cluster.nodes[1], Data::KeptValue, 1).await;
     for at in 0..8 {
-        crate::catch_up::put(&cluster.nodes[1], &format!("long/{at}"), vec![b'x'; DISK_BYTES / 6 / 8]).await;
+        crate::cluster_process::catch_up::put(&cluster.nodes[1], &format!("long/{at}"), vec![b'x'; DISK_BYTES / 6 / 8])
+            .await;
         cluster.converged().await;
     }
     cluster.nodes[0].terminate().await;
     // Until the other members see n1 as unreachable, they check writes against its free disk space.
     for node in &cluster.nodes[1..] {
-        crate::alarms::reaches(node, "quorate_member_reachable{member=\"n1\"}", 0.0).await;
+        crate::cluster_process::alarms::reaches(node, "quorate_member_reachable{member=\"n1\"}", 0.0).await;
     }
     write_all(&cluster.nodes[1], Data::LongValue, 2).await;
     let unused: Vec<_> =

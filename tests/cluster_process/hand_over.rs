@@ -2,9 +2,9 @@
 
 use quorate::api::model::LeaderReply;
 
-use crate::crashes::WRITERS;
-use crate::load::{Load, Outcomes};
-use crate::process::{Cluster, PATIENCE, Settings, http, without_elections};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::{Load, Outcomes};
+use crate::cluster_process::process::{Cluster, PATIENCE, Settings, http, without_elections};
 
 /// The clients do not retry: each write must succeed at the first attempt.
 #[apply(concurrent_test!)]

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::process::{Cluster, Settings, address};
+use crate::cluster_process::process::{Cluster, Settings, address};
 
 /// The maximum number of chunks in flight per connection and direction.
 const CHUNKS_MAX: usize = 4_096;
@@ -91,7 +91,7 @@ impl Links {
 
     /// Records the members' process ids. Call it after starting any member.
     pub(crate) fn know(&self, cluster: &Cluster) {
-        *self.pids.lock().unwrap() = cluster.nodes.iter().map(crate::process::Member::pid).collect();
+        *self.pids.lock().unwrap() = cluster.nodes.iter().map(crate::cluster_process::process::Member::pid).collect();
     }
 
     /// Cuts these links, as (from, to), and no others.

@@ -6,10 +6,10 @@ use reqwest::Method;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::operator::quorate;
-use crate::probes::{ask, until};
-use crate::process::{address, http};
-use crate::setup::alone;
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::probes::{ask, until};
+use crate::cluster_process::process::{address, http};
+use crate::cluster_process::setup::alone;
 
 const METRICS_PAGE: &str = include_str!("../../docs/reference/metrics.md");
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use quorate::api::model::Record;
 use tokio::time::{Instant, sleep};
 
-use crate::process::{Cluster, Member, PATIENCE, client_builder, http};
-use crate::recorder::{self, Answer, ClientHandle, Clients};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, client_builder, http};
+use crate::cluster_process::recorder::{self, Answer, ClientHandle, Clients};
 use crate::scale::short_or_long;
 
 /// Long, so that the tests notice if one lost write blocks the others.

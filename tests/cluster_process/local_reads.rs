@@ -5,10 +5,10 @@ use std::time::Duration;
 use reqwest::Response;
 use tokio::time::{Instant, sleep};
 
-use crate::far::{DELAY, RTT, assert_reads_are_local, median, settings};
-use crate::links::Links;
-use crate::membership::{admin_request, await_members, cluster_of, votes};
-use crate::process::{Cluster, Member, PATIENCE, POLL, client_builder, http};
+use crate::cluster_process::far::{DELAY, RTT, assert_reads_are_local, median, settings};
+use crate::cluster_process::links::Links;
+use crate::cluster_process::membership::{admin_request, await_members, cluster_of, votes};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, client_builder, http};
 
 /// Starts four nodes and makes one a learner in its own zone. Also returns the learner's index.
 async fn with_a_learner() -> (Cluster, Links, usize) {

@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use crate::process::{Cluster, Member, PATIENCE, Settings, files, http};
-use crate::rebuilding::flip;
-use crate::returning::returned;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, files, http};
+use crate::cluster_process::rebuilding::flip;
+use crate::cluster_process::returning::returned;
 
 /// Checkpoints and chunks of 8 MiB, and every read from the files.
 const SMALL: [&str; 3] = ["--write-buffer-bytes=32MiB", "--snapshot-log-bytes=32MiB", "--value-cache-bytes=1MiB"];

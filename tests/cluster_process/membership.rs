@@ -5,11 +5,11 @@ use quorate::api::model::{ClusterReply, MemberInfo, MemberRole, NodeRole};
 use quorate::workload::history::ViolationKind;
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::links::Links;
-use crate::load::Load;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http, without_elections};
-use crate::registers::Registers;
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::links::Links;
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http, without_elections};
+use crate::cluster_process::registers::Registers;
 
 /// Puts that are acknowledged between two changes.
 const PUTS: u64 = 60;

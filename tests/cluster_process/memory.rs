@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::compaction::resident_mib;
-use crate::process::{Cluster, Member, PATIENCE, Settings, address, http};
+use crate::cluster_process::compaction::resident_mib;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, address, http};
 
 #[apply(concurrent_test!)]
 async fn the_smallest_memory_budget_serves_the_largest_transaction() {
@@ -74,7 +74,7 @@ async fn members_with_more_data_than_memory_stay_within_it_through_a_catch_up_an
             tokio::time::sleep(5 * SAMPLE_INTERVAL).await;
         }
         loop {
-            match crate::verification::quorate(leader, "", "verify").await {
+            match crate::cluster_process::verification::quorate(leader, "", "verify").await {
                 (0, _) => return,
                 // The learner has not answered yet.
                 (3, _) => tokio::time::sleep(SAMPLE_INTERVAL).await,

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use tokio::time::{Instant, sleep};
 
-use crate::alarms::{await_alarm_output, await_no_alarms};
-use crate::process::{Member, PATIENCE, POLL, files, http};
-use crate::setup::alone;
+use crate::cluster_process::alarms::{await_alarm_output, await_no_alarms};
+use crate::cluster_process::process::{Member, PATIENCE, POLL, files, http};
+use crate::cluster_process::setup::alone;
 
 /// Runs a shell script in `dir`, and returns all its output. The script must succeed.
 fn shell(dir: &Path, script: &str) -> String {

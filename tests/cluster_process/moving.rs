@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 use quorate::api::model::MemberInfo;
 use tokio::time::{Instant, sleep};
 
-use crate::membership::{admin_request, await_members, cluster_of};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address};
+use crate::cluster_process::membership::{admin_request, await_members, cluster_of};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address};
 
 /// Waits until a node has stored its advertised addresses. Only then does it detect a change.
 async fn await_stored_addresses(node: &Member) {

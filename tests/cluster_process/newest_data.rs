@@ -8,13 +8,13 @@ use quorate::backup::seal::Identities;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::archive::Archived;
-use crate::encryption::source;
-use crate::links::Links;
-use crate::membership::{await_members, votes};
-use crate::operator::quorate;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
-use crate::recovering::recover;
+use crate::cluster_process::archive::Archived;
+use crate::cluster_process::encryption::source;
+use crate::cluster_process::links::Links;
+use crate::cluster_process::membership::{await_members, votes};
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
+use crate::cluster_process::recovering::recover;
 
 const CONFIRMED: [&str; 2] = ["--as-new-cluster", "--yes"];
 
@@ -101,6 +101,7 @@ async fn a_lagging_survivor_continues_from_an_encrypted_archive_and_a_current_on
     assert_eq!(with_warnings(&cluster, &format!("{line} continued {flags}")).0["keys"], done["keys"]);
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_readable_archive_wins_over_a_conflicting_tail_and_reveals_an_earlier_recovery() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -206,11 +207,12 @@ async fn a_leftover_replaces_neither_blocks_a_join_after_a_recovery_nor_evicts_a
         let all = await_members(&node, "it votes", |all| votes(all, name) == Some(true)).await;
         assert_eq!((all.len(), votes(&all, "n1")), (members, Some(true)));
         // Any leader must know, and not only the recovered node.
-        crate::operator::quorate(&node, "", &format!("--timeout 60s leader transfer {name}")).unwrap();
+        crate::cluster_process::operator::quorate(&node, "", &format!("--timeout 60s leader transfer {name}")).unwrap();
         cluster.nodes.push(node);
     }
 }
 
+#[cfg(target_os = "linux")]
 #[apply(concurrent_test!)]
 async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_newest_with_a_warning() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;

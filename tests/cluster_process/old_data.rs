@@ -10,7 +10,7 @@ use std::process::Command;
 use quorate::api::model::StatusReply;
 use serde_json::{Value, json};
 
-use crate::process::{Cluster, Member, PATIENCE, Settings, http};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/cluster-c32aca7.tar.gz");
 

@@ -12,7 +12,7 @@ use quorate::state::Level;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::process::{Cluster, Member, PATIENCE, Settings, http};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http};
 
 /// An unpacked fixture, and three nodes beside it that are not started.
 pub(crate) struct Fixture {

@@ -9,8 +9,8 @@ use quorate::state::Level;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::old_data_11088eb::{Fixture, call};
-use crate::process::{PATIENCE, http};
+use crate::cluster_process::old_data_11088eb::{Fixture, call};
+use crate::cluster_process::process::{PATIENCE, http};
 
 async fn unpack() -> (Fixture, Value) {
     let (fixture, answers) = Fixture::single_of("claims-49956c25", "level-9", &["writer.token"]).await;

@@ -4,8 +4,8 @@
 
 use std::fs;
 
-use crate::old_data_11088eb::{Fixture, archive_flags, check_restored, snapshot_flags};
-use crate::process::{Member, files};
+use crate::cluster_process::old_data_11088eb::{Fixture, archive_flags, check_restored, snapshot_flags};
+use crate::cluster_process::process::{Member, files};
 
 const CLUSTER: &str = "cluster-5ba923f3";
 

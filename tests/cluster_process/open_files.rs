@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::process::{Cluster, Member, PATIENCE, Settings, files};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, files};
 
 /// The soft limit is too low for the node's data, so the node has to raise it to the hard limit.
 const FEW_FILES: &str = "ulimit -Sn 60; ulimit -Hn 256";

@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use quorate::tls::{CertificateAuthority, ClientTls};
 use tokio::time::{Instant, sleep};
 
-use crate::encryption::source;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http, port};
-use crate::recovering::await_log;
+use crate::cluster_process::encryption::source;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http, port};
+use crate::cluster_process::recovering::await_log;
 
 /// Runs the program with the words of `line`, under a permissive umask. Returns its output, or its exit code and error.
 pub(crate) fn quorate(node: &Member, token: &str, line: &str) -> Result<String, (i32, String)> {
@@ -187,7 +187,7 @@ async fn an_encrypted_snapshot_is_verified_and_restored_with_the_key_of_the_conf
     for line in ["put kept value", "snapshot save n1/plain"] {
         quorate(node, "", line).unwrap();
     }
-    let own = crate::rebuilding::snapshot_files(&node.dir).pop().unwrap();
+    let own = crate::cluster_process::rebuilding::snapshot_files(&node.dir).pop().unwrap();
     for command in ["verify", "inspect"] {
         let line = format!("snapshot {command} {}", own.display());
         assert_fails(quorate(node, "", &line), 2, "is encrypted; give the key");

@@ -6,11 +6,11 @@ use std::time::Duration;
 use quorate::workload::RecordingProtocol;
 use tokio::time::Instant;
 
-use crate::crashes::{RESUME_SLACK, RESUME_WITHIN};
-use crate::links::Links;
-use crate::load::Load;
-use crate::process::{Cluster, Settings};
-use crate::registers::Registers;
+use crate::cluster_process::crashes::{RESUME_SLACK, RESUME_WITHIN};
+use crate::cluster_process::links::Links;
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, Settings};
+use crate::cluster_process::registers::Registers;
 
 /// Writers of unique keys, in addition to the register clients. Their outcomes are checked against each node.
 const WRITERS: usize = 4;

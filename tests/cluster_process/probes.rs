@@ -7,9 +7,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 
-use crate::operator::quorate;
-use crate::process::{PATIENCE, POLL, address, http};
-use crate::setup::alone;
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{PATIENCE, POLL, address, http};
+use crate::cluster_process::setup::alone;
 
 pub(crate) async fn ask(method: Method, probes: &str, path: &str) -> Option<(u16, String)> {
     let response = http().request(method, format!("http://{probes}{path}")).timeout(PATIENCE).send().await.ok()?;

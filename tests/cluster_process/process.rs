@@ -5,13 +5,11 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use quorate::api::model::{NodeRole, StatusReply};
 use quorate::tls::ClientTls;
 use tempfile::TempDir;
-use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 
 /// How long anything may take before a test fails.
@@ -22,9 +20,6 @@ pub(crate) const POLL: Duration = Duration::from_millis(25);
 
 /// The timeout of one poll. A running node responds sooner, however busy the machine is.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Below the ephemeral range, so that no outgoing connection takes a port while its node is down.
-const PORTS: std::ops::Range<u16> = 21_000..22_000;
 
 /// What the nodes log, unless `CLUSTER_PROCESS_LOG` says otherwise.
 const LOG: &str = "quorate=info,warn,openraft=error,quorate::api=error";
@@ -263,23 +258,9 @@ pub(crate) fn client_builder() -> reqwest::ClientBuilder {
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }
 
-/// A port that is free, and is not given to another test of this process.
+/// A port that is free, and is not given to another test.
 pub(crate) fn port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Concurrent test processes start at different ports.
-    let first = u16::try_from(std::process::id() % u32::from(PORTS.end - PORTS.start)).unwrap_or(0);
-    for _ in PORTS {
-        let at = (first + NEXT.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
-        let port = PORTS.start + at;
-        // Bind without listening: a child that another test has just forked would inherit a listening socket, and keep
-        // the port occupied until its `exec`.
-        let probe = TcpSocket::new_v4().unwrap();
-        probe.set_reuseaddr(true).unwrap();
-        if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {
-            return port;
-        }
-    }
-    panic!("no free port in {PORTS:?}");
+    crate::ports::reserve(1)
 }
 
 pub(crate) fn address() -> String {

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::load::{Load, Outcomes};
-use crate::process::{Cluster, PATIENCE, POLL, Settings, files, http};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::{Load, Outcomes};
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, files, http};
 
 /// Snapshot as often as possible, and retain little log.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::process::PATIENCE;
+use crate::cluster_process::process::PATIENCE;
 
 /// How much longer than its deadline a client waits for an answer; one that takes longer is a failure.
 const ANSWER_SLACK: Duration = Duration::from_secs(5);

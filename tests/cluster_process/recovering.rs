@@ -8,11 +8,11 @@ use quorate::api::model::{MemberInfo, NodeRole};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::load::{Load, Outcomes};
-use crate::membership::{await_members, votes};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
-use crate::rebuilding::chunk;
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::{Load, Outcomes};
+use crate::cluster_process::membership::{await_members, votes};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::rebuilding::chunk;
 
 /// Snapshot often, so that the survivor has a snapshot and log entries after it.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use quorate::codec::framed;
 
-use crate::process::{Cluster, Member, Settings, address, files, http};
+use crate::cluster_process::process::{Cluster, Member, Settings, address, files, http};
 
 /// Checks that the process refuses to start, with this exit code and a one-line error.
 async fn refused(node: &mut Member, code: i32, expected: &str) {

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::process::{Cluster, PATIENCE, http};
+use crate::cluster_process::process::{Cluster, PATIENCE, http};
 use crate::scale::short_or_long;
 
 /// Few keys, so that clients contend for them.

@@ -24,9 +24,9 @@ use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, WallTime};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::load::{Load, Outcomes};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::{Load, Outcomes};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// The number of entries after the snapshot. Each has two writes.
 pub(crate) const ENTRIES: u64 = 30;

@@ -15,10 +15,10 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::disk::{Disk, Fault};
-use crate::process::{Member, PATIENCE, POLL};
-use crate::restore::{ENTRIES, LostCluster, lost, value};
-use crate::trace::Done;
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::process::{Member, PATIENCE, POLL};
+use crate::cluster_process::restore::{ENTRIES, LostCluster, lost, value};
+use crate::cluster_process::trace::Done;
 
 /// SIGKILL's number.
 const KILLED: i32 = 9;

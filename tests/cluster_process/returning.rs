@@ -8,11 +8,11 @@ use std::time::Duration;
 use quorate::api::model::{MemberInfo, MemberRole};
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::load::{Load, Outcomes};
-use crate::membership::{admin_request, await_members, cluster_of, votes};
-use crate::process::{Cluster, Member, PATIENCE, Settings, files, http};
-use crate::rebuilding::{chunk, flip};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::{Load, Outcomes};
+use crate::cluster_process::membership::{admin_request, await_members, cluster_of, votes};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, files, http};
+use crate::cluster_process::rebuilding::{chunk, flip};
 
 /// The number of attempts to kill a node before its rejoin completes, which depends on timing.
 const TRIES: usize = 5;

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::alarms::{await_alarm_output, await_no_alarms};
-use crate::operator::quorate;
-use crate::process::{Cluster, Member, Settings};
-use crate::witness::{snapshot_disk, until};
+use crate::cluster_process::alarms::{await_alarm_output, await_no_alarms};
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{Cluster, Member, Settings};
+use crate::cluster_process::witness::{snapshot_disk, until};
 
 async fn put(node: &Member, key: &str) {
     until(node, &format!("put {key} yes --output json"), "\"mod_revision\"").await;

@@ -16,10 +16,10 @@ use quorate::types::{ClusterId, WallTime};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::archive::Archived;
-use crate::crashes::WRITERS;
-use crate::load::Load;
-use crate::process::{Member, PATIENCE, POLL, http};
+use crate::cluster_process::archive::Archived;
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Member, PATIENCE, POLL, http};
 
 const DOCUMENT: &str = include_str!("../../docs/operate/recovery.md");
 const SECTION: &str = "## All disks are gone, and there is an off-site archive";

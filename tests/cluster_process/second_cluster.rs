@@ -4,12 +4,12 @@ use std::fs;
 
 use tokio::time::{Instant, sleep};
 
-use crate::membership::{await_members, cluster_of, votes};
-use crate::newest_data::with_warnings;
-use crate::operator::quorate;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
-use crate::recovering::{await_log, recover};
-use crate::setup::alone;
+use crate::cluster_process::membership::{await_members, cluster_of, votes};
+use crate::cluster_process::newest_data::with_warnings;
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::cluster_process::recovering::{await_log, recover};
+use crate::cluster_process::setup::alone;
 
 /// Waits until the node has the alarm with this text in its detail, or with `None`, until the alarm is cleared.
 pub(crate) async fn await_alarm(node: &Member, name: &str, detail: Option<&str>) {

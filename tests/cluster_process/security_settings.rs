@@ -1,8 +1,8 @@
 //! Members compare their security settings.
 
-use crate::operator::quorate;
-use crate::second_cluster::await_alarm;
-use crate::setup::alone;
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::second_cluster::await_alarm;
+use crate::cluster_process::setup::alone;
 
 #[apply(concurrent_test!)]
 async fn a_member_without_the_encryption_key_is_reported_until_it_is_removed() {

@@ -6,8 +6,8 @@ use quorate::client::Client;
 use quorate::wire::{SeriesReply, SeriesStatus};
 use tokio::time::{Instant, sleep};
 
-use crate::process::{Cluster, PATIENCE, Settings, http};
-use crate::slow_requests::{grpc, grpc_put};
+use crate::cluster_process::process::{Cluster, PATIENCE, Settings, http};
+use crate::cluster_process::slow_requests::{grpc, grpc_put};
 
 /// The sum of the points that exist.
 fn total(points: &[Option<f64>]) -> f64 {

@@ -4,8 +4,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use crate::process::{Cluster, Member, Settings, address};
-use crate::recovering::await_log;
+use crate::cluster_process::process::{Cluster, Member, Settings, address};
+use crate::cluster_process::recovering::await_log;
 
 /// Exit code, standard output and standard error of a command.
 fn quorate(node: &Member, token: &str, words: &str) -> (Option<i32>, String, String) {

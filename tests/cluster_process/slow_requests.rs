@@ -8,8 +8,8 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 
-use crate::disk::{Disk, Fault};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 
 /// How much longer an fsync takes, in milliseconds.
 const DELAY_MS: u64 = 400;

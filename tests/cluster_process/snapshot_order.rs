@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::crashes::WRITERS;
-use crate::disk::{Disk, Fault};
-use crate::load::Load;
-use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
-use crate::trace::{Done, Event, Trace};
+use crate::cluster_process::crashes::WRITERS;
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::trace::{Done, Event, Trace};
 
 /// Snapshot as often as possible, with small log files.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];

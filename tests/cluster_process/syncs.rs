@@ -15,9 +15,9 @@ use quorate::types::{Key, KeyRange, LeaseId, Selector};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::links::Links;
-use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
-use crate::verification::until;
+use crate::cluster_process::links::Links;
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::verification::until;
 
 const KEYS: u64 = 5;
 
@@ -144,7 +144,7 @@ async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_lead
     watcher.await.unwrap();
 
     // Changes that the source compacted while the mirror was down are found by comparison.
-    copy.nodes.iter_mut().for_each(crate::process::Member::kill);
+    copy.nodes.iter_mut().for_each(crate::cluster_process::process::Member::kill);
     for number in 0..10 {
         there.put(&Key::new(format!("k/more-{number}")).unwrap(), "1".into(), WriteOptions::default()).await.unwrap();
     }
@@ -192,7 +192,7 @@ async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
     std::fs::write(&file, snapshot.send().await.unwrap().bytes().await.unwrap()).unwrap();
     let recipients = Recipients::parse(&[Identities::generate_into(&identity).unwrap()]).unwrap();
     let url = format!("file://{}", archive.display());
-    crate::restore::archive(&url, &file, &recipients).await;
+    crate::cluster_process::restore::archive(&url, &file, &recipients).await;
     client.delete_range(&range("k/"), options).await.unwrap();
 
     let mut restore = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));

@@ -9,9 +9,9 @@ use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::disk::{Disk, Fault};
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http, port};
-use crate::setup::alone;
+use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http, port};
+use crate::cluster_process::setup::alone;
 
 const READY: &str = "READY=1";
 const PING: &str = "WATCHDOG=1";

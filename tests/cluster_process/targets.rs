@@ -14,8 +14,8 @@ use quorate::types::ClusterId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::load::Load;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// A drill is scheduled every minute, and the node may take another minute to notice that it is due.
 const DRILLED_WITHIN: Duration = Duration::from_secs(200);
@@ -341,7 +341,9 @@ async fn a_restored_cluster_suspends_the_old_targets_until_they_are_set_again() 
 #[apply(concurrent_test!)]
 async fn the_archiving_node_runs_scheduled_drills_and_cleans_up() {
     // Encrypt the nodes: the drill's process then lacks the key of the data directory that it works in.
-    let cluster = Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::encryption::source(1)])).await;
+    let cluster =
+        Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::cluster_process::encryption::source(1)]))
+            .await;
     let store = folder(&cluster, "store");
     let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms", "drill": "* * * * *"});
     let (status, added) = send(&cluster.nodes[0], "POST", "/v1/backups", &block).await;

@@ -12,9 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::moving::take_each_others_address;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, client_builder, http};
-use crate::registers::Registers;
+use crate::cluster_process::moving::take_each_others_address;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, client_builder, http};
+use crate::cluster_process::registers::Registers;
 
 /// A certificate authority and the files that it has issued.
 struct TestCa {
@@ -520,7 +520,7 @@ async fn tls_init_signs_with_an_existing_ca_and_never_overwrites_it() {
 #[apply(concurrent_test!)]
 async fn the_command_line_accepts_an_untrusted_certificate_only_when_asked_to() {
     let (ca, other) = (EtcdCa::new(), EtcdCa::new());
-    let (mut settings, address) = (ca.client_settings(), [crate::process::address()]);
+    let (mut settings, address) = (ca.client_settings(), [crate::cluster_process::process::address()]);
     settings.flags.push("--tls-peer-plaintext".to_owned());
     let mut cluster = Cluster::prepare_behind(&settings, &address, &address).await;
     cluster.start_all().await;
@@ -536,7 +536,7 @@ async fn the_command_line_accepts_an_untrusted_certificate_only_when_asked_to() 
 }
 
 /// The HTTP status of a call through etcd's gateway.
-async fn gateway(node: &crate::process::Member, path: &str, body: &'static str) -> u16 {
+async fn gateway(node: &crate::cluster_process::process::Member, path: &str, body: &'static str) -> u16 {
     let request = node.http().post(node.url(&format!("/v3/{path}"))).header("grpc-timeout", "3S");
     request.body(body).send().await.unwrap().status().as_u16()
 }
@@ -561,7 +561,7 @@ async fn an_unknown_common_name_can_monitor_with_etcds_health_checks_and_is_deni
     for (path, body) in [("maintenance/alarm", r#"{"action":"DEACTIVATE"}"#), ("lease/leases", "{}")] {
         until(path, async || gateway(node, path, body).await == 403).await;
     }
-    cluster.nodes[1..].iter_mut().for_each(crate::process::Member::kill);
+    cluster.nodes[1..].iter_mut().for_each(crate::cluster_process::process::Member::kill);
     assert!(matches!(gateway(&cluster.nodes[0], "kv/range", key).await, 503 | 504));
 }
 

@@ -22,11 +22,11 @@ use quorate::wire::{ReplicaInfo, ReplicaState, VerifyReply};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::catch_up::{counter, put};
-use crate::encryption::source;
-use crate::load::Load;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::{await_log, recover};
+use crate::cluster_process::catch_up::{counter, put};
+use crate::cluster_process::encryption::source;
+use crate::cluster_process::load::Load;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
+use crate::cluster_process::recovering::{await_log, recover};
 
 const KEY: &str = "config/secret-name";
 const VALUE: &str = "the right value";
@@ -382,7 +382,7 @@ async fn corrupt_snapshots_and_log_chunks_are_detected_and_replaced_while_the_no
             .collect::<Vec<_>>()
     };
     let chunk = of_kind("wal").remove(0);
-    of_kind("snapshot").iter().chain([&chunk]).for_each(|file| crate::rebuilding::flip(file));
+    of_kind("snapshot").iter().chain([&chunk]).for_each(|file| crate::cluster_process::rebuilding::flip(file));
 
     let (code, output) = quorate(node, "", "verify").await;
     assert_eq!(code, 4, "{output}");

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use tokio::time::{Instant, sleep};
 
-use crate::alarms::{await_alarm_output, reaches};
-use crate::load::Load;
-use crate::membership::{await_members, votes};
-use crate::operator::quorate;
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files};
+use crate::cluster_process::alarms::{await_alarm_output, reaches};
+use crate::cluster_process::load::Load;
+use crate::cluster_process::membership::{await_members, votes};
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files};
 
 /// Repeats a command until its output or its error has these words.
 pub(crate) async fn until(node: &Member, line: &str, words: &str) {
@@ -221,7 +221,7 @@ async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes
     roll_back(&mut cluster, copy);
     let node = &cluster.nodes[0];
     await_alarm_output(node, &["requires entry", "--ignore-witness-floor"]).await;
-    let alarms = crate::alarms::alarms(node, &[]);
+    let alarms = crate::cluster_process::alarms::alarms(node, &[]);
     let entry = alarms.split_once("requires entry ").unwrap().1.split([',', ' ']).next().unwrap();
     cluster.nodes[0].kill();
     for node in &mut cluster.nodes {
@@ -230,7 +230,7 @@ async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes
     cluster.start_all().await;
     redundant(&cluster.nodes[1]).await;
     until(&cluster.nodes[1], "get kept", "yes").await;
-    crate::alarms::await_no_alarms(&cluster.nodes[1]).await;
+    crate::cluster_process::alarms::await_no_alarms(&cluster.nodes[1]).await;
 }
 
 #[apply(concurrent_test!)]

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use crate::alarms::reaches;
-use crate::newest_data::with_warnings;
-use crate::operator::quorate;
-use crate::witness::{until, with_witness};
+use crate::cluster_process::alarms::reaches;
+use crate::cluster_process::newest_data::with_warnings;
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::witness::{until, with_witness};
 
 #[apply(concurrent_test!)]
 async fn the_old_site_serves_after_a_rehearsal_but_not_after_a_recovery_that_fences_the_witness() {

@@ -2,9 +2,9 @@
 
 use tokio::time::{Instant, sleep};
 
-use crate::catch_up::{counter, put};
-use crate::membership::{admin_request, await_members, cluster_of};
-use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::catch_up::{counter, put};
+use crate::cluster_process::membership::{admin_request, await_members, cluster_of};
+use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http};
 
 /// Compresses well.
 fn value(number: u8) -> Vec<u8> {

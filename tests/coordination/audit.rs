@@ -3,8 +3,8 @@
 use quorate::audit::{ChainVerifier, Record};
 use serde_json::{Value, json};
 
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
-use crate::users::{ask, node_with_auth, user};
 
 /// A node's audit records, with their hash chain verified, and the raw text.
 async fn records(http: &Http, root: &str) -> (Vec<Record>, String) {
@@ -14,7 +14,7 @@ async fn records(http: &Http, root: &str) -> (Vec<Record>, String) {
     (text.lines().map(|line| chain.read(line).unwrap()).collect(), text)
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn admin_requests_sign_ins_and_denials_are_audited_without_secrets() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "read", "prefix": "a/" }])).await;
@@ -67,7 +67,7 @@ async fn admin_requests_sign_ins_and_denials_are_audited_without_secrets() {
     assert!(later.starts_with("{\"seq\":13,") && later.lines().count() == 1, "{later}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn key_access_that_matches_a_rule_is_audited_on_every_route() {
     let (_node, http, root) = node_with_auth().await;
     let txn = |part: Value| ("POST", "/v1/txn", part);

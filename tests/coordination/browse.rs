@@ -8,11 +8,12 @@ use quorate::types::{Key, KeyRange, LeaseId};
 use quorate::wire::{OlderVersions, VersionKind};
 use serde_json::{Value, json};
 
+use crate::coordination::mirrors::{cli_output, run_cli};
+use crate::coordination::syncs::{newest_level, until};
+use crate::coordination::users::{ask, node_with_auth, user};
+use crate::coordination::{client, key};
 use crate::http::{Http, refused};
-use crate::mirrors::{cli_output, run_cli};
-use crate::syncs::{newest_level, until};
-use crate::users::{ask, node_with_auth, user};
-use crate::{client, key, support};
+use crate::support;
 
 pub(crate) async fn get(http: &Http, path: &str) -> Value {
     let response = http.get(path).await;
@@ -39,7 +40,7 @@ async fn grant(http: &Http, id: u64) {
     assert_eq!(http.send("POST", "/v1/leases", &[], body).await.status(), 201);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_listing_with_a_delimiter_is_paginated_at_one_revision_across_members() {
     let cluster = support::cluster(3).await;
     let [first, second] = [0, 1].map(|at| Http::new(&cluster.nodes[at].url));
@@ -81,7 +82,7 @@ async fn a_listing_with_a_delimiter_is_paginated_at_one_revision_across_members(
     assert_eq!(lines.status(), 400);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_version_history_of_a_key_includes_deletes_and_ends_at_the_compacted_revision() {
     let node = support::single_node().await;
     let (http, client) = (Http::new(&node.url), client([node.url.as_str()]));
@@ -128,7 +129,7 @@ async fn the_version_history_of_a_key_includes_deletes_and_ends_at_the_compacted
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_page_of_large_versions_ends_at_its_byte_limit() {
     let node = support::single_node().await;
     let (client, name) = (client([node.url.as_str()]), Key::new(&b"a/../\xFF"[..]).unwrap());
@@ -142,7 +143,7 @@ async fn a_page_of_large_versions_ends_at_its_byte_limit() {
     assert_eq!(printed, "a/../\\xff\n");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn key_search_and_lock_listing_scan_a_bounded_number_of_keys_per_page() {
     let node = support::single_node().await;
     let (http, client) = (Http::new(&node.url), client([node.url.as_str()]));
@@ -168,7 +169,7 @@ async fn key_search_and_lock_listing_scan_a_bounded_number_of_keys_per_page() {
     assert_eq!((lease.key_count, lease.more_keys, lease.keys.len()), (100, true, 3));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_follower_lists_locks_and_leases_with_their_remaining_time() {
     let cluster = support::cluster(3).await;
     let follower = &cluster.nodes[(cluster.leader().await + 1) % 3];
@@ -207,7 +208,7 @@ async fn a_follower_lists_locks_and_leases_with_their_remaining_time() {
     assert!(cli_output(&http, "lease list --details").starts_with("LEASE  TTL  LEFT"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn browsing_shows_only_what_the_caller_may_read() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "read", "prefix": "open/" }, { "right": "write", "prefix": "" }]);
@@ -243,7 +244,7 @@ async fn browsing_shows_only_what_the_caller_may_read() {
     assert_eq!(own["leases"][0]["keys"], json!(["open/a/1", "open/b/1"]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_keys_only_watch_omits_values_without_affecting_other_watches() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

@@ -35,7 +35,7 @@ fn end(mut child: Child, mut out: impl std::io::Read) -> (Option<i32>, String, S
     (child.wait().unwrap().code(), rest, notes)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_command_runs_under_a_lock_and_its_exit_code_is_passed_on() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -46,7 +46,7 @@ async fn a_command_runs_under_a_lock_and_its_exit_code_is_passed_on() {
     http.refused(&refused("GET", "/v1/locks/nightly", 404, "lock_not_held")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_signal_terminates_the_command_before_the_lock_is_released() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -62,7 +62,7 @@ async fn a_signal_terminates_the_command_before_the_lock_is_released() {
     http.refused(&refused("GET", "/v1/locks/nightly", 404, "lock_not_held")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_command_is_terminated_when_another_client_releases_its_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -95,7 +95,7 @@ fn lock_with_pid(url: &str, ttl: &str, script: &str) -> (Child, BufReader<ChildS
 }
 
 #[cfg(target_os = "linux")]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_next_lock_holder_starts_only_after_the_previous_commands_subprocess_has_exited() {
     let node = support::single_node().await;
     let (first, out, step) = lock_with_pid(&node.url, "6s", STUBBORN_STEP);
@@ -107,7 +107,7 @@ async fn the_next_lock_holder_starts_only_after_the_previous_commands_subprocess
 }
 
 #[cfg(target_os = "linux")]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_subprocess_that_ignores_sigterm_is_killed_when_the_cluster_is_unreachable() {
     let mut cluster = support::cluster(1).await;
     let (child, out, step) = lock_with_pid(&cluster.nodes[0].url, "4s", STUBBORN_STEP);
@@ -118,7 +118,7 @@ async fn a_subprocess_that_ignores_sigterm_is_killed_when_the_cluster_is_unreach
 }
 
 #[cfg(target_os = "linux")]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_command_suspended_by_sigstop_is_terminated_without_a_manual_sigcont() {
     let node = support::single_node().await;
     let (child, out, step) = lock_with_pid(&node.url, "4s", &format!("sleep 1; {STUBBORN_STEP}"));
@@ -128,7 +128,7 @@ async fn a_command_suspended_by_sigstop_is_terminated_without_a_manual_sigcont()
     assert!(test_kill_process(step).is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn signals_are_forwarded_and_the_lock_is_held_until_the_command_exits() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -151,7 +151,7 @@ async fn signals_are_forwarded_and_the_lock_is_held_until_the_command_exits() {
     assert_eq!((code, rest.as_str()), (Some(0), ""), "{notes}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_command_stays_in_the_process_group_that_has_the_terminal() {
     let node = support::single_node().await;
     let (child, out, command) = lock_with_pid(&node.url, "30s", "echo $$; exec sleep 300");
@@ -161,7 +161,7 @@ async fn the_command_stays_in_the_process_group_that_has_the_terminal() {
     assert_eq!(code, Some(130), "{notes}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_background_process_survives_when_the_locked_command_exits_normally() {
     let node = support::single_node().await;
     let (child, out, server) = lock_with_pid(&node.url, "30s", "sleep 300 >/dev/null 2>&1 & echo $!");

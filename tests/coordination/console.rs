@@ -15,7 +15,7 @@ async fn send(method: Method, url: String, headers: &[(&str, &str)]) -> Response
     request.send().await.unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_console_is_served_with_a_content_security_policy_compression_and_etags() {
     let node = support::single_node().await;
     let url = |path: &str| format!("{}{path}", node.url.trim_end_matches('/'));
@@ -45,7 +45,7 @@ async fn the_console_is_served_with_a_content_security_policy_compression_and_et
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn only_the_consoles_own_origin_may_write() {
     let node = support::single_node().await;
     let own = node.url.trim_end_matches('/');
@@ -69,16 +69,16 @@ async fn only_the_consoles_own_origin_may_write() {
     assert_eq!(put(&forwarded_port).await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_development_cluster_rejects_console_requests_with_a_non_local_host_header() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let url = format!("{}/console/", node.url.trim_end_matches('/'));
     assert_eq!(send(Method::GET, url, &[("host", "evil.example")]).await.status(), 403);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn console_requests_get_no_auth_challenge_that_opens_the_browsers_password_dialog() {
-    let (node, ..) = crate::users::node_with_auth().await;
+    let (node, ..) = crate::coordination::users::node_with_auth().await;
     let url = format!("{}/v1/auth/users", node.url.trim_end_matches('/'));
     let challenge = async |headers: &[(&str, &str)]| {
         send(Method::GET, url.clone(), headers).await.headers()["www-authenticate"].to_str().unwrap().to_owned()

@@ -62,7 +62,7 @@ fn react(request: &Request) -> Reaction {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_live_etcd_is_copied_at_one_revision_and_watched_until_interrupted() {
     let node = support::single_node().await;
     // There are no changes after revision 9.
@@ -105,7 +105,7 @@ async fn a_live_etcd_is_copied_at_one_revision_and_watched_until_interrupted() {
     assert_eq!(lines[0]["file"], etcd.url.replace("://", "://***@"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_import_without_a_terminal_reports_each_time_it_catches_up_with_etcd() {
     let node = support::single_node().await;
     // An empty etcd at revision 5. It gets one write when the test raises the revision.
@@ -140,7 +140,7 @@ async fn an_import_without_a_terminal_reports_each_time_it_catches_up_with_etcd(
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_watch_with_an_expired_token_authenticates_again_once() {
     for first_valid_token in [2, 3] {
         let issued = AtomicU64::new(0);

@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::browse::get;
+use crate::coordination::browse::get;
+use crate::coordination::mirrors::cli_output;
+use crate::coordination::syncs::{newest_level, until};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
-use crate::mirrors::cli_output;
 use crate::support;
-use crate::syncs::{newest_level, until};
-use crate::users::{ask, node_with_auth, user};
 
 const EVENTS: &str = "/v1/cluster/events";
 
@@ -20,7 +20,7 @@ async fn await_event(http: &Http, kind: &str, subject: &str) -> Value {
     until(kind, async || matching(&get(http, EVENTS).await, kind, subject).pop()).await
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_election_is_still_listed_after_its_leader_has_stopped_and_without_a_quorum() {
     let mut cluster = support::cluster(3).await;
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.node.status().member.name).collect();
@@ -38,7 +38,7 @@ async fn an_election_is_still_listed_after_its_leader_has_stopped_and_without_a_
     assert!(cli_output(http, "events").contains(&after));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_new_member_lists_earlier_events_and_each_membership_change_once() {
     let first = support::single_node().await;
     let second = support::joining_node("late", &first, support::bind()).await;
@@ -55,7 +55,7 @@ async fn a_new_member_lists_earlier_events_and_each_membership_change_once() {
     assert_eq!(reply.to_string().matches("to 'oslo'").count(), 1, "{reply}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_cleared_alarm_stays_listed_and_hides_a_prefix_that_the_caller_cannot_read() {
     let (node, http, root) = node_with_auth().await;
     newest_level(&node).await;

@@ -15,10 +15,10 @@ use quorate::api::model::SyncState;
 use ring::hmac;
 use serde_json::{Value, json};
 
+use crate::coordination::syncs::{syncs, until};
 use crate::fake::{Reaction, Request, Server};
 use crate::http::{Http, Refused, refused};
 use crate::support;
-use crate::syncs::{syncs, until};
 
 fn answer(status: u16) -> Reaction {
     Reaction::Answer { status, headers: Vec::new(), body: Vec::new() }
@@ -59,7 +59,7 @@ async fn add(http: &Http, path: &str, body: Value) {
     assert_eq!(answer.status(), 201, "{}", answer.text().await.unwrap());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_webhook_gets_the_existing_keys_and_then_every_change_signed() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
@@ -123,7 +123,7 @@ fn in_order(events: &[Value]) -> BTreeMap<String, u64> {
     last
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn changes_arrive_in_order_per_key_despite_failures_and_a_failover() {
     let mut cluster = support::cluster(3).await;
     let taken = std::sync::Arc::new(Mutex::new(Vec::new()));
@@ -163,7 +163,7 @@ async fn changes_arrive_in_order_per_key_despite_failures_and_a_failover() {
     until("all arrive", async || (in_order(&taken.lock().unwrap()) == expected).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_feed_that_lags_behind_compaction_sends_a_gap_event_and_a_new_snapshot() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -199,7 +199,7 @@ async fn a_feed_that_lags_behind_compaction_sends_a_gap_event_and_a_new_snapshot
     until("verify sends another snapshot", async || (since().await.len() == 9).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_feed_can_change_its_sink_and_reads_files_only_from_the_sync_directory() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
@@ -221,7 +221,7 @@ async fn a_feed_can_change_its_sink_and_reads_files_only_from_the_sync_directory
     assert_eq!(shown(&received(&receiver)), ["put k/1 a"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_periodic_feed_sends_all_changes_and_then_a_progress_event() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
@@ -243,7 +243,7 @@ async fn a_periodic_feed_sends_all_changes_and_then_a_progress_event() {
     assert!(is_last(events.last().unwrap()), "{:?}", events.last());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_change_feed_on_an_empty_store_sends_an_empty_snapshot_and_then_every_change() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());

@@ -5,9 +5,9 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
+use crate::coordination::syncs::pairs;
 use crate::http::Http;
 use crate::support;
-use crate::syncs::pairs;
 
 fn run(url: &str, folder: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -26,7 +26,7 @@ async fn run_cli(url: &str, folder: &Path, arguments: &[&str]) -> (Option<i32>, 
     (output.status.code(), report, String::from_utf8(output.stderr).unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_invalid_file_imports_nothing_and_an_interrupted_import_resumes() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let (http, folder) = (Http::new(&node.url), folder.path());
@@ -64,7 +64,7 @@ async fn an_invalid_file_imports_nothing_and_an_interrupted_import_resumes() {
     assert_eq!(std::fs::read_to_string(folder.join("again.jsonl")).unwrap(), lines);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_value_above_the_clusters_limit_fails_the_import_before_any_write() {
     let folder = tempfile::tempdir().unwrap();
     let long = "x".repeat(5 * 1024 * 1024);
@@ -79,7 +79,7 @@ async fn a_value_above_the_clusters_limit_fails_the_import_before_any_write() {
     assert_eq!((code, &report["written"]), (Some(0), &2.into()), "{stderr}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_dry_run_predicts_the_import_and_writes_nothing() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let (http, folder) = (Http::new(&node.url), folder.path());
@@ -102,7 +102,7 @@ async fn a_dry_run_predicts_the_import_and_writes_nothing() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_options_choose_a_spring_profile_or_a_document() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let (http, folder) = (Http::new(&node.url), folder.path());
@@ -115,7 +115,7 @@ async fn the_options_choose_a_spring_profile_or_a_document() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn empty_credentials_are_reported_once_they_are_needed() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("secret"), "\n").unwrap();
@@ -139,7 +139,7 @@ async fn empty_credentials_are_reported_once_they_are_needed() {
 /// `k/002`, `long`, and a key with a lease.
 const ETCD_SNAPSHOT: &[u8] = include_bytes!("etcd-3.4.snapshot.zst");
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_newest_values_of_an_etcd_snapshot_are_imported() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("etcd.db"), zstd::decode_all(ETCD_SNAPSHOT).unwrap()).unwrap();
@@ -152,7 +152,7 @@ async fn the_newest_values_of_an_etcd_snapshot_are_imported() {
     assert_eq!(pairs(&Http::new(&node.url), "old/").await, expected);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_folder_is_imported_and_the_file_extension_selects_the_export_format() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let folder = folder.path();

@@ -6,9 +6,9 @@ use quorate::client::{Expiry, WriteOptions};
 use quorate::types::LeaseId;
 use serde_json::{Value, json};
 
+use crate::coordination::{client, key};
 use crate::http::{Http, Refused, refused};
 use crate::support::{self, PATIENCE};
-use crate::{client, key};
 
 async fn grant(http: &Http, ttl_seconds: u64) -> u64 {
     let granted = http.send("POST", "/v1/leases", &[], json!({"ttl_seconds": ttl_seconds}).to_string()).await;
@@ -27,7 +27,7 @@ async fn gone(http: &Http, key: &str) {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn keys_expire_with_their_lease_and_never_early() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -55,7 +55,7 @@ async fn keys_expire_with_their_lease_and_never_early() {
     assert_eq!(listed, json!({"leases": [], "more": false}));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn revoking_a_lease_deletes_its_keys_at_one_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -71,7 +71,7 @@ async fn revoking_a_lease_deletes_its_keys_at_one_revision() {
     assert_eq!(http.list("").await.count, 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn invalid_lease_requests_are_refused_and_change_nothing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -99,7 +99,7 @@ async fn invalid_lease_requests_are_refused_and_change_nothing() {
     assert_eq!(http.revision().await, before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_new_leader_restarts_the_ttl_of_a_lease() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -119,7 +119,7 @@ async fn a_new_leader_restarts_the_ttl_of_a_lease() {
     assert!(stopped.elapsed() >= Duration::from_secs(4), "it ended after {:?}", stopped.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn thousands_of_keys_that_expire_together_are_all_deleted() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

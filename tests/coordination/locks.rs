@@ -9,9 +9,9 @@ use quorate::client::Error;
 use quorate::types::LeaseId;
 use serde_json::{Value, json};
 
+use crate::coordination::{client, key};
 use crate::http::{Http, Refused, refused};
 use crate::support;
-use crate::{client, key};
 
 async fn lock(http: &Http, name: &str, body: Value) -> LockReply {
     let answer = http.send("POST", &format!("/v1/locks/{name}"), &[], body.to_string()).await;
@@ -19,7 +19,7 @@ async fn lock(http: &Http, name: &str, body: Value) -> LockReply {
     answer.json().await.unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_lock_is_taken_waited_for_and_released() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -53,7 +53,7 @@ async fn a_lock_is_taken_waited_for_and_released() {
     http.refused(&ended).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_fenced_write_of_a_holder_whose_lease_expired_fails() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -72,7 +72,7 @@ async fn a_fenced_write_of_a_holder_whose_lease_expired_fails() {
     assert_eq!(http.get("/v1/kv/data").await.text().await.unwrap(), "next");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn observers_of_an_election_see_each_change_of_leader() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -100,7 +100,7 @@ async fn observers_of_an_election_see_each_change_of_leader() {
     assert_eq!((resigned.status().as_u16(), leader().await), (200, Value::Null));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_lock_has_one_holder_at_a_time_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -150,7 +150,7 @@ async fn await_keys(http: &Http, prefix: &str, count: u64) {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn locks_with_nested_names_are_independent() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -171,7 +171,7 @@ async fn locks_with_nested_names_are_independent() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn campaigning_again_replaces_the_value_and_keeps_the_fencing_token_and_the_queue_position() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -190,7 +190,7 @@ async fn campaigning_again_replaces_the_value_and_keeps_the_fencing_token_and_th
     assert_eq!(http.get("/v1/elections/e").await.json::<LockReply>().await.unwrap().value, "changed");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_lock_waiter_gets_an_error_when_its_lease_is_revoked_or_its_lock_key_is_deleted() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -207,7 +207,7 @@ async fn a_lock_waiter_gets_an_error_when_its_lease_is_revoked_or_its_lock_key_i
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_ordinary_key_under_the_lock_prefix_makes_lock_requests_fail_with_a_conflict() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -220,7 +220,7 @@ async fn an_ordinary_key_under_the_lock_prefix_makes_lock_requests_fail_with_a_c
     assert_eq!(http.get("/v1/kv/l/7").await.text().await.unwrap(), "data");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn of_two_lock_keys_created_in_one_transaction_only_one_holds_the_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

@@ -9,10 +9,10 @@ use std::process::{Child, Command};
 use quorate::state::MirrorChange;
 use serde_json::json;
 
+use crate::coordination::syncs::{add, caught_up, equal, pairs, syncs, until};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
-use crate::syncs::{add, caught_up, equal, pairs, syncs, until};
-use crate::users::{ask, node_with_auth, user};
 
 /// Runs a command, and returns its exit code and all output. Blocking is safe: members have their own threads.
 pub(crate) fn run_cli(http: &Http, folder: &Path, line: &str) -> (Option<i32>, String) {
@@ -32,7 +32,7 @@ pub(crate) async fn await_sync_error(http: &Http, by: &str) {
     until(by, async || syncs(http).await.remove(0).trouble.filter(|why| why.contains(by))).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn sync_rejoin_saves_the_keys_that_differ_from_the_source_to_a_file() {
     let (old, new, folder) = (support::single_node().await, support::single_node().await, tempfile::tempdir().unwrap());
     let (http, there) = (Http::new(&old.url), Http::new(&new.url));
@@ -64,7 +64,7 @@ async fn sync_rejoin_saves_the_keys_that_differ_from_the_source_to_a_file() {
     assert_eq!((code, again), (Some(2), saved), "what was saved is not written over");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn any_member_reports_the_lag_and_last_contact_of_a_lost_source() {
     let (source, cluster) = (support::single_node().await, support::cluster(3).await);
     let at = cluster.leader().await;
@@ -90,7 +90,7 @@ async fn any_member_reports_the_lag_and_last_contact_of_a_lost_source() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_mirror_deletes_no_keys_when_its_source_comes_back_empty() {
     let (here, folder, address) = (support::single_node().await, tempfile::tempdir().unwrap(), free_address());
     let http = Http::new(&here.url);
@@ -106,7 +106,7 @@ async fn a_mirror_deletes_no_keys_when_its_source_comes_back_empty() {
     assert_eq!(pairs(&http, "k/").await, [("1".to_owned(), "1".to_owned())]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_source_with_authentication_is_mirrored_once_the_token_file_allows_read_and_watch() {
     let ((_source, there, root), here) = (node_with_auth().await, support::single_node().await);
     let (http, files) = (Http::new(&here.url), here.data.join("sync-files"));
@@ -123,7 +123,7 @@ async fn a_source_with_authentication_is_mirrored_once_the_token_file_allows_rea
     until("it is followed", async || (pairs(&http, "k/").await.len() == 2).then_some(())).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_periodic_mirror_applies_changes_once_per_period() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
@@ -137,7 +137,7 @@ async fn a_periodic_mirror_applies_changes_once_per_period() {
     assert!(began.elapsed().as_secs() >= 2, "two periods lie between three rounds");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn scheduled_verification_does_not_count_a_pending_change_as_a_difference() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
@@ -159,7 +159,7 @@ async fn scheduled_verification_does_not_count_a_pending_change_as_a_difference(
     assert_eq!(http.revision().await, there.revision().await, "each change has its own revision");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_node_declares_its_configured_syncs_and_logs_the_first_keys_that_it_repairs() {
     let (source, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let there = Http::new(&source.url);

@@ -5,14 +5,15 @@ use quorate::client::AuditSearch;
 use quorate::types::NodeId;
 use serde_json::{Value, json};
 
-use crate::browse::{column, get};
+use crate::coordination::browse::{column, get};
+use crate::coordination::client;
+use crate::coordination::mirrors::cli_output;
+use crate::coordination::syncs::{add, caught_up, newest_level, until};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::{Http, Refused, refused};
-use crate::mirrors::cli_output;
-use crate::syncs::{add, caught_up, newest_level, until};
-use crate::users::{ask, node_with_auth, user};
-use crate::{client, support};
+use crate::support;
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_permissions_endpoint_lists_the_callers_permissions_and_accessible_mirrored_prefixes() {
     let (source, (node, http, root)) = (support::single_node().await, node_with_auth().await);
     newest_level(&node).await;
@@ -36,7 +37,7 @@ async fn the_permissions_endpoint_lists_the_callers_permissions_and_accessible_m
     assert_eq!((&all["admin"], column(&all["mirrored"], "prefix")), (&json!(true), json!(["shop/", "hidden/"])));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_dry_run_of_a_leadership_transfer_changes_nothing_and_is_validated_like_a_real_transfer() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -61,7 +62,7 @@ async fn a_dry_run_of_a_leadership_transfer_changes_nothing_and_is_validated_lik
     http.refused(&dry_run(id, 409, "conflict")).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_follower_reports_mirror_lag_and_the_restorable_time_ranges_of_an_archive() {
     let (source, cluster, folder) =
         (support::single_node().await, support::cluster(3).await, tempfile::tempdir().unwrap());
@@ -106,7 +107,7 @@ async fn a_follower_reports_mirror_lag_and_the_restorable_time_ranges_of_an_arch
     follower.refused(&refused("GET", "/v1/backups/main/windows", 409, "conflict")).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_audit_search_merges_the_logs_of_all_members_and_names_unresponsive_members() {
     let mut cluster = support::cluster(3).await;
     let members: Vec<Http> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();

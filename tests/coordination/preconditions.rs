@@ -20,7 +20,7 @@ async fn operations(http: &Http) -> Vec<(String, String)> {
     operations
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn no_route_ignores_a_precondition_that_does_not_hold() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -50,7 +50,7 @@ async fn no_route_ignores_a_precondition_that_does_not_hold() {
     assert_eq!(http.revision().await, revision);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_cache_that_revalidates_gets_the_full_response() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -63,7 +63,7 @@ async fn a_cache_that_revalidates_gets_the_full_response() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_dataref_is_conditional_and_if_match_overrides_a_date() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

@@ -3,10 +3,10 @@
 use quorate::state::Level;
 use serde_json::{Value, json};
 
+use crate::coordination::syncs::until;
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
 use crate::support;
-use crate::syncs::until;
-use crate::users::{ask, node_with_auth, user};
 
 /// How many commands the node has applied.
 async fn commands(http: &Http) -> u64 {
@@ -14,7 +14,7 @@ async fn commands(http: &Http) -> u64 {
     metrics.lines().find_map(|line| line.strip_prefix("quorate_apply_commands_total ")).unwrap().parse().unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotency_key() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -59,7 +59,7 @@ async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotenc
     assert_eq!(record.json::<Value>().await.unwrap()["value"], large);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_read_only_transaction_needs_permission_for_every_branch_and_revision() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{"right": "read", "prefix": "a/"}])).await;

@@ -9,10 +9,10 @@ use quorate::types::Revision;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::coordination::proxy::proxy;
+use crate::coordination::{client, key};
 use crate::http::{Http, Refused, header, refused};
-use crate::proxy::proxy;
 use crate::support;
-use crate::{client, key};
 
 /// The default for `QUORATE_INCREMENTS`.
 const INCREMENTS: u64 = 400;
@@ -40,7 +40,7 @@ async fn lossy_proxy(node: &str) -> (String, Arc<AtomicU64>) {
     (url.await, counted)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn increments_whose_answers_are_lost_are_each_applied_once() {
     let increments = std::env::var("QUORATE_INCREMENTS").map_or(INCREMENTS, |number| number.parse().unwrap());
     let node = support::single_node().await;
@@ -77,7 +77,7 @@ async fn increments_whose_answers_are_lost_are_each_applied_once() {
     assert!(lost.load(Ordering::Relaxed) > increments / 10, "hardly any answer was lost");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_whose_response_is_too_large_to_store_is_sent_without_an_idempotency_key() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -93,7 +93,7 @@ async fn a_write_whose_response_is_too_large_to_store_is_sent_without_an_idempot
     assert_eq!((reply.succeeded, reply.responses.len()), (true, 2));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_repeated_request_gets_the_stored_response() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

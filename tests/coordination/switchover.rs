@@ -8,11 +8,11 @@ use quorate::state::{MirrorChange, MirrorProgress, MirrorStep};
 use quorate::types::{ClusterId, Revision};
 use serde_json::{Value, json};
 
+use crate::coordination::mirrors::{await_sync_error, cli_output, run_cli};
+use crate::coordination::syncs::{add, alarm, caught_up, equal, newest_level, pairs, syncs, until};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
-use crate::mirrors::{await_sync_error, cli_output, run_cli};
 use crate::support::{self, PATIENCE, TestNode};
-use crate::syncs::{add, alarm, caught_up, equal, newest_level, pairs, syncs, until};
-use crate::users::{ask, node_with_auth, user};
 
 /// A source, and a cluster that mirrors its prefix `k/`.
 struct Pair {
@@ -83,7 +83,7 @@ async fn ttl_of(http: &Http, key: &str) -> Value {
     http.get(&format!("/v1/leases/{lease}")).await.json::<Value>().await.unwrap()["ttl_seconds"].clone()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_stuck_or_paused_mirror_refuses_to_switch_and_the_source_stays_writable() {
     let pair = Pair::new().await;
     pair.start().await;
@@ -94,7 +94,7 @@ async fn a_stuck_or_paused_mirror_refuses_to_switch_and_the_source_stays_writabl
     pair.there.put("k/1", "1").await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_switchover_without_the_admin_role_at_the_source_or_a_reverse_mirror_fails_and_is_not_retried() {
     let (source, _, root) = node_with_auth().await;
     let pair = Pair::of(source).await;
@@ -111,7 +111,7 @@ async fn a_switchover_without_the_admin_role_at_the_source_or_a_reverse_mirror_f
     until("it still follows", async || (pairs(&pair.here, "k/").await.len() == 1).then_some(())).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_switchover_that_cannot_finish_makes_the_source_writable_again() {
     let pair = Pair::new().await;
     pair.start().await;
@@ -125,7 +125,7 @@ async fn a_switchover_that_cannot_finish_makes_the_source_writable_again() {
     pair.there.put("k/1", "1").await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_switchover_past_its_commit_point_is_completed_and_cannot_be_rolled_back() {
     let pair = Pair::new().await;
     pair.there.put("k/1", "1").await;
@@ -138,7 +138,7 @@ async fn a_switchover_past_its_commit_point_is_completed_and_cannot_be_rolled_ba
     equal((&pair.here, "k/"), (&pair.there, "k/")).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn resuming_the_reverse_mirror_before_the_last_changes_are_replicated_loses_no_write() {
     let pair = Pair::new().await;
     pair.start().await;
@@ -154,7 +154,7 @@ async fn resuming_the_reverse_mirror_before_the_last_changes_are_replicated_lose
     assert_eq!(pair.here.get("/v1/kv/k/large").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_lock_keeps_its_holder_and_fencing_token_across_a_switchover_and_later_tokens_are_higher() {
     let pair = Pair::new().await;
     for _ in 0..30 {
@@ -183,7 +183,7 @@ async fn a_lock_keeps_its_holder_and_fencing_token_across_a_switchover_and_later
     assert_eq!(post(&pair.there, "/v1/locks/k/lock", json!({ "ttl_seconds": 300 })).await.0, 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn after_a_standby_is_promoted_other_users_keys_and_locks_expire_and_fencing_tokens_are_higher() {
     let (source, _, root) = node_with_auth().await;
     let pair = Pair::of(source).await;
@@ -202,7 +202,7 @@ async fn after_a_standby_is_promoted_other_users_keys_and_locks_expire_and_fenci
     assert!(status == 200 && next["fencing_token"].as_u64() > held["fencing_token"].as_u64(), "{next} after {held}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_mirrored_lease_keeps_its_ttl_although_some_of_its_keys_were_deleted_during_the_initial_sync() {
     let pair = Pair::new().await;
     post(&pair.there, "/v1/leases", json!({ "ttl_seconds": 600, "id": 7 })).await;
@@ -220,7 +220,7 @@ async fn a_mirrored_lease_keeps_its_ttl_although_some_of_its_keys_were_deleted_d
     assert_eq!(ttl_of(&pair.here, "k/b").await, 600);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn locks_with_the_large_and_negative_lease_ids_of_etcd_survive_a_promotion() {
     let pair = Pair::new().await;
     pair.start().await;
@@ -240,7 +240,7 @@ async fn locks_with_the_large_and_negative_lease_ids_of_etcd_survive_a_promotion
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorded() {
     let pair = Pair::new().await;
     pair.start().await;
@@ -254,7 +254,7 @@ async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorde
     assert!(cli_output(&pair.here, "sync promote old").contains("may not expire"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_lock_key_that_was_mirrored_without_its_lease_does_not_block_the_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

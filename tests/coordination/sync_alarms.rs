@@ -6,12 +6,12 @@ use std::path::Path;
 
 use serde_json::json;
 
+use crate::coordination::mirrors::{await_sync_error, cli_output, run_cli};
+use crate::coordination::syncs::{add, alarm, caught_up, equal, syncs, until};
 use crate::http::Http;
-use crate::mirrors::{await_sync_error, cli_output, run_cli};
 use crate::support;
-use crate::syncs::{add, alarm, caught_up, equal, syncs, until};
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_key_that_is_invalid_under_the_new_prefix_stops_only_the_mirror_until_it_is_deleted() {
     let (source, mirror) = (support::single_node().await, support::single_node().await);
     let (there, here) = (Http::new(&source.url), Http::new(&mirror.url));
@@ -30,7 +30,7 @@ async fn a_key_that_is_invalid_under_the_new_prefix_stops_only_the_mirror_until_
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_mirror_whose_source_has_lost_its_quorum_reports_it() {
     let (mut source, mirror) = (support::cluster(3).await, support::single_node().await);
     let (there, here) = (Http::new(&source.nodes[0].url), Http::new(&mirror.url));
@@ -42,7 +42,7 @@ async fn a_mirror_whose_source_has_lost_its_quorum_reports_it() {
     await_sync_error(&here, "no member of the source answers").await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn missing_files_are_refused_when_a_sync_is_added_and_raise_an_alarm_on_each_node() {
     let cluster = support::cluster(3).await;
     let at = cluster.leader().await;
@@ -66,7 +66,7 @@ async fn missing_files_are_refused_when_a_sync_is_added_and_raise_an_alarm_on_ea
     assert!(alarm(leader, "sync_paused").await.contains("'recover' or 'restore'"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn secrets_in_urls_and_files_appear_in_no_listing_error_alarm_or_audit_record() {
     let node = support::single_node().await;
     let (http, files) = (Http::new(&node.url), node.data.join("sync-files"));

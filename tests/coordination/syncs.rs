@@ -76,7 +76,7 @@ pub(crate) async fn equal(source: (&Http, &str), here: (&Http, &str)) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_mirror_copies_existing_keys_and_then_applies_every_change_once() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
@@ -122,7 +122,7 @@ async fn a_mirror_copies_existing_keys_and_then_applies_every_change_once() {
     assert!(syncs(&http).await.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn repeated_switchovers_under_load_lose_no_write() {
     let (a, b) = (support::single_node().await, support::single_node().await);
     let sides = [Http::new(&a.url), Http::new(&b.url)];
@@ -176,7 +176,7 @@ async fn repeated_switchovers_under_load_lose_no_write() {
     assert_eq!(found, written);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_mirror_survives_a_failover_and_reports_loops() {
     let source = support::single_node().await;
     let there = Http::new(&source.url);
@@ -224,7 +224,7 @@ async fn a_mirror_survives_a_failover_and_reports_loops() {
     assert!(trouble.contains("by its sync c"), "{trouble}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_invalid_sync_declaration_is_refused() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -247,7 +247,7 @@ async fn an_invalid_sync_declaration_is_refused() {
     assert!(syncs(&http).await.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn compacted_history_and_a_full_quota_only_delay_a_mirror() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
@@ -276,7 +276,7 @@ async fn compacted_history_and_a_full_quota_only_delay_a_mirror() {
     until("the trouble is over", async || syncs(&http).await[0].trouble.is_none().then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_mirror_repair_rewrites_only_the_keys_that_differ_from_the_source() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));

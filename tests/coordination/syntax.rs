@@ -13,7 +13,7 @@ async fn error_in(http: &Http, text: &str) -> Value {
     response.json::<Value>().await.unwrap().get("error").unwrap().clone()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn valid_yaml_passes_and_an_error_names_its_line() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -33,7 +33,7 @@ async fn valid_yaml_passes_and_an_error_names_its_line() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_yaml_check_limits_size_depth_and_expansion() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

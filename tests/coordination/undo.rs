@@ -4,13 +4,13 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::browse::{column, get};
+use crate::coordination::browse::{column, get};
+use crate::coordination::mirrors::{cli_output, run_cli};
+use crate::coordination::syncs::{add, caught_up, newest_level, pairs, until};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::fake::{self, Reaction, Server};
 use crate::http::{Http, refused};
-use crate::mirrors::{cli_output, run_cli};
 use crate::support;
-use crate::syncs::{add, caught_up, newest_level, pairs, until};
-use crate::users::{ask, node_with_auth, user};
 
 pub(crate) async fn start() -> (support::TestNode, Http) {
     let node = support::single_node().await;
@@ -48,7 +48,7 @@ pub(crate) fn cli_failure(http: &Http, line: &str, code: i32, texts: &[&str]) {
     assert!(exit == Some(code) && texts.iter().all(|text| output.contains(text)), "{line}: {exit:?} {output}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn changes_are_counted_and_a_delete_in_parts_is_one_mass_delete() {
     let (_node, http) = start().await;
     fill(&http, "app/a/", 1_100, 0).await;
@@ -70,7 +70,7 @@ async fn changes_are_counted_and_a_delete_in_parts_is_one_mass_delete() {
     assert_eq!((column(&page["events"], "deletes"), &page["truncated"]), (json!([0, 100]), &json!(true)));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn callers_see_only_readable_changes_and_only_administrators_see_the_writer() {
     let (_node, http, root) = node_with_auth().await;
     let call = async |who: &str, method: &str, path: &str| ask(&http, who, method, path, Value::Null).await;
@@ -104,7 +104,7 @@ async fn callers_see_only_readable_changes_and_only_administrators_see_the_write
     assert_eq!(until("the writes are recorded", find).await, json!(["root", "ada", "root"]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_writes_no_key_that_changed_after_its_preview() {
     let (_node, http) = start().await;
     fill(&http, "p/", 6, 0).await;
@@ -135,7 +135,7 @@ async fn an_undo_writes_no_key_that_changed_after_its_preview() {
     assert_eq!(json!(pairs(&http, "p/").await), expected);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_keeps_live_leases_replaces_ended_ones_and_leaves_locks_alone() {
     let (_node, http) = start().await;
     for (lease, prefix, keys) in [(1, "p/live/", 1), (2, "p/ended/", 1_030)] {
@@ -156,7 +156,7 @@ async fn an_undo_keeps_live_leases_replaces_ended_ones_and_leaves_locks_alone() 
     assert_eq!(get(&http, &format!("/v1/leases/{}", leases[0])).await["ttl_seconds"], 300);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_of_large_binary_data_resumes_after_a_quota_and_stops_at_compaction() {
     let (_node, http) = start().await;
     let quota = async |mib: u64| {
@@ -184,7 +184,7 @@ async fn an_undo_of_large_binary_data_resumes_after_a_quota_and_stops_at_compact
     cli_failure(&http, "undo --prefix p/ --before 3 --yes", 1, &["restore --from ARCHIVE --to-revision 2 --prefix"]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_skips_mirrored_keys() {
     let ((_node, http), (_source, source)) = (start().await, start().await);
     source.put("m/a", "v").await;
@@ -195,7 +195,7 @@ async fn an_undo_skips_mirrored_keys() {
     assert_eq!(json!(pairs(&http, "p/").await), json!([["m/a", "v"]]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn malformed_requests_for_changes_and_undo_change_nothing() {
     let (_node, http) = start().await;
     http.put("k", "v").await;
@@ -219,7 +219,7 @@ async fn malformed_requests_for_changes_and_undo_change_nothing() {
     assert_eq!(http.revision().await, 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_batch_with_an_unknown_outcome_is_repeated_and_never_reported_as_rejected() {
     let page = json!({ "to_revision": 1, "approximate": false, "preview_revision": 2, "revision": 2, "atomic": true,
         "counts": { "create": 1 }, "items": [], "next_cursor": null });
@@ -238,20 +238,20 @@ fn undo_page(action: &str, is_approximate: bool) -> Reaction {
     fake::json(200, &page.to_string())
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_to_an_approximate_time_is_not_written_unseen() {
     let node = Server::script([undo_page("delete", true)]);
     let texts = ["nothing was changed", "--to-revision 1 --preview-revision 2"];
     cli_failure(&Http::new(&node.url), "undo k --to-time 10m --yes", 1, &texts);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_reports_a_lease_that_ended_after_its_preview() {
     let node = Server::script([undo_page("create", false), undo_page("lease_ended", false)]);
     cli_failure(&Http::new(&node.url), "undo k --before 2 --yes", 1, &["not put back", "--lease-ttl"]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_confirmed_dry_run_fails_if_a_lease_has_ended_since() {
     let (_node, http) = start().await;
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
@@ -262,7 +262,7 @@ async fn a_confirmed_dry_run_fails_if_a_lease_has_ended_since() {
     cli_failure(&http, "undo --prefix p/ --to-revision 1 --preview-revision 2 --yes", 1, &["not put back", "p/0000"]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_parts_of_a_large_lease_are_one_mass_delete() {
     let (_node, http) = start().await;
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
@@ -271,7 +271,7 @@ async fn the_parts_of_a_large_lease_are_one_mass_delete() {
     assert_eq!(column(&get(&http, "/v1/changes?view=summary").await["events"], "deletes"), json!([10_100]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_attaches_no_key_to_a_replacement_lease_of_another_user() {
     let (_node, http, root) = node_with_auth().await;
     let call = async |method: &str, path: &str| ask(&http, &root, method, path, Value::Null).await.1;
@@ -288,7 +288,7 @@ async fn an_undo_attaches_no_key_to_a_replacement_lease_of_another_user() {
     assert_eq!(call("POST", &format!("{undo}&key=p/b")).await["counts"], json!({ "conflict": 1 }));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_undo_leaves_a_key_on_the_lease_that_another_user_renews() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "read", "prefix": "p/" }, { "right": "write", "prefix": "p/" }]);

@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::browse::{column, get};
+use crate::coordination::browse::{column, get};
+use crate::coordination::mirrors::cli_output;
+use crate::coordination::syncs::{pairs, until};
+use crate::coordination::undo::{cli_failure, cli_json, delete, fill, send, start};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::fake::{self, Server};
 use crate::http::{Http, refused};
-use crate::mirrors::cli_output;
-use crate::syncs::{pairs, until};
-use crate::undo::{cli_failure, cli_json, delete, fill, send, start};
-use crate::users::{ask, node_with_auth, user};
 
 /// Writes pairs such as `a=1 b=2` under `p/` in one revision. A name without a value is deleted.
 async fn write(http: &Http, changes: &str) {
@@ -41,7 +41,7 @@ async fn await_archived(http: &Http) {
     until("the writes are archived", is_archived).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn only_deleted_keys_come_back() {
     let (_node, http) = start().await;
     for changes in ["a=1 b=1 c=1 late=1 sum=1", "a", "b=2 sum=2 temp=1", "b c", "c=3 new=1 late temp"] {
@@ -54,7 +54,7 @@ async fn only_deleted_keys_come_back() {
     assert_eq!(contents(&http).await, "a=1 b=2 c=3 late=1 new=1 sum=2");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_deleted_key_gets_the_value_of_its_last_delete_in_the_range() {
     for uses_archive in [false, true] {
         let (_node, http) = start().await;
@@ -72,7 +72,7 @@ async fn a_deleted_key_gets_the_value_of_its_last_delete_in_the_range() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn deletes_around_a_compaction_are_restored_in_two_ranges() {
     let (_node, http) = start().await;
     write(&http, "a=1 b=1").await;
@@ -91,7 +91,7 @@ async fn deletes_around_a_compaction_are_restored_in_two_ranges() {
     assert_eq!(contents(&http).await, "a=2 b=4");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_key_whose_lease_began_within_the_range_never_comes_back_without_one() {
     let (_node, http) = start().await;
     write(&http, "a=1").await;
@@ -109,7 +109,7 @@ async fn a_key_whose_lease_began_within_the_range_never_comes_back_without_one()
     assert!(get(&http, "/v1/kv?prefix=p/live").await["items"][0]["lease"].as_u64() > Some(0));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn one_change_is_reverted_whole_unless_a_part_is_allowed() {
     for uses_archive in [false, true] {
         let (_node, http) = start().await;
@@ -131,7 +131,7 @@ async fn one_change_is_reverted_whole_unless_a_part_is_allowed() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_key_on_a_live_lease_is_skipped_or_warned_of() {
     for uses_archive in [false, true] {
         let (_node, http) = start().await;
@@ -151,7 +151,7 @@ async fn a_key_on_a_live_lease_is_skipped_or_warned_of() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_revert_does_not_split_a_transaction_unnoticed() {
     let (_node, http) = start().await;
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
@@ -172,7 +172,7 @@ async fn a_revert_does_not_split_a_transaction_unnoticed() {
     assert!(half.contains("also changed other keys"), "{half}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_archive_brings_back_a_resigned_leader_only_on_request() {
     let (_node, http) = start().await;
     send(&http, "PUT", "/v1/kv/p/leader?ttl=1h", "n1").await;
@@ -183,7 +183,7 @@ async fn an_archive_brings_back_a_resigned_leader_only_on_request() {
     assert_eq!(cli_json(&http, &format!("{line} --new-leases"))["create"], 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_deleted_key_returns_to_its_live_lease_only_on_request() {
     let (_node, http) = start().await;
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
@@ -194,7 +194,7 @@ async fn a_deleted_key_returns_to_its_live_lease_only_on_request() {
     assert_eq!(column(&get(&http, "/v1/kv?prefix=p/").await["items"], "lease"), json!([1]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn all_or_nothing_keeps_a_sum_and_a_partial_undo_is_not_atomic() {
     // The second transfer happens to give `b` its old balance.
     for transfer in ["b=140 c=110", "b=100 c=150"] {
@@ -211,7 +211,7 @@ async fn all_or_nothing_keeps_a_sum_and_a_partial_undo_is_not_atomic() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn ten_thousand_keys_come_back_in_one_revision_and_more_are_rejected() {
     let (_node, http) = start().await;
     fill(&http, "p/a/", 10_000, 0).await;
@@ -228,7 +228,7 @@ async fn ten_thousand_keys_come_back_in_one_revision_and_more_are_rejected() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_archive_fills_the_gaps_of_a_large_prefix() {
     let (_node, http) = start().await;
     fill(&http, "p/", 2_400, 0).await;
@@ -247,7 +247,7 @@ async fn an_archive_fills_the_gaps_of_a_large_prefix() {
     assert_eq!(json!([page["count"], page["items"][0]["value"]]), json!([2_401, "newer"]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_wrong_or_forgotten_mode_never_rewinds() {
     let (_node, http) = start().await;
     write(&http, "a=1 b=1").await;
@@ -275,7 +275,7 @@ async fn a_wrong_or_forgotten_mode_never_rewinds() {
     cli_failure(&Http::new(&older_node.url), "undo k --change 1 --yes", 1, &["can only rewind", "upgrade"]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn every_mode_needs_both_permissions_before_it_names_a_key() {
     let (_node, http, root) = node_with_auth().await;
     for value in 1..=2 {

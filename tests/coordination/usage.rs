@@ -6,18 +6,19 @@ use quorate::client::UsageQuery;
 use quorate::wire::UsagePage;
 use serde_json::{Value, json};
 
-use crate::browse::{column, get};
+use crate::coordination::browse::{column, get};
+use crate::coordination::client;
+use crate::coordination::mirrors::cli_output;
+use crate::coordination::syncs::newest_level;
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::{Http, refused};
-use crate::mirrors::cli_output;
-use crate::syncs::newest_level;
-use crate::users::{ask, node_with_auth, user};
-use crate::{client, support};
+use crate::support;
 
 fn rows(usage: &UsagePage) -> Vec<(&str, u64, u64)> {
     usage.groups.iter().map(|group| (str::from_utf8(&group.name).unwrap(), group.sum.count, group.sum.bytes)).collect()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn prefixes_are_ranked_by_bytes_and_by_writes_across_a_restart_and_a_compaction() {
     let node = support::single_node_restarted_after(async |node| {
         newest_level(node).await;
@@ -44,7 +45,7 @@ async fn prefixes_are_ranked_by_bytes_and_by_writes_across_a_restart_and_a_compa
     assert_eq!((rows(&writes), writes.compacted), (vec![("gone/", 2, 16)], true));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_size_of_a_prefix_is_exact_although_a_page_leaves_out_small_groups() {
     let node = support::single_node().await;
     let (http, client, mut query) = (Http::new(&node.url), client([node.url.as_str()]), UsageQuery::default());
@@ -67,7 +68,7 @@ async fn the_size_of_a_prefix_is_exact_although_a_page_leaves_out_small_groups()
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn usage_covers_only_a_prefix_that_the_caller_can_read() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "read", "prefix": "own/" }, { "right": "write", "prefix": "" }]);

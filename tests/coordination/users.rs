@@ -28,7 +28,7 @@ pub(crate) async fn node_with_auth() -> (support::TestNode, Http, String) {
     (node, http, bearer)
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn enabling_authentication_can_be_repeated_with_the_same_token() {
     let node = support::single_node().await;
     let client = quorate::client::Client::builder().endpoints([node.url.clone()]).build().unwrap();
@@ -56,7 +56,7 @@ pub(crate) async fn user(http: &Http, root: &str, name: &str, rights: Value) -> 
     format!("Bearer {}", new["token"].as_str().unwrap())
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn every_endpoint_authenticates_and_authorizes_its_caller() {
     let (_node, http, root) = node_with_auth().await;
     let nobody = user(&http, &root, "nobody", json!([])).await;
@@ -127,7 +127,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
     assert!(asked > 45, "{asked}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_forbidden_key_is_denied_on_every_route() {
     let (_node, http, root) = node_with_auth().await;
     for key in ["open/a", "closed/a"] {
@@ -171,7 +171,7 @@ async fn a_forbidden_key_is_denied_on_every_route() {
     assert_eq!(ask(&http, &ada, "GET", &format!("/v1/kv?cursor={cursor}"), Value::Null).await.0, 403);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_ends_once_its_permission_is_revoked() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "watch", "prefix": "a/" }])).await;
@@ -189,7 +189,7 @@ async fn a_watch_ends_once_its_permission_is_revoked() {
     assert!(reply.lines().last().unwrap().contains("ada may not watch"), "{reply}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn passwords_tokens_stored_responses_and_leases_belong_to_one_user() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "write", "prefix": "" }]);

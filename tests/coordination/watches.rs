@@ -19,10 +19,10 @@ use quorate::types::{KeyRange, Revision, Selector};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
+use crate::coordination::proxy::proxy;
+use crate::coordination::{client, key};
 use crate::http::{Http, header, refused};
-use crate::proxy::proxy;
 use crate::support::{self, PATIENCE};
-use crate::{client, key};
 
 /// A stream of server-sent events, as a browser reads it.
 struct Events {
@@ -96,7 +96,7 @@ fn value(event: &WatchEvent) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn changes_arrive_as_server_sent_events_and_resume_after_the_last_event_id() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -137,7 +137,7 @@ async fn changes_arrive_as_server_sent_events_and_resume_after_the_last_event_id
     assert_eq!((id, changes.len()), (txn.revision, 1));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_of_compacted_history_reports_the_compaction_and_ends() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -156,7 +156,7 @@ async fn a_watch_of_compacted_history_reports_the_compaction_and_ends() {
     http.refused(&refused("GET", &future, 400, "bad_request")).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_stopping_node_ends_a_watch_with_the_revision_to_resume_from() {
     let mut cluster = support::cluster(1).await;
     let http = Http::new(&cluster.nodes[0].url);
@@ -189,7 +189,7 @@ async fn fragmenting_proxy(node: &str) -> String {
     proxy(node, pass_on).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn no_change_is_lost_through_a_proxy_that_buffers_and_disconnects() {
     const CHANGES: usize = 200;
     let node = support::single_node().await;
@@ -219,7 +219,7 @@ async fn no_change_is_lost_through_a_proxy_that_buffers_and_disconnects() {
 /// The acknowledged writes by revision: the key, and its value or `None` for a delete.
 type Written = BTreeMap<u64, (String, Option<String>)>;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn no_change_is_missed_or_delivered_twice_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -299,7 +299,7 @@ async fn no_change_is_missed_or_delivered_twice_across_a_failover() {
     assert_eq!(delivered.len(), written.len());
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_idle_watch_gets_progress_notifications_that_report_a_lost_leader() {
     let mut cluster = support::cluster(2).await;
     let http = Http::new(&cluster.nodes[0].url);

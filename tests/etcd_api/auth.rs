@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tonic::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
 use tonic::Status;
 
-use crate::client::{assert_error, bytes, connect, get, put, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, put, with_token};
 use crate::http::Http;
 use crate::support::{self, PATIENCE, TestNode};
 
@@ -125,7 +125,7 @@ pub(crate) async fn root_and_ada(client: &Client) -> (Client, Client) {
     (signed_in(client, "root").await, signed_in(client, "ada").await)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn users_and_roles_are_managed_with_the_errors_of_etcd() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -169,7 +169,7 @@ async fn users_and_roles_are_managed_with_the_errors_of_etcd() {
     assert_error(call!(client, "UserDelete", delete), FailedPrecondition, no_user);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn enabling_authentication_keeps_the_root_password_and_root_can_not_be_locked_out() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -206,7 +206,7 @@ async fn enabling_authentication_keeps_the_root_password_and_root_can_not_be_loc
     assert_error(list_users(root).await, Unauthenticated, INVALID_TOKEN);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_role_named_admin_created_through_the_etcd_api_grants_no_admin_permission() {
     let node = support::single_node().await;
     let (root, ada) = &root_and_ada(&client_of(&node).await).await;
@@ -222,7 +222,7 @@ async fn a_role_named_admin_created_through_the_etcd_api_grants_no_admin_permiss
     assert_error(permissions(ada, "root").await, PermissionDenied, DENIED);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn grants_on_keys_and_ranges_are_shared_with_http_and_the_command_line() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -271,7 +271,7 @@ async fn grants_on_keys_and_ranges_are_shared_with_http_and_the_command_line() {
     assert_eq!(permissions(root, "app").await.unwrap(), expected);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
     let cluster = support::cluster(3).await;
     let first = &client_of(&cluster.nodes[0]).await;
@@ -296,7 +296,7 @@ async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
     roles_of(bob, "bob").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_token_stays_invalid_after_its_revocation_or_a_password_change() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -321,7 +321,7 @@ async fn a_token_stays_invalid_after_its_revocation_or_a_password_change() {
     assert!([PASSWORD, "another one", &newest].iter().all(|secret| !log.contains(secret)), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_user_can_have_a_bcrypt_hash_or_no_password() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -343,7 +343,7 @@ async fn a_user_can_have_a_bcrypt_hash_or_no_password() {
     assert_error(token(client, "cert", "").await, InvalidArgument, AUTH_FAILED);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_setup_secret_is_given_as_a_password_until_authentication_is_enabled() {
     let secret = "s".repeat(32);
     let node = support::single_node_with_setup_secret(&secret).await;

@@ -75,7 +75,7 @@ impl Connection {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_request_with_the_invalid_authority_header_of_an_older_go_client_is_served() {
     let node = support::single_node().await;
     for authority in INVALID_AUTHORITIES {
@@ -88,7 +88,7 @@ async fn a_request_with_the_invalid_authority_header_of_an_older_go_client_is_se
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_stream_with_an_invalid_authority_header_not_known_from_go_clients_is_reset() {
     let node = support::single_node().await;
     let mut connection = Connection::open(&node.url, 4_096).await;

@@ -6,8 +6,8 @@ use quorate::etcd_proto::{Client, etcdserverpb as pb};
 use tonic::Code::{FailedPrecondition, InvalidArgument, NotFound, PermissionDenied};
 use tonic::Status;
 
-use crate::auth::{DENIED, client_of, root_and_ada};
-use crate::client::{assert_error, connect, get, put};
+use crate::etcd_api::auth::{DENIED, client_of, root_and_ada};
+use crate::etcd_api::client::{assert_error, connect, get, put};
 use crate::support::{self, PATIENCE, TestNode};
 
 const NOT_FOUND: &str = "etcdserver: member not found";
@@ -57,7 +57,7 @@ pub(crate) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
     tokio::time::timeout(PATIENCE, waiting).await.expect("the condition never held");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn unstarted_members_are_listed_and_never_count_for_a_quorum() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -97,7 +97,7 @@ async fn unstarted_members_are_listed_and_never_count_for_a_quorum() {
     assert_eq!(node.node.cluster().await.unwrap().members.len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_node_joins_under_the_id_and_in_the_role_that_it_was_added_with() {
     let first = support::single_node().await;
     let client = &client_of(&first).await;
@@ -136,7 +136,7 @@ async fn a_node_joins_under_the_id_and_in_the_role_that_it_was_added_with() {
     put(&connect(&third.url), "k", "w").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_address_of_a_failed_member_can_be_added_right_after_its_removal() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -152,7 +152,7 @@ async fn the_address_of_a_failed_member_can_be_added_right_after_its_removal() {
     assert_eq!(added.members.len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn every_user_lists_the_members_and_only_an_administrator_changes_them() {
     let node = support::single_node().await;
     let anonymous = &client_of(&node).await;
@@ -167,7 +167,7 @@ async fn every_user_lists_the_members_and_only_an_administrator_changes_them() {
 }
 
 /// If Raft did not run on its own thread, the requests below would succeed only after an election.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_leader_whose_serving_thread_is_blocked_keeps_leading_and_committing() {
     let cluster = support::cluster(3).await;
     let mut terms = Vec::new();

@@ -31,7 +31,7 @@ const CONCURRENCY: usize = 6;
 /// After a difference the two stores may have diverged, so only the first few are reported.
 const DIFFERENCES_MAX: usize = 5;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn responses_match_those_of_a_real_etcd() {
     let etcd = std::env::var_os("QUORATE_TEST_ETCD").map(PathBuf::from);
     let seeds = std::env::var("QUORATE_TEST_ETCD_SEEDS").ok().filter(|_| etcd.is_some()).map_or(SAMPLE, |range| {
@@ -54,7 +54,7 @@ async fn responses_match_those_of_a_real_etcd() {
     assert_eq!(differing, 0, "sequences with differences");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_comparison_with_etcd_detects_a_changed_revision_error_code_error_text_or_event() {
     type Change = fn(&mut Value) -> Option<()>;
     let changes: [(&str, Change); 5] = [
@@ -86,7 +86,7 @@ async fn the_comparison_with_etcd_detects_a_changed_revision_error_code_error_te
     futures::future::join_all(runs).await;
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_recorded_etcd_responses_include_successes_and_errors_of_every_service() {
     let steps: Vec<Step> = SAMPLE.flat_map(load).collect();
     let methods = |failed: bool| -> BTreeSet<&str> {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use reqwest::Response;
 use serde_json::{Value, json};
 
+use crate::etcd_api::transport::{enable_auth, eventually, outlast_idle_timeout};
 use crate::http::{Headers, Http};
 use crate::support;
-use crate::transport::{enable_auth, eventually, outlast_idle_timeout};
 
 async fn send(http: &Http, path: &str, headers: Headers<'_>, body: impl ToString) -> Response {
     let request = http.client.post(format!("{}{path}", http.url)).body(body.to_string());
@@ -33,7 +33,7 @@ async fn next_line(response: &mut Response) -> Value {
     serde_json::from_slice(&chunk).unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn messages_have_the_json_form_of_etcd() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -63,7 +63,7 @@ async fn messages_have_the_json_form_of_etcd() {
     assert_eq!(large["kvs"][0]["value"], "eHh4".repeat(100_000));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn base64_may_have_line_breaks() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -72,7 +72,7 @@ async fn base64_may_have_line_breaks() {
     assert_eq!(http.get("/v1/kv/a").await.text().await.unwrap(), "xxxyyy");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_bad_request_gets_the_error_of_etcd_and_changes_nothing() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let (http, put) = (Http::new(&node.url), r#"{"key":"YQ=="}"#);
@@ -100,7 +100,7 @@ async fn a_bad_request_gets_the_error_of_etcd_and_changes_nothing() {
     assert_eq!(http.revision().await, 2);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_token_is_accepted_with_and_without_a_scheme() {
     let node = support::single_node().await;
     let (http, token, put) = (Http::new(&node.url), enable_auth(&node.url).await, r#"{"key":"YQ=="}"#);
@@ -114,7 +114,7 @@ async fn a_token_is_accepted_with_and_without_a_scheme() {
     assert_eq!(http.send("GET", "/v1/kv/a", &[("authorization", &token)], "").await.status(), 400);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_stream_has_one_line_for_each_message_and_ends_with_its_requests_or_an_error() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -132,7 +132,7 @@ async fn a_stream_has_one_line_for_each_message_and_ends_with_its_requests_or_an
     assert_eq!(failed.chunk().await.unwrap(), None);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_quiet_watch_stays_open_until_its_client_leaves() {
     let node = support::single_node_with(|api| api.idle_timeout = Duration::from_secs(1)).await;
     let mut watch = send(&Http::new(&node.url), "/v3/watch", &[], r#"{"create_request":{"key":"YQ=="}}"#).await;

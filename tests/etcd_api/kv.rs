@@ -17,7 +17,7 @@ use quorate::etcd_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::client::{assert_error, bytes, connect, get, put, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, put, with_token};
 use crate::http::Http;
 use crate::support::{TestNode, cluster, single_node, single_node_with};
 
@@ -121,7 +121,7 @@ async fn admin(http: &Http, token: &str, method: &str, path: &str, body: Value) 
     response.json().await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn puts_and_deletes_return_previous_records_and_the_revision_after_them() {
     let (_node, client) = start().await;
     let first = put_with(&client, PutRequest { prev_kv: true, ..put_of("a", "1") }).await.unwrap();
@@ -143,7 +143,7 @@ async fn puts_and_deletes_return_previous_records_and_the_revision_after_them() 
     assert_eq!((revision(all.header), all.deleted, &keys(&all.prev_kvs)[..], &all.prev_kvs[0]), (6, 2, "ab", &kept));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn ranges_filter_then_sort_then_limit_alone_and_in_transactions() {
     let (_node, client) = start().await;
     for (key, value) in [("c", "1"), ("a", "9"), ("d", "5"), ("b", "5"), ("a", "7")] {
@@ -197,7 +197,7 @@ async fn ranges_filter_then_sort_then_limit_alone_and_in_transactions() {
     assert_eq!((&keys(&kvs)[..], kvs[0].value.len()), ("a", 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn comparisons_treat_absent_keys_empty_ranges_and_negative_numbers_as_etcd_does() {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
@@ -227,7 +227,7 @@ async fn comparisons_treat_absent_keys_empty_ranges_and_negative_numbers_as_etcd
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn txn_operations_see_earlier_operations_and_report_the_new_revision_from_the_first_write_on() {
     let (_node, client) = start().await;
     put(&client, "a", "1").await.unwrap();
@@ -253,7 +253,7 @@ async fn txn_operations_see_earlier_operations_and_report_the_new_revision_from_
     assert_eq!((&keys(&after.kvs)[..], &after.kvs[2].value[..], after.kvs[2].mod_revision), ("abc", &b"else"[..], 3));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     let node = single_node_with(|api| api.value_bytes_max = 100).await;
     let client = connect(&node.url);
@@ -301,7 +301,7 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     assert_eq!(revision(txn(&client, all_of([put_op("c", ""), delete_op("a", "c")])).await.unwrap().header), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn nested_transactions_have_the_same_limits_whether_they_read_or_write() {
     let (_node, client) = start().await;
     let nested = |operation: &Request, count| Request::RequestTxn(all_of(vec![operation.clone(); count]));
@@ -334,7 +334,7 @@ async fn nested_transactions_have_the_same_limits_whether_they_read_or_write() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_repeated_compaction_fails_over_grpc_on_every_member_but_succeeds_over_http() {
     let cluster = cluster(3).await;
     let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
@@ -362,7 +362,7 @@ async fn a_repeated_compaction_fails_over_grpc_on_every_member_but_succeeds_over
     admin(&Http::new(&cluster.nodes[2].url), "", "POST", "/v1/compact", json!({"revision": 3})).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn reads_do_not_go_through_the_log() {
     let (node, client) = start().await;
     put(&client, "a", "1").await.unwrap();
@@ -374,7 +374,7 @@ async fn reads_do_not_go_through_the_log() {
     assert_eq!(node.node.status().applied_index, applied);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn permissions_cover_both_branches_and_a_denied_request_takes_no_revision() {
     let (node, anonymous) = start().await;
     let http = Http::new(&node.url);
@@ -418,7 +418,7 @@ async fn permissions_cover_both_branches_and_a_denied_request_takes_no_revision(
     compact(&with_token(&anonymous, &root), 2).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_full_quota_refuses_puts_and_accepts_reads_and_deletes() {
     let (node, client) = start().await;
     admin(&Http::new(&node.url), "", "PUT", "/v1/quotas/q/", json!({"limit_bytes": 100})).await;

@@ -12,10 +12,10 @@ use quorate::types::{Key, LeaseId};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::client::{assert_error, bytes, connect, get, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, with_token};
+use crate::etcd_api::watch::{Watches, add_user, ask, enable_auth, under};
 use crate::http::{Http, Refused, refused};
 use crate::support;
-use crate::watch::{Watches, add_user, ask, enable_auth, under};
 
 pub(crate) async fn grant(client: &Client, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Status> {
     client.unary("/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest { ttl, id }).await
@@ -47,7 +47,7 @@ pub(crate) async fn keep_alive(client: &Client, ids: &[i64]) -> Result<Vec<(i64,
     responses.map_ok(|response: LeaseKeepAliveResponse| (response.id, response.ttl)).try_collect().await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn leases_have_the_ids_bounds_and_errors_of_etcd() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -79,7 +79,7 @@ async fn leases_have_the_ids_bounds_and_errors_of_etcd() {
     assert_eq!(get(&client, "a").await.unwrap().count, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_http_api_returns_and_accepts_every_lease_id_as_a_string() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -113,7 +113,7 @@ async fn the_http_api_returns_and_accepts_every_lease_id_as_a_string() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_negative_or_very_large_lease_id_needs_format_level_9() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);
@@ -128,7 +128,7 @@ async fn a_negative_or_very_large_lease_id_needs_format_level_9() {
     ask(&http, "none", "POST", "/v1/leases", request("-31")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn leases_survive_a_failover_and_each_expires_at_a_separate_revision() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -157,7 +157,7 @@ async fn leases_survive_a_failover_and_each_expires_at_a_separate_revision() {
     assert_eq!(list(&client).await, [-1]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_user_can_not_revoke_renew_or_inspect_the_lease_of_another_user() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -178,7 +178,7 @@ async fn a_user_can_not_revoke_renew_or_inspect_the_lease_of_another_user() {
     assert_eq!(keep_alive(&ada, &[5]).await.unwrap(), [(5, 600)]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_denied_keepalive_ends_its_stream_after_the_responses_before_it() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -196,7 +196,7 @@ async fn a_denied_keepalive_ends_its_stream_after_the_responses_before_it() {
     assert_error(responses.try_next().await, Code::PermissionDenied, "etcdserver: permission denied");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn ten_thousand_keepalives_at_a_follower_share_a_few_requests_to_the_leader() {
     let cluster = support::cluster(3).await;
     let follower = &cluster.nodes[(cluster.leader().await + 1) % 3];
@@ -215,7 +215,7 @@ async fn ten_thousand_keepalives_at_a_follower_share_a_few_requests_to_the_leade
     assert!((1..100).contains(&calls), "{calls} requests");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn leases_are_listed_in_the_order_of_their_expiry() {
     let node = support::single_node().await;
     let client = connect(&node.url);

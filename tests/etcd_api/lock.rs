@@ -12,12 +12,12 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use crate::client::{assert_error, bytes, connect, get, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, with_token};
+use crate::etcd_api::lease::{attach, grant, revoke};
+use crate::etcd_api::transport::{eventually, with_metadata};
+use crate::etcd_api::watch::{Watches, add_user, ask, enable_auth, set_role, shown, under};
 use crate::http::{Http, Refused, refused};
-use crate::lease::{attach, grant, revoke};
 use crate::support::{self, PATIENCE};
-use crate::transport::{eventually, with_metadata};
-use crate::watch::{Watches, add_user, ask, enable_auth, set_role, shown, under};
 
 async fn lock(client: &Client, name: &str, lease: i64) -> Result<LockResponse, Status> {
     client.unary("/v3lockpb.Lock/Lock", LockRequest { name: bytes(name), lease }).await
@@ -49,7 +49,7 @@ async fn prepare(client: &Client, leases: &[i64]) -> Watches {
     claims
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn locks_taken_through_grpc_http_and_etcds_client_side_recipe_exclude_each_other() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -75,7 +75,7 @@ async fn locks_taken_through_grpc_http_and_etcds_client_side_recipe_exclude_each
     assert_eq!(outcome(waiting).await.unwrap().header.unwrap().revision, revoked);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_lock_waiter_leaves_the_queue_when_its_request_is_canceled_or_its_lease_is_revoked() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -94,7 +94,7 @@ async fn a_lock_waiter_leaves_the_queue_when_its_request_is_canceled_or_its_leas
     assert_eq!(without_lease, format!("other/{lease:x}"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_lock_waiter_keeps_its_queue_position_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -109,7 +109,7 @@ async fn a_lock_waiter_keeps_its_queue_position_across_a_failover() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_lock_waiter_gets_unavailable_when_its_member_loses_the_quorum() {
     let mut cluster = support::cluster(2).await;
     let leader = cluster.leader().await;
@@ -121,7 +121,7 @@ async fn a_lock_waiter_gets_unavailable_when_its_member_loses_the_quorum() {
     assert_error(outcome(waiting).await, Code::Unavailable, "etcdserver: no leader");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn locking_needs_the_lock_permission_and_a_waiter_that_loses_the_permission_is_denied() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -163,7 +163,7 @@ async fn resign(client: &Client, leader: &LeaderKey) -> i64 {
     response.header.unwrap().revision
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn an_observer_sees_every_leader_and_every_value_in_order() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -194,7 +194,7 @@ async fn an_observer_sees_every_leader_and_every_value_in_order() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_lock_waiter_without_require_leader_waits_out_a_short_outage() {
     let (dir, peers) = (tempfile::tempdir().unwrap(), support::bind());
     let first = support::single_node_in(dir.path(), peers.try_clone().unwrap()).await;

@@ -13,9 +13,9 @@ use sha2::{Digest, Sha256};
 use tonic::Code::{FailedPrecondition, InvalidArgument, OutOfRange, PermissionDenied, Unimplemented};
 use tonic::Status;
 
-use crate::auth::{DENIED, client_of, root_and_ada};
-use crate::client::{assert_error, connect, put};
-use crate::cluster::eventually;
+use crate::etcd_api::auth::{DENIED, client_of, root_and_ada};
+use crate::etcd_api::client::{assert_error, connect, put};
+use crate::etcd_api::cluster::eventually;
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
 
@@ -49,7 +49,7 @@ async fn snapshot(client: &Client) -> Result<Vec<pb::SnapshotResponse>, Status> 
     client.stream("/etcdserverpb.Maintenance/Snapshot", request).await?.try_collect().await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn members_agree_on_status_and_hashes_and_the_leader_moves_on_request() {
     let cluster = support::cluster(3).await;
     let at = cluster.leader().await;
@@ -88,7 +88,7 @@ async fn members_agree_on_status_and_hashes_and_the_leader_moves_on_request() {
     eventually(async || status(follower).await.unwrap().leader == target).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_full_quota_is_a_nospace_alarm_until_it_is_removed() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -110,7 +110,7 @@ fn quorate(directory: &Path, arguments: &str) -> std::process::Output {
     command.current_dir(directory).args(arguments.split(' ')).output().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_snapshot_has_the_framing_of_etcd_and_can_be_restored() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
@@ -141,7 +141,7 @@ async fn a_snapshot_has_the_framing_of_etcd_and_can_be_restored() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn status_needs_authentication_and_hashes_and_snapshots_need_an_administrator() {
     let node = support::single_node().await;
     let anonymous = &client_of(&node).await;

@@ -21,7 +21,7 @@ use tokio::task::block_in_place;
 use tonic::{Code, Status, Streaming};
 
 use self::source::{Source, Store};
-use crate::client::{assert_error, bytes, connect, get, put, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, put, with_token};
 use crate::support::{self, TestNode};
 
 /// An id as etcd generates them, and one that a client chose.
@@ -201,7 +201,7 @@ async fn assert_continues(target: &Target) -> i64 {
     next - last - 1
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_from_a_snapshot_continues_with_etcds_revisions_and_leases() {
     let target = Target::new();
     let (result, _) = target.migrate(&target.file("etcd.db", &populated().snapshot()), &[]).exits_with(0);
@@ -211,14 +211,14 @@ async fn a_cluster_from_a_snapshot_continues_with_etcds_revisions_and_leases() {
     assert!(assert_continues(&target).await > 1_000_000_000, "etcd may have served later revisions");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_migration_with_bump_revision_0_skips_no_revision() {
     let target = Target::new();
     target.migrate(&target.file("etcd.db", &populated().snapshot()), &["--bump-revision", "0"]).exits_with(0);
     assert_eq!(assert_continues(&target).await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_from_an_outdated_snapshot_skips_the_revisions_that_it_lacks() {
     let (target, (last, keys)) = (Target::new(), content(&mut populated()));
     target.migrate(&target.file("etcd.db", &populated().snapshot()), &["--bump-revision", "1000"]).exits_with(0);
@@ -227,7 +227,7 @@ async fn a_cluster_from_an_outdated_snapshot_skips_the_revisions_that_it_lacks()
     assert_eq!(watch(&client, last + 5).await.message().await.unwrap().unwrap().compact_revision, last + 1_000);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_cluster_from_a_running_etcd_continues_with_its_revisions_and_leases() {
     let (target, source) = (Target::new(), Source::start(populated()).await);
     let (_, errors) = target.migrate(&source.url, &[]).exits_with(0);
@@ -235,7 +235,7 @@ async fn a_cluster_from_a_running_etcd_continues_with_its_revisions_and_leases()
     assert_eq!(assert_continues(&target).await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_real_snapshot_is_migrated_and_a_directory_with_data_is_refused() {
     let (target, file) = (Target::new(), concat!(env!("CARGO_MANIFEST_DIR"), "/tests/manual/etcd.db.gz"));
     target.migrate(file, &[]).exits_with(0);
@@ -253,7 +253,7 @@ async fn a_real_snapshot_is_migrated_and_a_directory_with_data_is_refused() {
     assert_equal(&client, (2, vec![kv])).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_migration_keeps_etcds_revision_even_if_the_last_write_was_a_delete() {
     let mut store = Store::at(1);
     store.write(&[("a/gone", Some(("1", 77)))]);
@@ -270,7 +270,7 @@ async fn a_migration_keeps_etcds_revision_even_if_the_last_write_was_a_delete() 
     assert_eq!(next_events(&mut watch(&client, 5).await).await, [("a/gone".to_owned(), 5)]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_snapshot_of_an_etcd_that_was_restored_with_a_revision_bump_is_read() {
     let (target, mut store) = (Target::new(), Store::at(1));
     store.put("a", "1");
@@ -292,7 +292,7 @@ fn assert_no_node_starts_in(dir: &Path) {
     assert!(!serve.child.wait().unwrap().success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_migration_rejects_bad_input_and_creates_no_cluster() {
     let (target, mut store) = (Target::new(), Store::at(1));
     store.put(&"k".repeat(5_000), "long key");
@@ -319,7 +319,7 @@ async fn a_migration_rejects_bad_input_and_creates_no_cluster() {
     target.migrate(&target.file("etcd.db", &store.snapshot()), &[]).exits_with(0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_check_writes_nothing_and_lists_the_same_differences_as_the_migration() {
     let (target, mut store) = (Target::new(), with_users(true));
     let long = ["a", "b"].map(|letter| letter.repeat(5_000));
@@ -378,7 +378,7 @@ fn interrupt_the_watch(command: &mut Running, source: &Source, hangs: bool) {
     command.wait_until_caught_up(source);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_migration_in_follow_mode_survives_compactions_etcd_restarts_and_token_expiry() {
     let (target, source) = (Target::new(), Source::start(disturbed()).await);
     let arguments = ["--follow", "--source-user", "backup@example.org", "--without-users"];
@@ -395,7 +395,7 @@ async fn a_migration_in_follow_mode_survives_compactions_etcd_restarts_and_token
     assert_eq!(lease(&client, LEASE).await.1, [bytes("k/0101"), bytes("leased/a")]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_interrupted_migration_creates_no_cluster_and_can_be_repeated() {
     let mut store = Store::at(1);
     store.put("a", "1");
@@ -409,7 +409,7 @@ async fn an_interrupted_migration_creates_no_cluster_and_can_be_repeated() {
     assert_equal(&target.serve().await.1, source.with(content)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn writes_to_etcd_during_a_migration_are_either_copied_or_reported_as_missing() {
     let mut store = Store::at(1);
     // A client that writes between any two requests.
@@ -428,7 +428,7 @@ async fn writes_to_etcd_during_a_migration_are_either_copied_or_reported_as_miss
     assert_equal(&target.serve().await.1, source.with(content)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_user_who_can_read_only_a_prefix_migrates_it() {
     let (target, source) = (Target::new(), Source::start(populated()).await);
     source.with(|store| store.denies_watches = true);
@@ -462,7 +462,7 @@ fn with_users(root_has_password: bool) -> Store {
     store
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn migrated_users_keep_their_passwords_and_gain_no_permission() {
     let (target, source) = (Target::new(), Source::start(with_users(true)).await);
     let (result, errors) = target.migrate(&source.url, &["--source-user", "root"]).exits_with(0);
@@ -491,7 +491,7 @@ async fn migrated_users_keep_their_passwords_and_gain_no_permission() {
     assert_eq!(denied.map(|status| status.map(|status| status.code())), [Some(Code::PermissionDenied); 4]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_migration_disables_authentication_only_on_request() {
     let target = Target::new();
     let mut store = with_users(false);
@@ -505,7 +505,7 @@ async fn a_migration_disables_authentication_only_on_request() {
     assert_eq!((&result["auth_enabled"], &result["users"]), (&false.into(), &0.into()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_import_through_grpc_survives_faults_and_a_silent_watch() {
     let (node, source) = (support::single_node().await, Source::start(disturbed()).await);
     let import =
@@ -529,7 +529,7 @@ async fn an_import_through_grpc_survives_faults_and_a_silent_watch() {
     assert!(errors.contains("no longer has the changes after revision 5600"), "{errors}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_import_of_a_prefix_reports_only_extra_keys_with_that_prefix() {
     let mut store = Store::at(1);
     store.put("k/copied", "1");
@@ -549,7 +549,7 @@ async fn an_import_of_a_prefix_reports_only_extra_keys_with_that_prefix() {
     assert!(errors.contains("--after needs a user who can read all keys"), "{errors}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_delete_at_the_compacted_revision_is_imported_after_a_reconnect() {
     let mut store = Store::at(1);
     store.put("deleted", "1");

@@ -6,12 +6,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code::Unavailable;
 
-use crate::client::{assert_error, connect, get, put};
+use crate::etcd_api::client::{assert_error, connect, get, put};
+use crate::etcd_api::range_stream::{chunks, under};
+use crate::etcd_api::transport::{eventually, http2, with_metadata};
+use crate::etcd_api::watch::{Watches, key};
 use crate::http::Http;
-use crate::range_stream::{chunks, under};
 use crate::support::{self, PATIENCE};
-use crate::transport::{eventually, http2, with_metadata};
-use crate::watch::{Watches, key};
 
 const NO_LEADER: &str = "etcdserver: no leader";
 
@@ -22,7 +22,7 @@ async fn open_http2(url: &str) -> TcpStream {
     connection
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_call_without_require_leader_waits_out_an_outage_and_is_applied_once() {
     let (dir, peers) = (tempfile::tempdir().unwrap(), support::bind());
     let first = support::single_node_in(dir.path(), peers.try_clone().unwrap()).await;
@@ -47,7 +47,7 @@ async fn a_call_without_require_leader_waits_out_an_outage_and_is_applied_once()
     assert_eq!(get(&client, "k").await.unwrap().kvs[0].version, 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_removed_member_sends_grpc_clients_elsewhere_and_still_gives_http_clients_the_reason() {
     let first = support::single_node().await;
     let staying = connect(&first.url);

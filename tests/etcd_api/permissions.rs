@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::differential::grpc::{JsonClient, next};
+use crate::etcd_api::differential::grpc::{JsonClient, next};
 use crate::support;
 
 const USERS: usize = 3;
@@ -143,7 +143,7 @@ async fn is_denied(client: &JsonClient, method: &str, request: &Value) -> bool {
     error.is_some()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_request_is_denied_exactly_if_it_reaches_a_key_without_a_grant() {
     let node = support::single_node().await;
     let (root, users) = set_up(&JsonClient::new(&node.url)).await;

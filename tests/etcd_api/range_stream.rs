@@ -7,11 +7,11 @@ use quorate::etcd_proto::etcdserverpb::{CompactionRequest, RangeRequest, RangeRe
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 
-use crate::client::{assert_error, bytes, connect, put, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, put, with_token};
+use crate::etcd_api::transport::eventually;
+use crate::etcd_api::watch::{add_user, enable_auth, set_role};
 use crate::http::Http;
 use crate::support;
-use crate::transport::eventually;
-use crate::watch::{add_user, enable_auth, set_role};
 
 /// All keys under `name/`.
 pub(crate) fn under(name: &str) -> RangeRequest {
@@ -39,7 +39,7 @@ async fn range(client: &Client, range: RangeRequest) -> Result<RangeResponse, St
     client.unary("/etcdserverpb.KV/Range", range).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_chunks_of_a_range_stream_merge_into_the_response_of_range() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -73,7 +73,7 @@ async fn the_chunks_of_a_range_stream_merge_into_the_response_of_range() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_paused_range_stream_keeps_its_revision_and_ends_at_a_revocation_or_a_compaction() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

@@ -28,7 +28,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
 
-use crate::client::{assert_error, bytes, connect, get, put, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, put, with_token};
 use crate::http::{Headers, Http, header};
 use crate::support::{self, PATIENCE};
 
@@ -96,7 +96,7 @@ async fn raw_put(client: &reqwest::Client, url: &str, headers: Headers<'_>, body
     (header(response.headers(), "grpc-status"), header(response.headers(), "grpc-message"))
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_unknown_method_is_unimplemented() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -109,7 +109,7 @@ async fn an_unknown_method_is_unimplemented() {
     );
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_malformed_or_oversized_request_is_refused_and_changes_nothing() {
     let node = support::single_node_with(|api| api.body_timeout = Duration::from_secs(2)).await;
     let (client, raw, good) = (connect(&node.url), http2().build().unwrap(), put_frame());
@@ -145,7 +145,7 @@ async fn a_malformed_or_oversized_request_is_refused_and_changes_nothing() {
     assert_eq!(get(&client, "a").await.unwrap().kvs[0].mod_revision, revision + 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_configured_request_size_applies_to_plain_and_decompressed_messages() {
     let node = support::single_node_with_etcd(|etcd| etcd.request_bytes_max = Some(100_000)).await;
     let (client, raw) = (connect(&node.url), http2().build().unwrap());
@@ -164,7 +164,7 @@ async fn the_configured_request_size_applies_to_plain_and_decompressed_messages(
     assert!(stored.version == 2 && stored.value == vec![7_u8; 99_000]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn unauthenticated_requests_that_are_slow_or_large_do_not_shut_out_users() {
     let node = support::single_node_with(|api| api.in_flight_max = 1).await;
     let client = with_token(&connect(&node.url), &enable_auth(&node.url).await);
@@ -184,7 +184,7 @@ async fn unauthenticated_requests_that_are_slow_or_large_do_not_shut_out_users()
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_quiet_stream_outlives_the_idle_timeout() {
     let node = support::single_node_with(|api| {
         (api.idle_timeout, api.header_timeout) = (Duration::from_millis(1_500), Duration::from_secs(1));
@@ -197,7 +197,7 @@ async fn a_quiet_stream_outlives_the_idle_timeout() {
     assert_eq!(events.message().await.unwrap().unwrap().events.len(), 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn sixteen_streams_share_a_connection_slot_and_do_not_count_toward_the_in_flight_limit() {
     let node = support::single_node_with(|api| {
         (api.connections_per_ip_max, api.spare_connections, api.in_flight_max) = (8, 0, 1);
@@ -213,7 +213,7 @@ async fn sixteen_streams_share_a_connection_slot_and_do_not_count_toward_the_in_
     assert_eq!(streams[0].message().await.unwrap().unwrap().events.len(), 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn writes_beyond_the_write_limit_wait_instead_of_failing() {
     let node = support::single_node().await;
     let (client, value) = (with_metadata(&connect(&node.url), "grpc-timeout", "60S"), "x".repeat(32 * 1024));
@@ -223,7 +223,7 @@ async fn writes_beyond_the_write_limit_wait_instead_of_failing() {
     future::try_join_all(keys.iter().map(|key| put(&client, key, &value))).await.unwrap();
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_stream_ends_at_its_deadline_on_leader_loss_with_hasleader_and_when_the_node_stops() {
     let mut cluster = support::cluster_with(3, Timers::default()).await;
     let client = connect(&cluster.nodes[0].url);
@@ -247,7 +247,7 @@ async fn a_stream_ends_at_its_deadline_on_leader_loss_with_hasleader_and_when_th
     assert_error(ended, Code::Unavailable, "etcdserver: server stopped");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn below_format_level_9_the_grpc_error_names_the_command_that_raises_the_level() {
     let node = support::single_node_at_first_level().await;
     let client = connect(&node.url);
@@ -258,7 +258,7 @@ async fn below_format_level_9_the_grpc_error_names_the_command_that_raises_the_l
     put(&client, "a", "1").await.unwrap();
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_denied_lock_or_campaign_is_audited_as_a_denial() {
     let node = support::single_node().await;
     let (http, admin) = (http2().build().unwrap(), format!("Bearer {}", enable_auth(&node.url).await));
@@ -280,7 +280,7 @@ async fn a_denied_lock_or_campaign_is_audited_as_a_denial() {
     assert_eq!(denied, ["v3lockpb.Lock/Lock", "v3electionpb.Election/Campaign"], "{log}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn calls_are_authenticated_audited_and_counted() {
     let node = support::single_node().await;
     let (anonymous, token) = (connect(&node.url), enable_auth(&node.url).await);
@@ -324,7 +324,7 @@ async fn calls_are_authenticated_audited_and_counted() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 #[allow(deprecated, reason = "a second front end for a running node")]
 async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused() {
     let (node, dir) = (support::single_node().await, tempfile::tempdir().unwrap());
@@ -363,7 +363,7 @@ async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused()
     serving.await.unwrap();
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn health_and_reflection_answer_without_credentials() {
     let node = support::single_node().await;
     enable_auth(&node.url).await;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use crate::client::{assert_error, bytes, connect, put, with_token};
+use crate::etcd_api::client::{assert_error, bytes, connect, put, with_token};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
 
@@ -147,7 +147,7 @@ pub(crate) async fn add_user(http: &Http, root: &str, name: &str, rights: &[(&st
     ask(http, root, "POST", "/v1/auth/tokens", json!({ "user": name })).await["token"].as_str().unwrap().to_owned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn watches_are_numbered_refused_and_canceled_as_in_etcd() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -182,7 +182,7 @@ async fn watches_are_numbered_refused_and_canceled_as_in_etcd() {
     assert_eq!((shown(&response.events), revision(&response)), ("a=2@3".to_owned(), 3), "after a half-close");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn each_watch_on_a_stream_applies_its_key_range_event_filters_and_prev_kv_option() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -217,7 +217,7 @@ async fn each_watch_on_a_stream_applies_its_key_range_event_filters_and_prev_kv_
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_watch_starts_at_the_compacted_revision_and_not_before() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -239,7 +239,7 @@ async fn a_watch_starts_at_the_compacted_revision_and_not_before() {
     assert_eq!(shown(&watches.next().await.events), "-p/a@3 p/a=2@4 p/a=3@5<2");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_watch_from_a_future_revision_gets_no_progress_notification_and_delays_no_other_watch() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -256,7 +256,7 @@ async fn a_watch_from_a_future_revision_gets_no_progress_notification_and_delays
     assert_eq!((shown(&events[&0]), progress), ("a=now@3".to_owned(), 3));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn only_an_idle_watch_with_progress_notify_gets_progress_notifications() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -273,7 +273,7 @@ async fn only_an_idle_watch_with_progress_notify_gets_progress_notifications() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_progress_notification_follows_exactly_the_events_up_to_its_revision_under_concurrent_writes() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -307,7 +307,7 @@ async fn a_progress_notification_follows_exactly_the_events_up_to_its_revision_u
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_large_revision_is_split_only_for_a_watch_that_asks_for_fragments() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -326,7 +326,7 @@ async fn a_large_revision_is_split_only_for_a_watch_that_asks_for_fragments() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_client() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -357,7 +357,7 @@ async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_c
     assert!(end.compact_revision == 52 && last < 30, "{last}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_compaction_right_after_a_large_delete_cancels_no_watch() {
     const KEYS: usize = 10_000;
     // Less than the responses need together, so that the streams wait for memory.
@@ -396,7 +396,7 @@ async fn a_compaction_right_after_a_large_delete_cancels_no_watch() {
     tokio::join!(write, futures::future::join_all(streams.into_iter().map(&read)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order() {
     let cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -430,7 +430,7 @@ async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order()
     assert_eq!(shown(&watches.next().await.events), format!("a/1=after@{}", before + 2));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_stream_refuses_watches_beyond_the_limit_of_the_node_and_goes_on() {
     let node = support::single_node().await;
     let client = connect(&node.url);
@@ -446,7 +446,7 @@ async fn a_stream_refuses_watches_beyond_the_limit_of_the_node_and_goes_on() {
     assert_eq!(watches.next().await.watch_id, 19_999);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_watch_needs_its_permission_for_as_long_as_it_is_open() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
@@ -469,7 +469,7 @@ async fn a_watch_needs_its_permission_for_as_long_as_it_is_open() {
     assert_error(watches.try_next().await, Code::Unavailable, "etcdserver: invalid auth token");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn watches_miss_and_repeat_nothing_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
@@ -495,7 +495,7 @@ async fn watches_miss_and_repeat_nothing_across_a_failover() {
     assert_eq!(shown(&events), "p/a=1@3 p/a=2@4");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn progress_notifications_come_at_the_configured_interval() {
     let node = support::single_node_with_etcd(|etcd| etcd.progress_interval = Some(Duration::from_millis(100))).await;
     let mut watches = Watches::open(&connect(&node.url)).await;
@@ -508,7 +508,7 @@ async fn progress_notifications_come_at_the_configured_interval() {
     timeout(Duration::from_secs(19), five).await.expect("the default interval takes at least 20 s");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_header_is_ahead_of_undelivered_events_only_with_the_setting() {
     for (is_set, expected) in [(false, [2, 3]), (true, [3, 3])] {
         let node = support::single_node_with_etcd(|etcd| etcd.watch_store_revision = is_set).await;

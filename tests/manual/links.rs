@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::pages::{files_below, manual, root};
+use crate::manual::pages::{files_below, manual, root};
 
 /// Stub pages that only link to a new location, because released versions still print their paths.
 const FORWARDERS: [&str; 4] = ["docs/backups.md", "docs/recovery.md", "docs/security.md", "docs/syncs.md"];
@@ -41,7 +41,7 @@ fn mentioned_paths(text: &str) -> impl Iterator<Item = &str> {
     words.filter(|word| word.starts_with("docs/")).map(|word| word.trim_end_matches('.'))
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn every_relative_link_and_anchor_resolves() {
     for page in manual() {
         let mut dead = relative_links(&page);
@@ -50,7 +50,7 @@ fn every_relative_link_and_anchor_resolves() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn every_path_in_sources_and_alert_rules_resolves() {
     let readme = root().join("README.md");
     for folder in ["src", "docs/monitoring", "scripts/packaging"] {
@@ -65,7 +65,7 @@ fn every_path_in_sources_and_alert_rules_resolves() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn every_page_is_in_the_index() {
     let exempt = FORWARDERS.into_iter().chain(["README.md", "docs/README.md"]);
     let mut listed: Vec<PathBuf> = exempt.map(|path| root().join(path).canonicalize().unwrap()).collect();
@@ -77,7 +77,7 @@ fn every_page_is_in_the_index() {
     assert!(missing.is_empty(), "add these pages to the index: {missing:#?}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_missing_file_or_anchor_is_detected() {
     let folder = tempfile::tempdir().unwrap();
     let page = folder.path().join("a.md");

@@ -22,7 +22,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::json;
 
 use crate::fake::{self, Reaction, Server};
-use crate::pages::{self, Block, root};
+use crate::manual::pages::{self, Block, root};
 
 /// How long a scene may take on a machine that is busy.
 const SCENE_MAX: Duration = Duration::from_secs(240);

@@ -40,7 +40,7 @@ async fn until(node: &Node, wanted: impl Fn(&Result<Revision, WriteError>) -> bo
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn puts_stop_while_no_majority_has_disk_space_and_deletes_still_work() {
     let dir = tempfile::tempdir().unwrap();
     let names = ["n1", "n2", "n3"];

@@ -91,7 +91,7 @@ async fn refusal(node: &TestNode) -> String {
     refused.to_string()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
     let dir = tempfile::tempdir().unwrap();
     let unread = Unread::default();
@@ -157,7 +157,7 @@ impl PeerHandler for CountingHandler {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
     raise_file_limit();
     let (dir, received) = (tempfile::tempdir().unwrap(), Arc::new(EventMessages::default()));
@@ -181,7 +181,7 @@ async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_format_level_is_raised_automatically_a_day_after_the_last_member_was_upgraded() {
     let dir = tempfile::tempdir().unwrap();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
@@ -206,7 +206,7 @@ async fn the_format_level_is_raised_automatically_a_day_after_the_last_member_wa
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn automatic_compaction_does_not_end_open_streams() {
     let dir = tempfile::tempdir().unwrap();
     let (mut sockets, first) = listeners(&["n1"]).await;
@@ -228,7 +228,7 @@ async fn automatic_compaction_does_not_end_open_streams() {
     n1.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn callers_are_authorized_at_format_level_8_and_valid_writes_succeed_while_the_level_is_raised() {
     let dir = tempfile::tempdir().unwrap();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;

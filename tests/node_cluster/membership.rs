@@ -162,7 +162,7 @@ fn votes(votes: bool) -> MemberPatch {
     MemberPatch { votes: Some(votes), ..MemberPatch::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_and_removed() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     put(group.any(), "before", "it").await.unwrap();
@@ -200,7 +200,7 @@ async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_an
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_dry_run_reports_the_quorum_and_changes_nothing() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     // Wait for the one entry that a new cluster writes by itself, which raises the format level.
@@ -219,7 +219,7 @@ async fn a_dry_run_reports_the_quorum_and_changes_nothing() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_leader_that_is_removed_transfers_leadership_first() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
@@ -245,7 +245,7 @@ async fn a_leader_that_is_removed_transfers_leadership_first() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_membership_change_is_refused_only_if_it_would_lose_the_quorum() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
@@ -270,7 +270,7 @@ async fn a_membership_change_is_refused_only_if_it_would_lose_the_quorum() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_removed_while_it_was_down_learns_of_its_removal_after_a_restart() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let id = group.id("n3").await;
@@ -287,7 +287,7 @@ async fn a_member_removed_while_it_was_down_learns_of_its_removal_after_a_restar
 }
 
 /// The removed node is still in its own `--initial-cluster`, and an empty directory has no record of the removal.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let id = group.id("n3").await;
@@ -305,7 +305,7 @@ async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_member_is_replaced_in_a_single_membership_change() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let old = group.id("n3").await;
@@ -334,7 +334,7 @@ async fn a_member_is_replaced_in_a_single_membership_change() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn adding_a_foreign_or_misnamed_node_is_refused_with_the_reason() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let other = Group::form(&["m1"]).await;
@@ -354,7 +354,7 @@ async fn adding_a_foreign_or_misnamed_node_is_refused_with_the_reason() {
     other.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn leadership_moves_to_the_voter_with_the_highest_priority() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
@@ -367,7 +367,7 @@ async fn leadership_moves_to_the_voter_with_the_highest_priority() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_acknowledged_membership_change_is_visible_on_every_node_at_once() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let mut ids = Vec::new();
@@ -396,7 +396,7 @@ async fn an_acknowledged_membership_change_is_visible_on_every_node_at_once() {
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_peer_address_update_is_accepted_only_if_the_member_responds_at_the_new_address() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
@@ -426,7 +426,7 @@ async fn a_peer_address_update_is_accepted_only_if_the_member_responds_at_the_ne
     group.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_unresponsive_member_is_removed_if_automatic_removal_is_configured() {
     logs();
     let dir = tempfile::tempdir().unwrap();
@@ -448,7 +448,7 @@ async fn an_unresponsive_member_is_removed_if_automatic_removal_is_configured() 
 }
 
 /// The original `--replaces` must not apply to a later rejoin.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_that_rejoins_without_its_disk_replaces_only_its_previous_member_id() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     group.stop("n1").await;

@@ -10,7 +10,7 @@ const ROUNDS: usize = 6;
 /// Keys that are counted in each round.
 const KEYS: usize = 100;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn quotas_are_counted_exactly_while_the_leadership_moves_and_writes_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let names = ["n1", "n2", "n3"];

@@ -9,12 +9,12 @@ use std::time::Duration;
 use quorate::types::Revision;
 use rand::Rng;
 
-use crate::clients::{self, End, Op};
-use crate::invariants::Violation;
-use crate::measures::Sample;
-use crate::network::MachineIndex;
-use crate::plan::{MACHINES, Plan};
-use crate::world::World;
+use crate::sim::clients::{self, End, Op};
+use crate::sim::invariants::Violation;
+use crate::sim::measures::Sample;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{MACHINES, Plan};
+use crate::sim::world::World;
 
 /// The deadline of a client's operation.
 const PATIENCE: Duration = Duration::from_millis(1_500);

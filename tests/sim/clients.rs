@@ -19,10 +19,10 @@ use quorate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::machine::Machine;
-use crate::network::MachineIndex;
-use crate::plan::Plan;
-use crate::world::Planted;
+use crate::sim::machine::Machine;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::Plan;
+use crate::sim::world::Planted;
 
 /// An operation and all that is known of it.
 #[derive(Debug, Clone)]

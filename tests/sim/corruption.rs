@@ -17,12 +17,12 @@ use quorate::types::{Key, LeaseId};
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use crate::invariants::Violation;
-use crate::machine::{Crash, Settings};
-use crate::network::MachineIndex;
-use crate::plan::{Action, Fault, Plan, archiving, random_for};
-use crate::world::World;
-use crate::{run_through, staged};
+use crate::sim::invariants::Violation;
+use crate::sim::machine::{Crash, Settings};
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Action, Fault, Plan, archiving, random_for};
+use crate::sim::world::World;
+use crate::sim::{run_through, staged};
 
 const RIGHT: &str = "the right value";
 const WRONG: &str = "the wrong value";
@@ -170,7 +170,7 @@ impl World {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn corruption_does_not_spread_to_other_replicas_the_archive_or_a_standby() {
     let reports: Vec<_> = (1_000..1_040).filter_map(plan).map(|plan| run_through(&plan)).collect();
     assert!(reports.iter().all(|report| report.coverage.archived.2 > 0), "every archive is restored");

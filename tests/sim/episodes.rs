@@ -7,9 +7,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use crate::machine::DiskBehaviour;
-use crate::network::MachineIndex;
-use crate::plan::Fault;
+use crate::sim::machine::DiskBehaviour;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::Fault;
 
 /// Faults with the steps at which they begin.
 pub(crate) type Schedule = Vec<(u64, Fault)>;

@@ -10,12 +10,12 @@ use quorate::node::{Change, ChangeOptions, MemberPatch, Node, Role};
 use quorate::state::{Level, Principal, Txn};
 use quorate::types::Revision;
 
-use crate::invariants::Violation;
-use crate::machine::{Crash, DiskBehaviour, Machine};
-use crate::network::{LinkConditions, MachineIndex};
-use crate::plan::{Fault, LEADER, MACHINES, PREFIXES};
-use crate::store::StoreBehaviour;
-use crate::world::World;
+use crate::sim::invariants::Violation;
+use crate::sim::machine::{Crash, DiskBehaviour, Machine};
+use crate::sim::network::{LinkConditions, MachineIndex};
+use crate::sim::plan::{Fault, LEADER, MACHINES, PREFIXES};
+use crate::sim::store::StoreBehaviour;
+use crate::sim::world::World;
 
 /// The timeout of an admin request.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::plan::MACHINES;
+use crate::sim::plan::MACHINES;
 
 /// The zone of each machine. The first three are in different zones; of all five, only machine 2 is alone in its zone.
 const ZONES: [&str; MACHINES] = ["a", "b", "c", "a", "b"];

@@ -36,13 +36,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
-use crate::geography::{Geography, TRUE_RATE};
-use crate::measures::FastPaths;
-use crate::network::{Load, MachineIndex, Outbox, Packet, address};
-use crate::old_level::Advertising;
-use crate::plan::MACHINES;
-use crate::store::Store;
-use crate::syncs::{self, Outside};
+use crate::sim::geography::{Geography, TRUE_RATE};
+use crate::sim::measures::FastPaths;
+use crate::sim::network::{Load, MachineIndex, Outbox, Packet, address};
+use crate::sim::old_level::Advertising;
+use crate::sim::plan::MACHINES;
+use crate::sim::store::Store;
+use crate::sim::syncs::{self, Outside};
 
 /// The initial time of all wall clocks, in milliseconds: a day in 2026.
 pub(crate) const WALL_BEGIN: u64 = 1_780_000_000_000;
@@ -64,7 +64,7 @@ pub(crate) struct Settings {
     pub(crate) archive: Option<Archiving>,
     pub(crate) geography: Geography,
     pub(crate) read_leases: bool,
-    pub(crate) local_reads: [bool; crate::plan::MACHINES],
+    pub(crate) local_reads: [bool; crate::sim::plan::MACHINES],
 }
 
 /// The settings of the backup target.
@@ -317,8 +317,8 @@ impl Machine {
         let handler = Arc::new(Advertising { handler: node.peer_handler(), level: Arc::clone(&self.level) });
         let router = (self.outside.is_some() || self.is_mirrored).then(|| {
             let metrics = Metrics::new().register(ApiMetrics::register);
-            let api = quorate::server::simulated_api(node.clone(), crate::users::etcd_config(self.place), metrics);
-            api.set_jwt_keys(crate::jwt::keys());
+            let api = quorate::server::simulated_api(node.clone(), crate::sim::users::etcd_config(self.place), metrics);
+            api.set_jwt_keys(crate::sim::jwt::keys());
             api::router(api)
         });
         let epoch = quorate::clock::now();

@@ -4,7 +4,7 @@ use std::ops::{AddAssign, Range};
 
 use quorate::telemetry::Metrics;
 
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 /// How often early commit, read leases, local reads and fast failover were used.
 #[derive(Debug, Clone, Copy, Default)]

@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use self::connections::{Conditions, PooledLine};
-use crate::geography::{Geography, LinkDelays};
+use crate::sim::geography::{Geography, LinkDelays};
 
 /// A call that lost a packet breaks after this many steps if the link is up by then, as when TCP retransmits and the
 /// peer responds with a reset. Otherwise the call would hang until its deadline, which is a minute for a snapshot part
@@ -581,8 +581,9 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[apply(current_thread_test!)]
     async fn a_call_that_gets_no_answer_ends_soon_after_the_machines_can_reach_each_other() {
+        tokio::time::pause();
         type Case = (&'static str, fn(&mut Network, u64), bool, Range<u64>);
         let noticed = LOSS_NOTICED..LOSS_NOTICED + 5;
         let cases: [Case; 4] = [

@@ -14,11 +14,11 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::episodes;
-use crate::geography::Geography;
-use crate::machine::{Archiving, Damage, DiskBehaviour, Settings};
-use crate::network::{LinkConditions, MachineIndex};
-use crate::store::StoreBehaviour;
+use crate::sim::episodes;
+use crate::sim::geography::Geography;
+use crate::sim::machine::{Archiving, Damage, DiskBehaviour, Settings};
+use crate::sim::network::{LinkConditions, MachineIndex};
+use crate::sim::store::StoreBehaviour;
 
 /// The number of machines that bootstrap the cluster.
 const FOUNDERS: usize = 3;

@@ -5,10 +5,10 @@
 
 use rand::Rng;
 
-use crate::invariants::Violation;
-use crate::machine::Crash;
-use crate::network::MachineIndex;
-use crate::world::World;
+use crate::sim::invariants::Violation;
+use crate::sim::machine::Crash;
+use crate::sim::network::MachineIndex;
+use crate::sim::world::World;
 
 impl World {
     /// Handles processes that have exited. Only a disk fault or a pending rejoin excuses an unrequested exit.

@@ -6,10 +6,10 @@
 
 use rand::Rng;
 
-use crate::invariants::Violation;
-use crate::machine::{Crash, Damage};
-use crate::network::MachineIndex;
-use crate::world::World;
+use crate::sim::invariants::Violation;
+use crate::sim::machine::{Crash, Damage};
+use crate::sim::network::MachineIndex;
+use crate::sim::world::World;
 
 /// The maximum steps until a node restarts after losing its disk or failing to rejoin.
 const BACK_AFTER: u64 = 2_000;

@@ -8,10 +8,10 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use serde_json::json;
 
-use crate::jwt::{self, GROUPS, GUEST};
-use crate::network::MachineIndex;
-use crate::syncs::{FEED, MIRROR, MIRROR_PREFIX};
-use crate::users::bearer;
+use crate::sim::jwt::{self, GROUPS, GUEST};
+use crate::sim::network::MachineIndex;
+use crate::sim::syncs::{FEED, MIRROR, MIRROR_PREFIX};
+use crate::sim::users::bearer;
 
 /// The users besides root.
 pub(crate) const USERS: [&str; 2] = ["ada", "bob"];

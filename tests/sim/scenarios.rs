@@ -13,13 +13,13 @@ use std::time::Duration;
 use quorate::raft::Timers;
 use quorate::state::Level;
 
-use crate::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
-use crate::geography::{Geography, RATE_MAX, TRUE_RATE};
-use crate::machine::{DiskBehaviour, Settings};
-use crate::measures::{Measures, Sample, latency};
-use crate::network::{LinkConditions, MachineIndex};
-use crate::plan::{Access, Fault, LEADER, Plan};
-use crate::{run_through, staged};
+use crate::sim::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
+use crate::sim::geography::{Geography, RATE_MAX, TRUE_RATE};
+use crate::sim::machine::{DiskBehaviour, Settings};
+use crate::sim::measures::{Measures, Sample, latency};
+use crate::sim::network::{LinkConditions, MachineIndex};
+use crate::sim::plan::{Access, Fault, LEADER, Plan};
+use crate::sim::{run_through, staged};
 
 /// The round trip between two zones, in steps.
 const RTT: u64 = 50;
@@ -101,7 +101,7 @@ impl Scenario {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_write_at_one_follower_and_a_read_at_another_each_take_one_round_trip() {
     let calm = READY..READY + 700;
     let measures = Scenario::far(3, &[1, 1, 1], &[2]).without_leases().run(calm.end, Vec::new());
@@ -109,7 +109,7 @@ fn a_write_at_one_follower_and_a_read_at_another_each_take_one_round_trip() {
     assert!(latency(&measures.reads, 2, calm, 75) < ONE_ROUND_TRIP);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_write_at_a_follower_takes_one_round_trip_again_soon_after_a_slow_commit() {
     let calm = READY + 1_700..READY + 2_400;
     let measures = Scenario::far(3, &[1], &[]).without_leases().run(calm.end, slow_disks(READY, [1, 2], 300, 100));
@@ -117,7 +117,7 @@ fn a_write_at_a_follower_takes_one_round_trip_again_soon_after_a_slow_commit() {
     assert!(latency(&measures.writes, 1, calm, 50) < ONE_ROUND_TRIP);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn early_commits_are_durable_and_visible_at_every_member() {
     let (mut faults, mut at) = (Schedule::new(), READY);
     for episode in [
@@ -134,7 +134,7 @@ fn early_commits_are_durable_and_visible_at_every_member() {
     assert!(measures.leader_at(at) == Some(1) && measures.elections_in(at..end) > 0);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn five_voters_commit_early_with_the_leader_in_any_zone() {
     let (paired, roles) = (READY..READY + 500, Roles { leader: 2, follower: 1, voters: 5 });
     let mut faults = Schedule::new();
@@ -149,7 +149,7 @@ fn five_voters_commit_early_with_the_leader_in_any_zone() {
     assert!(measures.elections_in(at..end) > 0);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn early_commit_counts_the_voters_of_the_current_membership() {
     let (grown, shrunk) = (READY + 2_400, READY + 4_000);
     let changes = vec![
@@ -165,7 +165,7 @@ fn early_commit_counts_the_voters_of_the_current_membership() {
     assert!(measures.leader_at(shrunk) == Some(0) && measures.fast_paths.early_commits >= 10);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_admin_command_waits_for_the_leaders_response() {
     let quota = |prefix| Fault::Quota { place: 1, prefix, limit: Some(1_000), force: true };
     let faults = (0..3).map(|prefix| (READY + 300 * prefix as u64, quota(prefix))).collect();
@@ -177,7 +177,7 @@ fn an_admin_command_waits_for_the_leaders_response() {
 }
 
 /// At format level 8, a member may restart as an older version that supports neither early commit nor read leases.
-#[test]
+#[apply(concurrent_test!)]
 fn nothing_is_committed_early_or_read_under_a_lease_at_format_level_8() {
     let access = Some(Access { level: Level::LINKED_VALUES, upgrade_at: None });
     let plan = Scenario::far(3, &[0, 1, 2], &[0, 1, 2]).plan(READY + 700, Vec::new());
@@ -186,7 +186,7 @@ fn nothing_is_committed_early_or_read_under_a_lease_at_format_level_8() {
     assert_eq!((fast_paths.early_commits, fast_paths.lease_reads), (0, 0));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn slow_disks_delay_no_read_and_depose_no_leader() {
     let (all_slow, end) = (READY + 1_400, READY + 4_000);
     let faults = [slow_disks(READY, [1, 2], 400, 1_400), slow_disks(all_slow, 0..3, 1_500, end - all_slow)];
@@ -216,27 +216,27 @@ fn check_lease(episodes: &[Episode]) {
     assert!(measures.fast_paths.lease_reads >= 10);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_leaders_read_lease_expires_before_its_followers_may_vote_for_a_new_leader() {
     check_lease(&[Episode::LeaderIsReset, Episode::LatePromises]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn followers_that_suspect_the_leader_honour_its_read_lease_even_if_the_candidate_never_granted_it() {
     check_lease(&[Episode::OnlyOnePromise]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_read_lease_expires_while_the_leader_is_suspended() {
     check_lease(&[Episode::LeaderIsSuspended]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_read_lease_is_safe_across_a_leadership_transfer_and_the_restart_of_a_voter() {
     check_lease(&[Episode::UnnoticedTransfer, Episode::PromiserRestarts]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_failed_leader_is_replaced_without_waiting_for_the_election_timer() {
     let (killed, restarted, reset, frozen) = (READY + 300, READY + 1_500, READY + 2_400, READY + 3_500);
     let faults = [
@@ -259,7 +259,7 @@ fn a_failed_leader_is_replaced_without_waiting_for_the_election_timer() {
     assert!(measures.fast_paths.fast_elections >= 4);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_bad_link_of_one_follower_never_deposes_a_healthy_leader() {
     let faults = [
         vec![(READY, Fault::Reset { from: 1, to: 0, steps: 300 })],
@@ -276,7 +276,7 @@ fn the_bad_link_of_one_follower_never_deposes_a_healthy_leader() {
 }
 
 /// Simulates a pause of a host that runs all members. The leader resumes last.
-#[test]
+#[apply(concurrent_test!)]
 fn a_pause_of_all_members_deposes_no_leader() {
     let pause = |at, place, steps| (READY + at, Fault::Pause { place, steps });
     let faults = vec![pause(300, 0, 1_000), pause(320, 1, 880), pause(320, 2, 880)];
@@ -284,7 +284,7 @@ fn a_pause_of_all_members_deposes_no_leader() {
     assert_eq!(measures.elections_in(READY..u64::MAX), 0);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_firewall_that_resets_old_connections_deposes_no_leader() {
     for scenario in [Scenario::local(&[], &[]), Scenario::far(3, &[], &[])] {
         let faults = (1..=3).map(|round| (READY + 530 * round, Fault::ResetOldConnections)).collect();
@@ -318,14 +318,14 @@ fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Sch
 /// Cut lengths in steps. Each cut ends just after a TCP retransmission, so the next one comes as late as possible.
 const CUTS: [u64; 4] = [250, 650, 1_450, 3_100];
 
-#[test]
+#[apply(concurrent_test!)]
 fn writes_resume_within_a_second_after_all_links_were_cut() {
     let cut = |at, steps| all_links_cut(at, 3, steps);
     check_cuts(Scenario::local(&[0, 1, 2], &[]), &[&CUTS[..], &[6_300]].concat(), cut);
     check_cuts(Scenario::far(3, &[0, 1, 2], &[]).without_leases(), &CUTS, cut);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn writes_resume_within_a_second_at_a_leader_or_a_follower_that_was_cut_off() {
     let lengths = [1_450, 4_600];
     // Machine 0 leads at first, and follows afterwards.
@@ -335,7 +335,7 @@ fn writes_resume_within_a_second_at_a_leader_or_a_follower_that_was_cut_off() {
 }
 
 /// Machine 2 is unreachable throughout, and machine 1 lacks an entry of the leader.
-#[test]
+#[apply(concurrent_test!)]
 fn writes_resume_within_a_second_if_only_the_old_leader_can_lead() {
     let cut = |at, steps| {
         let away = Fault::Partition { side: vec![2], steps: steps + 1_200 };
@@ -346,7 +346,7 @@ fn writes_resume_within_a_second_if_only_the_old_leader_can_lead() {
 }
 
 /// No entry is in flight, and no follower can call another member, so only pings can end the outage.
-#[test]
+#[apply(concurrent_test!)]
 fn an_idle_leader_resumes_after_a_cut_without_an_election() {
     let (cut, healed) = (READY + 200, READY + 1_650);
     let mute = [(1, 0), (1, 2), (2, 0), (2, 1)].map(|(from, to)| (cut, Fault::BlockCalls { from, to, steps: 3_000 }));
@@ -357,7 +357,7 @@ fn an_idle_leader_resumes_after_a_cut_without_an_election() {
 }
 
 /// Machine 1 wins the pre-vote of machine 2, which then hears the leader again and refuses its vote.
-#[test]
+#[apply(concurrent_test!)]
 fn a_leader_that_a_losing_candidate_deposes_is_elected_again_at_once() {
     let (cut, healed) = (READY + 200, READY + 1_700);
     let faults = vec![
@@ -374,7 +374,7 @@ fn a_leader_that_a_losing_candidate_deposes_is_elected_again_at_once() {
     assert!(measures.leader_at(u64::MAX) == Some(0) && outage < 450, "{outage} steps");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_leader_whose_outgoing_rpcs_are_dropped_is_replaced_as_quickly_as_a_paused_leader() {
     let at = READY + 200;
     let elected_after = |faults: Schedule| {
@@ -417,7 +417,7 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
 }
 
 /// The read lease is always valid at an RTT of 50 ms, lapses at times at 400 ms, and is never valid at 640 ms.
-#[test]
+#[apply(concurrent_test!)]
 fn read_leases_slow_down_no_read_and_no_write() {
     for rtt in [50, 400, 640] {
         let (with, without) = (latencies(rtt, true), latencies(rtt, false));
@@ -429,7 +429,7 @@ fn read_leases_slow_down_no_read_and_no_write() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_failover_over_high_latency_links_opens_no_new_connection_between_the_followers() {
     let killed = READY + 600;
     let faults = vec![(killed, Fault::Kill { place: 0, back_after: 1_200 })];

@@ -3,9 +3,9 @@
 //! The result has been run and violates the same invariant. The number of runs is bounded, so it may not be minimal.
 //! Clients are not reduced, because that would change the whole run.
 
-use crate::plan::Plan;
-use crate::plan_of;
-use crate::world::{Failure, Options, run};
+use crate::sim::plan::Plan;
+use crate::sim::plan_of;
+use crate::sim::world::{Failure, Options, run};
 
 /// Runs that shrinking may take.
 const RUNS_MAX: usize = 60;

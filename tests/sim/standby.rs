@@ -19,13 +19,13 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
-use crate::clients::everything;
-use crate::invariants::Violation;
-use crate::machine::{Machine, Settings};
-use crate::network::{MachineIndex, Network, place_of};
-use crate::plan::{Plan, random_for};
-use crate::store::Store;
-use crate::world::World;
+use crate::sim::clients::everything;
+use crate::sim::invariants::Violation;
+use crate::sim::machine::{Machine, Settings};
+use crate::sim::network::{MachineIndex, Network, place_of};
+use crate::sim::plan::{Plan, random_for};
+use crate::sim::store::Store;
+use crate::sim::world::World;
 
 const MIRROR: &str = "dr";
 const TIMEOUT: Duration = Duration::from_secs(5);

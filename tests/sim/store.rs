@@ -24,7 +24,7 @@ use quorate::types::{LogPosition, NodeId};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 /// With the planted bug, one in this many log objects is lost.
 const FORGETS_EACH: u64 = 4;

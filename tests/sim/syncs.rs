@@ -21,8 +21,8 @@ use serde_json::json;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::requests::PREFIXES;
-use crate::world::Planted;
+use crate::sim::requests::PREFIXES;
+use crate::sim::world::Planted;
 
 pub(crate) const MIRROR: &str = "copy";
 pub(crate) const MIRROR_PREFIX: &str = "copy/";

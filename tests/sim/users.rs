@@ -27,13 +27,13 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
 use tower::ServiceExt as _;
 
-use crate::invariants::{Moment, Violation};
-use crate::machine::WALL_BEGIN;
-use crate::network::MachineIndex;
-use crate::plan::{Kind, MACHINES, random_for};
-use crate::requests::{self, Credential, PREFIXES, Request, USERS};
-use crate::world::{Planted, World};
-use crate::{jwt, syncs};
+use crate::sim::invariants::{Moment, Violation};
+use crate::sim::machine::WALL_BEGIN;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Kind, MACHINES, random_for};
+use crate::sim::requests::{self, Credential, PREFIXES, Request, USERS};
+use crate::sim::world::{Planted, World};
+use crate::sim::{jwt, syncs};
 
 /// The step at which users begin: the cluster has had the time to form.
 const BEGIN: u64 = 700;

@@ -31,7 +31,7 @@ impl Watchdog {
                 let _ = writeln!(
                     std::io::stdout(),
                     "\nFAILED seed {seed} at step {step}: {TIME_ADVANCES}: a task spins or blocks\n  repeat it with: {}",
-                    crate::command(seed, steps, None)
+                    crate::sim::command(seed, steps, None)
                 );
                 std::process::exit(101);
             }

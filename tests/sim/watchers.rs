@@ -15,12 +15,12 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::clients::{PLAIN, key};
-use crate::invariants::Violation;
-use crate::machine::Machine;
-use crate::network::MachineIndex;
-use crate::plan::{MACHINES, random_for};
-use crate::world::World;
+use crate::sim::clients::{PLAIN, key};
+use crate::sim::invariants::Violation;
+use crate::sim::machine::Machine;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{MACHINES, random_for};
+use crate::sim::world::World;
 
 /// The maximum steps for which a watcher stays at one machine.
 const STAY: u64 = 3_000;

@@ -9,13 +9,13 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use crate::episodes::Schedule;
-use crate::geography::Geography;
-use crate::machine::Settings;
-use crate::network::MachineIndex;
-use crate::plan::{Action, Fault, Kind, LEADER, MACHINES, Plan, random_for};
-use crate::store::StoreBehaviour;
-use crate::world::World;
+use crate::sim::episodes::Schedule;
+use crate::sim::geography::Geography;
+use crate::sim::machine::Settings;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Action, Fault, Kind, LEADER, MACHINES, Plan, random_for};
+use crate::sim::store::StoreBehaviour;
+use crate::sim::world::World;
 
 const NAME: &str = "(witness)";
 const URL: &str = "s3://witness";

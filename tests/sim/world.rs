@@ -16,22 +16,22 @@ use quorate::types::{NodeId, Revision};
 use rand::rngs::SmallRng;
 use tempfile::TempDir;
 
-use crate::calls::Client;
-use crate::clients::{Ends, LEASE_MS};
-use crate::corruption::Corruption;
-use crate::faults::ActiveFault;
-use crate::invariants::{Checks, Events, Violation, check_converged, is_converged};
-use crate::machine::{Crash, Machine, WALL_BEGIN};
-use crate::measures::Measures;
-use crate::network::{Load, MachineIndex, Network};
-use crate::plan::{Kind, MACHINES, Plan, random_for};
-use crate::standby::Standby;
-use crate::store::Store;
-use crate::syncs::Outside;
-use crate::trace::Trace;
-use crate::users::Users;
-use crate::watchdog::{CHECKS_MAX, Watchdog};
-use crate::watchers::Watcher;
+use crate::sim::calls::Client;
+use crate::sim::clients::{Ends, LEASE_MS};
+use crate::sim::corruption::Corruption;
+use crate::sim::faults::ActiveFault;
+use crate::sim::invariants::{Checks, Events, Violation, check_converged, is_converged};
+use crate::sim::machine::{Crash, Machine, WALL_BEGIN};
+use crate::sim::measures::Measures;
+use crate::sim::network::{Load, MachineIndex, Network};
+use crate::sim::plan::{Kind, MACHINES, Plan, random_for};
+use crate::sim::standby::Standby;
+use crate::sim::store::Store;
+use crate::sim::syncs::Outside;
+use crate::sim::trace::Trace;
+use crate::sim::users::Users;
+use crate::sim::watchdog::{CHECKS_MAX, Watchdog};
+use crate::sim::watchers::Watcher;
 
 /// How often nodes are asked for their status, in steps.
 const STATUS_INTERVAL: u64 = 16;

@@ -1,16 +1,30 @@
-//! A test harness for suites whose tests mostly wait. The default harness runs one test per core.
+//! The harness of the integration suites. It schedules tests by their load; the default harness runs one per core.
 //!
-//! A suite sets `harness = false` in Cargo.toml, calls [`run`] from `main`, and marks each test with
-//! `#[apply(concurrent_test!)]`. Filters, `--list`, `--test-threads` and `RUST_TEST_THREADS` work as usual. Output is
-//! not captured.
+//! Each test runs in a process of its own, so it has its own limits and temporary directory, and its output appears
+//! only if it fails. With `--nocapture`, tests run in this process instead. Filters, `--list`, `--test-threads` and
+//! `RUST_TEST_THREADS` work as usual.
 
-use std::process::ExitCode;
+use std::io::{Read as _, Seek as _};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+use std::{env, fs, thread};
 
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::{Arguments, Failed, Trial};
 use tokio::sync::Semaphore;
 
-/// The number of light tests that run concurrently, which is enough to keep two cores busy.
-pub(crate) const SLOTS: u32 = 4;
+/// How a test uses the machine. Tests start in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Load {
+    /// It needs about one core.
+    Mixed,
+    /// It mostly waits, so two share a core.
+    Waits,
+    /// It is independent of real time. So it may also start early, at a low priority, and use idle cores.
+    Computes,
+    /// It checks a time limit, so it starts once the computing tests have.
+    Timed,
+}
 
 /// A registered test.
 pub(crate) struct Test {
@@ -21,36 +35,125 @@ pub(crate) struct Test {
 
 inventory::collect!(Test);
 
-/// Registers an async test, which gets a runtime of its own with two worker threads.
+/// Registers a test. An async test gets a runtime with two worker threads.
 macro_rules! concurrent_test {
-    ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
+    ($(#[$attribute:meta])* fn $name:ident() $body:block) => {
         $(#[$attribute])*
-        #[tokio::main(worker_threads = 2)]
-        async fn $name() $body
+        fn $name() $body
 
+        register_test!($name);
+    };
+    ($($test:tt)*) => { async_test! { 2, $($test)* } };
+}
+
+/// Registers an async test whose runtime has one worker thread.
+macro_rules! one_worker_test {
+    ($($test:tt)*) => { async_test! { 1, $($test)* } };
+}
+
+/// Registers an async test whose tasks all run on its own thread.
+macro_rules! current_thread_test {
+    ($($test:tt)*) => { async_test! { 0, $($test)* } };
+}
+
+macro_rules! async_test {
+    ($workers:literal, $(#[$attribute:meta])* async fn $name:ident() $body:block) => {
+        $(#[$attribute])*
+        fn $name() {
+            // With the type erased, the compiler generates the runtime's code once instead of once per test.
+            crate::harness::block_on($workers, Box::pin(async $body));
+        }
+
+        register_test!($name);
+    };
+}
+
+macro_rules! register_test {
+    ($name:ident) => {
         inventory::submit! {
             crate::harness::Test { path: concat!(module_path!(), "::", stringify!($name)), body: $name }
         }
     };
 }
 
-/// Runs the tests that the command line selects. A test takes `weight(name)` of the [`SLOTS`] while it runs.
-///
-/// Tests start in the order of their weights, so a heavy test shares the machine with few others.
-pub(crate) fn run(weight: fn(&str) -> u32) -> ExitCode {
-    static FREE_SLOTS: Semaphore = Semaphore::const_new(SLOTS as usize);
+pub(crate) fn block_on(workers: usize, test: futures::future::LocalBoxFuture<'_, ()>) {
+    let runtime = match workers {
+        0 => tokio::runtime::Builder::new_current_thread().enable_all().build(),
+        _ => tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build(),
+    };
+    runtime.unwrap().block_on(test);
+}
+
+/// Runs one test in a child process.
+fn run_child(name: &str, niceness: u8) -> Result<(), Failed> {
+    // A short name, because the path of a Unix socket is limited.
+    let dir = tempfile::Builder::new().prefix("q").tempdir()?;
+    // Not a pipe, because a process that outlives the test would keep that open.
+    let (mut output, began) = (tempfile::tempfile()?, Instant::now());
+    let status = Command::new("nice")
+        .args(["-n", &niceness.to_string()])
+        .arg(env::current_exe()?)
+        .args(["--exact", name, "--nocapture"])
+        .env("TMPDIR", dir.path())
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output.try_clone()?)
+        .status()?;
+    if env::var_os("QUORATE_TEST_TIMES").is_some() {
+        eprintln!("{:.1} s: {name}", began.elapsed().as_secs_f64());
+    }
+    let mut bytes = Vec::new();
+    output.rewind()?;
+    output.read_to_end(&mut bytes)?;
+    let text = String::from_utf8_lossy(&bytes);
+    if !status.success() || !text.contains(" 1 passed;") {
+        return Err(format!("{text}\n{status}").into());
+    }
+    if fs::read_dir(&dir)?.next().is_some() {
+        eprintln!("LEFT {name}: {}", String::from_utf8_lossy(&Command::new("find").arg(dir.path()).output()?.stdout));
+    }
+    Ok(())
+}
+
+/// Runs the tests that the command line selects.
+pub(crate) fn run(load_of: fn(&str) -> Load) -> ExitCode {
+    // With more, the disk becomes the limit.
+    let cores = thread::available_parallelism().map_or(2, usize::from).min(8);
+    let free_slots = Arc::new(Semaphore::new(2 * cores));
     let mut arguments = Arguments::from_args();
-    let from_environment = std::env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
-    arguments.test_threads = arguments.test_threads.or(from_environment).or(Some(SLOTS as usize));
-    let trial = |test: &'static Test| {
+    let from_environment = env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
+    let threads = *arguments.test_threads.get_or_insert(from_environment.unwrap_or(2 * cores));
+    let is_captured = !arguments.nocapture && !arguments.show_output;
+    let runs_tests = !arguments.list && !arguments.bench;
+
+    let mut tests: Vec<_> = inventory::iter::<Test>.into_iter().collect();
+    tests.sort_by_key(|test| test.path);
+    let (mut trials, mut early) = (Vec::new(), Vec::new());
+    for test in tests {
         let name = test.path.split_once("::").map_or(test.path, |(_, name)| name);
-        Trial::test(name, move || {
-            let _slots = futures::executor::block_on(FREE_SLOTS.acquire_many(weight(name)))?;
+        let (load, free_slots, result) = (load_of(name), free_slots.clone(), Arc::new(OnceLock::new()));
+        let run_once = move |niceness| result.get_or_init(|| run_child(name, niceness)).clone();
+        let run_early = run_once.clone();
+        let trial = Trial::test(name, move || {
+            let _slots = futures::executor::block_on(free_slots.acquire_many(if load == Load::Waits { 1 } else { 2 }))?;
+            if is_captured {
+                return run_once(0);
+            }
             (test.body)();
             Ok(())
-        })
-    };
-    let mut trials: Vec<Trial> = inventory::iter::<Test>.into_iter().map(trial).collect();
-    trials.sort_by_cached_key(|trial| (weight(trial.name()), trial.name().to_owned()));
-    libtest_mimic::run(&arguments, trials).exit_code()
+        });
+        if load == Load::Computes && runs_tests && is_captured && threads > 1 && !arguments.is_filtered_out(&trial) {
+            early.push(run_early);
+        }
+        trials.push(trial);
+    }
+    trials.sort_by_cached_key(|trial| load_of(trial.name()));
+    let early = parking_lot::Mutex::new(early);
+    thread::scope(|scope| {
+        for _ in 0..cores {
+            // Each trial reports its own result.
+            scope.spawn(|| std::iter::from_fn(|| early.lock().pop()).for_each(|run| drop(run(10))));
+        }
+        libtest_mimic::run(&arguments, trials).exit_code()
+    })
 }

@@ -205,7 +205,7 @@ pub(crate) async fn cluster_with_etcd(settings: &[EtcdConfig]) -> TestCluster {
     start_cluster(settings, Timers::default()).await
 }
 
-async fn start_cluster(settings: &[EtcdConfig], timers: Timers) -> TestCluster {
+pub(crate) async fn start_cluster(settings: &[EtcdConfig], timers: Timers) -> TestCluster {
     raise_file_limit();
     let dir = tempfile::tempdir().unwrap();
     let names: Vec<String> = (1..=settings.len()).map(|node| format!("n{node}")).collect();

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::returning::returned;
+use crate::cluster_process::returning::returned;
 
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--value-cache-bytes", "1MiB"];
 
@@ -155,7 +155,7 @@ async fn a_repair_is_followed_by_a_scrub_of_the_log() {
     }
     fill(&cluster, 0).await;
     let chunk = files(&node.dir).into_iter().find(|file| file.extension() == Some("wal".as_ref())).unwrap();
-    crate::rebuilding::flip(&chunk);
+    crate::cluster_process::rebuilding::flip(&chunk);
     corrupt(node);
     assert_ne!(get(node, "", "/v1/kv/filler/0").await.unwrap().0, 200);
     alarms(node, &["replica_repaired", "scrub_corrupt_file"]).await;

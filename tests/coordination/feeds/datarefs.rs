@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::{add, received, receiver};
+use crate::coordination::syncs::{newest_level, until};
 use crate::http::{Http, refused};
 use crate::support;
-use crate::syncs::{newest_level, until};
 
 async fn compact_all(http: &Http) {
     http.put("other", "1").await;
@@ -13,7 +13,7 @@ async fn compact_all(http: &Http) {
     assert_eq!(http.send("POST", "/v1/compact", &[], body).await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_dataref_of_a_compacted_revision_returns_only_the_value_written_there() {
     let node = support::single_node().await;
     newest_level(&node).await;
@@ -32,7 +32,7 @@ async fn a_dataref_of_a_compacted_revision_returns_only_the_value_written_there(
     http.refused(&refused("GET", &path(written), 410, "revision_compacted")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_dataref_does_not_name_a_member_that_is_down() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;

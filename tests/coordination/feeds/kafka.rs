@@ -12,10 +12,10 @@ use bytes::{Buf as _, BufMut as _};
 use serde_json::{Value, json};
 
 use super::add;
+use crate::coordination::mirrors::{await_sync_error, cli_output};
+use crate::coordination::syncs::{newest_level, syncs, until};
 use crate::http::{Http, Refused, refused};
-use crate::mirrors::{await_sync_error, cli_output};
 use crate::support;
-use crate::syncs::{newest_level, syncs, until};
 
 const TOPIC: &str = "changes";
 const PARTITIONS: i32 = 2;
@@ -191,7 +191,7 @@ fn of_type<'a>(records: &'a [Record], kind: &str) -> Vec<&'a Record> {
     records.iter().filter(|record| record.value.as_ref().is_some_and(|event| event["type"] == kind)).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn status_events_have_a_key_only_on_a_compacted_topic() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -215,7 +215,7 @@ async fn status_events_have_a_key_only_on_a_compacted_topic() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn tombstones_need_format_level_9_and_replace_deletes() {
     let node = support::single_node_at_first_level().await;
     let (http, broker) = (Http::new(&node.url), Broker::start(true, 1 << 20));
@@ -235,7 +235,7 @@ async fn tombstones_need_format_level_9_and_replace_deletes() {
     assert_eq!((&*tombstone.headers["ce_type"], &*tombstone.headers["ce_subject"]), ("quorate.delete", "k/1"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn batches_and_values_are_cut_down_to_max_message_bytes() {
     let node = support::single_node().await;
     let (http, broker) = (Http::new(&node.url), Broker::start(false, 4_000));

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value, json};
 
 use super::add;
+use crate::coordination::syncs::until;
 use crate::http::Http;
 use crate::support;
-use crate::syncs::until;
 
 fn serve(mut stream: TcpStream, limits: (usize, usize), stored: &Mutex<Vec<Value>>) -> std::io::Result<()> {
     let (max_payload, max_msg_size) = limits;
@@ -46,7 +46,7 @@ fn serve(mut stream: TcpStream, limits: (usize, usize), stored: &Mutex<Vec<Value
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_limits_of_the_server_and_the_stream_decide_when_a_value_becomes_a_dataref() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);

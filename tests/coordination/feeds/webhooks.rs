@@ -8,18 +8,18 @@ use quorate::api::model::SyncState;
 use serde_json::{Value, json};
 
 use super::{add, answer, received, receiver, shown};
+use crate::coordination::mirrors::cli_output;
+use crate::coordination::syncs::{alarm, newest_level, syncs, until};
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::fake::{Reaction, Server};
 use crate::http::{Http, refused};
-use crate::mirrors::cli_output;
 use crate::support;
-use crate::syncs::{alarm, newest_level, syncs, until};
-use crate::users::{ask, node_with_auth, user};
 
 fn changes_to(url: &str) -> Value {
     json!({ "sink": url, "data": [{ "from": "k/" }], "changes_only": true })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_webhook_retry_waits_as_long_as_the_retry_after_header_says() {
     let node = support::single_node().await;
     let (http, times) = (Http::new(&node.url), Arc::new(Mutex::new(Vec::new())));
@@ -35,7 +35,7 @@ async fn a_webhook_retry_waits_as_long_as_the_retry_after_header_says() {
     assert!(times[1] - times[0] >= Duration::from_secs(1), "{times:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_feed_is_paused_by_410_and_misses_nothing_when_it_is_resumed() {
     let node = support::single_node().await;
     let (http, is_gone) = (Http::new(&node.url), Arc::new(AtomicBool::new(true)));
@@ -57,7 +57,7 @@ async fn a_feed_is_paused_by_410_and_misses_nothing_when_it_is_resumed() {
     assert_eq!(syncs(&http).await[0].trouble, None, "this pause has another reason");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_renewed_token_is_sent_before_the_receiver_rejects_the_old_one() {
     let node = support::single_node().await;
     let (http, receiver, file) = (Http::new(&node.url), receiver(), node.data.join("sync-files/token"));
@@ -78,7 +78,7 @@ async fn a_renewed_token_is_sent_before_the_receiver_rejects_the_old_one() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_dataref_works_for_as_long_as_its_value_is_current() {
     let node = support::single_node().await;
     newest_level(&node).await;
@@ -114,7 +114,7 @@ async fn a_dataref_works_for_as_long_as_its_value_is_current() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn only_an_administrator_learns_whether_a_file_named_in_a_sync_configuration_exists() {
     let (node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([])).await;

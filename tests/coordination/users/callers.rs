@@ -11,7 +11,7 @@ async fn send_once(http: &Http, bearer: &str, name: &str, method: &str, path: &s
     (answer.status().as_u16(), answer.json().await.unwrap())
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "orders" }])).await;
@@ -35,7 +35,7 @@ async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
     assert!(problem.to_string().contains("orders/secret"), "{problem}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_write_and_lock_permissions_disclose_no_lock_key_of_another_user() {
     let (_node, http, root) = node_with_auth().await;
     assert_eq!(ask(&http, &root, "POST", "/v1/auth/disable", Value::Null).await.0, 200);
@@ -75,7 +75,7 @@ async fn the_write_and_lock_permissions_disclose_no_lock_key_of_another_user() {
     assert_eq!(ask(&http, &reader, "GET", "/v1/elections/svc/old", Value::Null).await.1["value"], "secret");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_user_without_a_role_can_neither_revoke_nor_renew_a_lease_with_keys() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "" }])).await;
@@ -91,7 +91,7 @@ async fn a_user_without_a_role_can_neither_revoke_nor_renew_a_lease_with_keys() 
     assert_eq!(ask(&http, &root, "GET", "/v1/kv/shared", Value::Null).await, (200, json!(2)));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied_once() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "ada/" }])).await;
@@ -109,7 +109,7 @@ async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_user_cannot_get_the_stored_idempotent_response_of_another_user() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "app/" }])).await;
@@ -121,7 +121,7 @@ async fn a_user_cannot_get_the_stored_idempotent_response_of_another_user() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_retried_revocation_of_a_large_lease_does_not_revoke_a_newer_lease_with_the_same_id() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -141,7 +141,7 @@ async fn a_retried_revocation_of_a_large_lease_does_not_revoke_a_newer_lease_wit
     assert_eq!(ask(&http, "", "GET", "/v1/kv/new", Value::Null).await, (200, json!(1)));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_waiter_that_loses_its_permission_is_refused_and_leaves_the_queue() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "l/" }])).await;
@@ -158,7 +158,7 @@ async fn a_waiter_that_loses_its_permission_is_refused_and_leaves_the_queue() {
     assert_eq!((status, claims().await), (403, json!(1)), "{problem}");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_lease_lists_every_key_that_the_caller_may_read_among_many_unreadable_keys() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "write", "prefix": "" }, { "right": "read", "prefix": "a" }]);

@@ -9,9 +9,9 @@ use quorate::state::{Token, UserChange};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
-use crate::users::{ask, node_with_auth, user};
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -21,7 +21,7 @@ async fn text(http: &Http, bearer: &str, path: &str) -> String {
     response.text().await.unwrap()
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn monitoring_shows_a_user_no_hash_and_no_quota_of_keys_that_the_user_may_not_read() {
     let (_node, http, root) = node_with_auth().await;
     let writer = user(&http, &root, "writer", json!([{ "right": "write", "prefix": "" }])).await;
@@ -51,7 +51,7 @@ async fn monitoring_shows_a_user_no_hash_and_no_quota_of_keys_that_the_user_may_
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_unauthenticated_caller_gets_no_cluster_details_with_a_refusal() {
     let (_node, http, root) = node_with_auth().await;
     let refused = http.send("GET", "/v1/kv/a", &[("quorate-details", "1")], "").await;
@@ -60,7 +60,7 @@ async fn an_unauthenticated_caller_gets_no_cluster_details_with_a_refusal() {
     assert!(served.headers().contains_key("quorate-cluster"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_uncommitted_entry_that_enables_authentication_blocks_anonymous_requests() {
     // The leader appends the entry only until it notices that its follower is gone, which a busy machine may let it do
     // first.
@@ -91,7 +91,7 @@ async fn an_uncommitted_entry_that_enables_authentication_blocks_anonymous_reque
     panic!("the entry was never appended");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_node_that_is_cut_off_stops_serving_reads_once_its_permissions_are_too_old() {
     let mut cluster = support::cluster(2).await;
     let leader = cluster.leader().await;

@@ -16,8 +16,9 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{PATIENCE, ask, node_with_auth};
+use crate::coordination::key;
 use crate::http::Http;
-use crate::{key, support};
+use crate::support;
 
 fn signing_key() -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap()
@@ -71,7 +72,7 @@ async fn put(client: &Client, name: &str) -> Result<(), Option<Code>> {
     client.put(&key(name), "v".into(), WriteOptions::default()).await.map(drop).map_err(|error| error.code())
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn identity_provider_subjects_work_as_user_names_with_jwts_tokens_and_passwords() {
     let (node, root) = node_with_jwt().await;
     let (root, file) = (client(&node, &root), tempfile::NamedTempFile::new().unwrap());
@@ -97,7 +98,7 @@ async fn identity_provider_subjects_work_as_user_names_with_jwts_tokens_and_pass
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_password_file_keeps_the_quotes_and_spaces_of_its_password() {
     let (node, root) = node_with_jwt().await;
     let (root, file) = (client(&node, &root), tempfile::NamedTempFile::new().unwrap());
@@ -110,7 +111,7 @@ async fn a_password_file_keeps_the_quotes_and_spaces_of_its_password() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_unsupported_algorithm_is_not_reported_as_a_malformed_jwt() {
     let (node, _) = node_with_jwt().await;
     let token = jwt(&json!({ "sub": "root@corp.example" }));
@@ -122,7 +123,7 @@ async fn an_unsupported_algorithm_is_not_reported_as_a_malformed_jwt() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_identity_provider_user_name_is_rejected_until_the_operator_raises_the_format_level() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);
@@ -139,7 +140,7 @@ async fn an_identity_provider_user_name_is_rejected_until_the_operator_raises_th
     assert_eq!(http.get("/v1/auth/users/ada%40corp.example").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_jwt_claim_grants_roles_only_while_its_role_mapping_exists() {
     let (node, root) = node_with_jwt().await;
     let (root, mapping) = (client(&node, &root), name("claim:realm_access.roles=Shop Team"));
@@ -168,7 +169,7 @@ async fn a_jwt_claim_grants_roles_only_while_its_role_mapping_exists() {
     assert_eq!(rest.last().unwrap().as_ref().unwrap_err().code(), Some(Code::Unauthenticated));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_rejected_jwt_is_answered_and_audited_with_its_reason() {
     let (node, root) = node_with_jwt().await;
     let http = Http::new(&node.url);
@@ -197,7 +198,7 @@ fn replace(path: &Path, content: &str) {
     std::fs::rename(path.with_extension("new"), path).unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
     let (node, _, root) = node_with_auth().await;
     let (root, dir) = (client(&node, root.trim_start_matches("Bearer ")), tempfile::tempdir().unwrap());
@@ -219,7 +220,7 @@ async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
     assert_eq!(second.unwrap().unwrap(), "2\tput\tk\tv");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_write_rejected_for_an_old_password_is_retried_with_the_new_password_and_applied_once() {
     let (node, _, root) = node_with_auth().await;
     let (root, dir) = (client(&node, root.trim_start_matches("Bearer ")), tempfile::tempdir().unwrap());

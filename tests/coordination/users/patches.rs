@@ -4,10 +4,10 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::{ask, node_with_auth};
+use crate::coordination::mirrors::cli_output;
+use crate::coordination::syncs::newest_level;
 use crate::http::Http;
-use crate::mirrors::cli_output;
 use crate::support;
-use crate::syncs::newest_level;
 
 const ROLE: &str = "/v1/auth/roles/app";
 const USER: &str = "/v1/auth/users/ada";
@@ -16,7 +16,7 @@ fn read(prefix: &str) -> Value {
     json!({ "rights": [{ "right": "read", "prefix": prefix }] })
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn concurrent_grants_are_all_kept_and_only_one_concurrent_creation_succeeds() {
     let (node, http, root) = node_with_auth().await;
     newest_level(&node).await;
@@ -32,7 +32,7 @@ async fn concurrent_grants_are_all_kept_and_only_one_concurrent_creation_succeed
     assert_eq!(ask(&http, &root, "GET", USER, Value::Null).await.1["roles"], json!(["admin", "app"]));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_role_with_a_name_from_etcd_is_managed_by_its_percent_encoded_name() {
     let (node, http, root) = node_with_auth().await;
     newest_level(&node).await;
@@ -45,7 +45,7 @@ async fn a_role_with_a_name_from_etcd_is_managed_by_its_percent_encoded_name() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_rejected_patch_changes_nothing() {
     let (node, http, root) = node_with_auth().await;
     newest_level(&node).await;
@@ -69,7 +69,7 @@ async fn a_rejected_patch_changes_nothing() {
     assert_eq!(ask(&http, &root, "GET", USER, Value::Null).await, user);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn the_commands_grant_and_revoke_once_the_format_level_allows_it() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);

@@ -9,10 +9,10 @@ use tokio::task::JoinHandle;
 
 use super::Lines;
 use super::stalled::{MIB, begin};
+use crate::coordination::syncs::until;
+use crate::coordination::users::{ask, node_with_auth, user};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
-use crate::syncs::until;
-use crate::users::{ask, node_with_auth, user};
 
 /// Reads a watch to its end: the revisions that were delivered, and the revision and reason of the end.
 async fn to_end(mut watch: Lines) -> (Vec<u64>, u64, String) {
@@ -36,7 +36,7 @@ async fn enable_auth(http: &Http) -> String {
     format!("Bearer {}", new["token"].as_str().unwrap())
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_whose_token_expires_ends_at_the_last_change_it_delivered() {
     let (_node, http, root) = node_with_auth().await;
     let (_, new) = ask(&http, &root, "POST", "/v1/auth/tokens", json!({ "ttl_seconds": 2 })).await;
@@ -57,7 +57,7 @@ async fn a_watch_whose_token_expires_ends_at_the_last_change_it_delivered() {
     assert_eq!(to_end(idle).await.0, [0; 0]);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_as_delivered() {
     let limits = (MIB, Duration::from_secs(3_600));
     let node = support::single_node_with(|api| (api.answer_bytes_max, api.idle_timeout) = limits).await;
@@ -83,7 +83,7 @@ async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_a
     stopping.await.unwrap();
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "read", "prefix": "a/" }])).await;
@@ -100,7 +100,7 @@ async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
     assert!(!rest.contains("a/last") && !rest.ends_with("\r\n0\r\n\r\n"));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_snapshot_download_is_broken_off_when_its_user_is_removed() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "admin", "prefix": "" }])).await;
@@ -129,7 +129,7 @@ async fn queue_for_lock(http: &Http, holder: &str, waiter: &str) -> JoinHandle<u
     waiting
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_lock_waiter_and_an_election_observer_end_when_their_permission_is_revoked() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "lock", "prefix": "l" }, { "right": "read", "prefix": "l" }]);
@@ -141,7 +141,7 @@ async fn a_lock_waiter_and_an_election_observer_end_when_their_permission_is_rev
     assert_eq!(waiting.await.unwrap(), 403);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_node_that_is_cut_off_ends_its_streams_and_starts_no_watch() {
     let mut cluster = support::cluster(2).await;
     let leader = cluster.leader().await;

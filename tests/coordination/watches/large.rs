@@ -4,9 +4,10 @@ use quorate::api::model::{TxnOp, TxnPut, TxnRequest, WatchEvent, WatchMessage};
 use quorate::client::WriteOptions;
 
 use super::Lines;
+use crate::coordination::client;
+use crate::coordination::syncs::{add, until};
 use crate::http::Http;
-use crate::syncs::{add, until};
-use crate::{client, support};
+use crate::support;
 
 const MIB: usize = 1024 * 1024;
 
@@ -22,7 +23,7 @@ async fn first_changes(http: &Http, from: u64) -> Vec<WatchEvent> {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn pages_are_bounded_by_their_encoded_size_and_a_mirror_copies_them() {
     let (source, mirror) = (support::single_node().await, support::single_node().await);
     let (http, copy) = (Http::new(&source.url), Http::new(&mirror.url));
@@ -37,7 +38,7 @@ async fn pages_are_bounded_by_their_encoded_size_and_a_mirror_copies_them() {
     until("all keys are copied", async || (copy.list("count_only").await.count == 3).then_some(())).await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn json_escaping_pushes_neither_a_transaction_nor_its_watch_message_over_the_size_limit() {
     let node = support::single_node().await;
     let value = bytes::Bytes::from(vec![0; 3_000_000]);
@@ -53,7 +54,7 @@ async fn json_escaping_pushes_neither_a_transaction_nor_its_watch_message_over_t
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn previous_values_that_do_not_fit_in_a_message_are_marked_as_missing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -66,7 +67,7 @@ async fn previous_values_that_do_not_fit_in_a_message_are_marked_as_missing() {
     assert_eq!(seen, [vec![(true, false); 11], vec![(false, true); 2]].concat());
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn watchers_that_wait_for_memory_each_get_all_events_of_a_large_revision_with_the_requested_fields() {
     let node = support::single_node_with(|api| api.answer_bytes_max = MIB).await;
     let http = Http::new(&node.url);

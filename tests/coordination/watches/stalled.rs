@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::Lines;
+use crate::coordination::syncs::until;
 use crate::http::Http;
 use crate::support::{self, TestNode};
-use crate::syncs::until;
 
 pub(super) const MIB: usize = 1024 * 1024;
 
@@ -50,7 +50,7 @@ async fn until_dropped(http: &Http) {
     assert_eq!(metric(http, STALLED).await, 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn watchers_that_stop_reading_block_neither_reads_nor_other_watchers() {
     let (_node, http) = node_with(8 * MIB).await;
     let mut stuck = Vec::new();
@@ -65,7 +65,7 @@ async fn watchers_that_stop_reading_block_neither_reads_nor_other_watchers() {
     assert!(metric(&http, STALLED).await >= 1);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_slow_reader_gets_its_response_and_a_stalled_reader_is_disconnected() {
     let (_node, http) = node_with(MIB).await;
     http.put("large", vec![b'x'; 3 * MIB]).await;
@@ -80,7 +80,7 @@ async fn a_slow_reader_gets_its_response_and_a_stalled_reader_is_disconnected() 
     assert_eq!(http.get("/v1/kv/large").await.status(), 200);
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn an_unread_http2_stream_is_reset_and_its_connection_goes_on() {
     let (_node, http) = node_with(MIB).await;
     http.put("large", vec![b'x'; 3 * MIB]).await;

@@ -4,8 +4,8 @@ use quorate::clock;
 use quorate::server::EtcdConfig;
 
 use super::*;
-use crate::lease;
-use crate::watch::{Watches, key};
+use crate::etcd_api::lease;
+use crate::etcd_api::watch::{Watches, key};
 
 const TOKEN_TTL: Duration = Duration::from_secs(2);
 
@@ -14,7 +14,7 @@ fn session_expiry(node: &TestNode, user: &str) -> WallTime {
     users.tokens().filter(|(_, token)| token.user == user).filter_map(|(_, token)| token.expires).max().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn requests_and_open_streams_extend_a_token_for_all_members_until_it_is_revoked() {
     let mut extending = EtcdConfig::default();
     extending.token_ttl = Some(TOKEN_TTL);
@@ -54,7 +54,7 @@ async fn requests_and_open_streams_extend_a_token_for_all_members_until_it_is_re
     assert_error(roles_of(busy, "busy").await, Unauthenticated, INVALID_TOKEN);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_member_that_receives_a_request_decides_on_short_passwords_and_shared_leases() {
     let mut like_etcd = EtcdConfig::default();
     (like_etcd.short_passwords, like_etcd.shared_leases) = (true, true);
@@ -105,7 +105,7 @@ async fn the_member_that_receives_a_request_decides_on_short_passwords_and_share
     enable(client).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn below_format_level_10_an_empty_password_does_not_lock_out_root() {
     let mut like_etcd = EtcdConfig::default();
     like_etcd.short_passwords = true;

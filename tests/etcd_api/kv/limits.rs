@@ -11,7 +11,7 @@ use quorate::types::limits::TXN_KEYS_MAX;
 use quorate::types::{Key, LeaseId};
 
 use super::*;
-use crate::cluster::eventually;
+use crate::etcd_api::cluster::eventually;
 use crate::support::{self, PATIENCE, cluster_with_etcd};
 
 const MIB: usize = 1024 * 1024;
@@ -34,7 +34,7 @@ async fn count(client: &Client) -> i64 {
     range(client, RangeRequest { count_only: true, ..between("k/", "k0") }).await.unwrap().count
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_member_applies_a_transaction_that_its_own_limit_refuses() {
     let cluster = cluster_with_etcd(&[5_000, 2].map(|max| settings(|etcd| etcd.txn_ops_max = Some(max)))).await;
     let (high, low) = (patient_client(&cluster.nodes[0]).await, patient_client(&cluster.nodes[1]).await);
@@ -46,7 +46,7 @@ async fn a_member_applies_a_transaction_that_its_own_limit_refuses() {
     assert_eq!((count(&high).await, count(&low).await), (5_000, 5_000));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_largest_value_is_replicated_watched_snapshotted_mirrored_and_returned_by_a_write() {
     // On a busy machine, unoptimized code spends longer on this value than the default timers allow.
     let [heartbeat, election_min, election_max] = [1, 10, 20].map(std::time::Duration::from_secs);
@@ -78,7 +78,7 @@ async fn the_largest_value_is_replicated_watched_snapshotted_mirrored_and_return
 }
 
 /// An earlier release could not receive the largest entries, so a rejection by `apply` would be too late.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_large_write_is_not_proposed_below_its_format_level() {
     let node = support::single_node_at_first_level().await;
     for (puts, bytes) in [(1_025, 1), (1, 17 * MIB), (32, MIB)] {
@@ -89,7 +89,7 @@ async fn a_large_write_is_not_proposed_below_its_format_level() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_range_above_the_limit_of_a_transaction_is_deleted_in_parts() {
     let (node, keys) = (single_node().await, TXN_KEYS_MAX as i64 + 1);
     let client = patient_client(&node).await;
@@ -116,7 +116,7 @@ async fn has_no_space(client: &Client) -> bool {
     status(client).await.errors.iter().any(|error| error.contains("NOSPACE"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_write_above_the_quota_of_the_store_raises_nospace_until_it_is_disarmed_or_would_fit() {
     let cluster = cluster_with_etcd(&[settings(|etcd| etcd.quota_bytes = Some(10_000)); 2]).await;
     let (client, other) = (&patient_client(&cluster.nodes[0]).await, &patient_client(&cluster.nodes[1]).await);
@@ -142,7 +142,7 @@ async fn a_write_above_the_quota_of_the_store_raises_nospace_until_it_is_disarme
     put(client, "b", &value).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_restart_with_a_higher_quota_raises_the_limit() {
     let (dir, peers) = (tempfile::tempdir().unwrap(), support::bind());
     for (limit, fits) in [(100, false), (1_000, true)] {
@@ -155,7 +155,7 @@ async fn a_restart_with_a_higher_quota_raises_the_limit() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_put_conflicts_with_overlapping_deletes_in_any_order() {
     let (_node, client) = start().await;
     for ranges in

@@ -8,7 +8,7 @@ use quorate::state::Level;
 use super::*;
 use crate::support::{PATIENCE, single_node_restarted_after};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn an_empty_store_is_at_revision_1_on_every_member_and_http_shares_the_revisions() {
     let cluster = cluster(3).await;
     let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
@@ -25,7 +25,7 @@ async fn an_empty_store_is_at_revision_1_on_every_member_and_http_shares_the_rev
     assert_eq!((revision(read.header), read.kvs[0].mod_revision, &read.kvs[0].value[..]), (3, 3, &b"http"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_store_first_written_over_http_keeps_its_revision_numbering() {
     let (node, client) = start().await;
     let http = Http::new(&node.url);
@@ -37,7 +37,7 @@ async fn a_store_first_written_over_http_keeps_its_revision_numbering() {
     assert_eq!(revision(put(&client, "a", "2").await.unwrap().header), 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn the_first_revision_survives_a_snapshot_and_a_restart() {
     let node = single_node_restarted_after(async |node| {
         get(&connect(&node.url), "a").await.unwrap();
@@ -49,7 +49,7 @@ async fn the_first_revision_survives_a_snapshot_and_a_restart() {
     assert_eq!(revision(put(&connect(&node.url), "a", "").await.unwrap().header), 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn compacting_the_same_revision_again_fails_even_after_a_restart() {
     let node = single_node_restarted_after(async |node| {
         let client = connect(&node.url);
@@ -62,7 +62,7 @@ async fn compacting_the_same_revision_again_fails_even_after_a_restart() {
     assert_eq!(get(&client, "a").await.unwrap().kvs[0].mod_revision, 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn an_http_watch_opened_on_an_empty_store_gets_the_first_grpc_put_at_revision_2() {
     let (node, client) = start().await;
     let mut watch = Http::new(&node.url).get("/v1/watch?prefix=&from_revision=1").await;
@@ -75,7 +75,7 @@ async fn an_http_watch_opened_on_an_empty_store_gets_the_first_grpc_put_at_revis
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_mirror_follows_a_source_from_its_first_revision_and_is_read_only() {
     let ((source_node, source), (mirror_node, mirror)) = tokio::join!(start(), start());
     get(&source, "a").await.unwrap();

@@ -57,7 +57,7 @@ async fn list_while_writing(clients: &[Client]) {
 }
 
 // If every page counted the rest of the range, these lists would read 30 rows for each key.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_paged_list_reads_each_key_a_few_times_also_if_its_pages_go_to_different_members() {
     for (members, rows_per_key) in [(1, 3), (3, 7)] {
         let cluster = cluster(members).await;
@@ -70,7 +70,7 @@ async fn a_paged_list_reads_each_key_a_few_times_also_if_its_pages_go_to_differe
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn counts_of_a_large_prefix_read_few_rows_while_it_changes() {
     let (node, client) = start().await;
     let (http, nodes) = (Http::new(&node.url), [node]);
@@ -89,7 +89,7 @@ async fn counts_of_a_large_prefix_read_few_rows_while_it_changes() {
     assert!(rows < KEYS, "30 counts read {rows} rows");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor() {
     let nodes = [single_node().await];
     let http = Http::new(&nodes[0].url);
@@ -111,7 +111,7 @@ async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor()
 }
 
 /// Runs the count queries that an HTTP listing makes when it is paged with `revision` and `start`.
-#[test]
+#[apply(concurrent_test!)]
 fn counts_of_pages_at_a_revision_before_the_last_checkpoint_read_each_key_a_few_times() {
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
     let put = |number| {
@@ -131,7 +131,7 @@ fn counts_of_pages_at_a_revision_before_the_last_checkpoint_read_each_key_a_few_
     assert!(view.rows_read().cast_signed() <= 3 * KEYS, "{} rows for {KEYS} keys", view.rows_read());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_large_range_without_a_limit_returns_all_keys() {
     let (node, client) = start().await;
     fill(&node, KEYS, "v").await;
@@ -151,7 +151,7 @@ async fn a_large_range_without_a_limit_returns_all_keys() {
     assert_eq!(get(&client, "y").await.unwrap().count, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_range_larger_than_the_memory_for_responses_is_served() {
     const MIB: usize = 1024 * 1024;
     let node = single_node_with(|api| api.answer_bytes_max = 16 * MIB).await;
@@ -162,7 +162,7 @@ async fn a_range_larger_than_the_memory_for_responses_is_served() {
     assert_eq!(range(&client, between("k/", "k0")).await.unwrap().kvs.len(), 20);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn writes_do_not_wait_for_a_client_that_reads_an_oversized_response() {
     const MIB: usize = 1024 * 1024;
     // From "k/" to "k0".
@@ -185,7 +185,7 @@ async fn writes_do_not_wait_for_a_client_that_reads_an_oversized_response() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn a_transaction_of_counts_stops_at_its_deadline() {
     // Too few keys for the count index, so each count scans all of them.
     const FEW_KEYS: i64 = 500;
@@ -203,7 +203,7 @@ async fn a_transaction_of_counts_stops_at_its_deadline() {
     assert!(status == 200 || rows < 1_000 * FEW_KEYS, "{status} after {rows} rows");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn only_the_member_that_receives_a_write_reads_its_ranges_at_past_revisions() {
     const FEW_KEYS: i64 = 1_000;
     let cluster = cluster(3).await;

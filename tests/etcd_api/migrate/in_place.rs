@@ -11,8 +11,8 @@ use tokio::net::TcpSocket;
 
 use super::source::{Source, Store};
 use super::{Running, assert_equal, content};
-use crate::client::{connect, get, put};
-use crate::cluster::eventually;
+use crate::etcd_api::client::{connect, get, put};
+use crate::etcd_api::cluster::eventually;
 
 /// etcd's log adds the members, and has puts after this index.
 const FIRST_PUT: u64 = 10;
@@ -141,7 +141,7 @@ fn assert_fails(command: Running, code: i32, reason: &str) {
     assert!(errors.contains(reason), "{errors}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn members_continue_from_the_newest_copy_and_a_repeated_migration_starts_no_second_cluster() {
     let all = [1, 2, 3].map(Machine::new);
     for (machine, (logged, applied)) in all.iter().zip([(6, 5), (5, 4), (2, 2)]) {
@@ -167,7 +167,7 @@ async fn members_continue_from_the_newest_copy_and_a_repeated_migration_starts_n
     assert!(read.count == 1 && read.header.unwrap().member_id > 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn no_node_serves_while_etcd_may_have_writes_that_it_lacks() {
     let all = [Machine::new(1)];
     let [machine] = &all;
@@ -209,7 +209,7 @@ async fn no_node_serves_while_etcd_may_have_writes_that_it_lacks() {
     assert_equal(&machine.ready().await, content(&mut store_after(4))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_in_etcd_mode_joins_only_after_member_add_and_keeps_that_id_and_role() {
     let all = [1, 2].map(Machine::new);
     let _first = all[0].start(&all, &[]);
@@ -222,7 +222,7 @@ async fn a_node_in_etcd_mode_joins_only_after_member_add_and_keeps_that_id_and_r
     assert_eq!(members(&client).await, [(1, false), (added.member.unwrap().id, true)]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn an_untrusted_source_is_refused_with_the_options_that_help() {
     let all = [Machine::new(1)];
     let url = all[0].urls()[0].replace("http", "https");
@@ -239,7 +239,7 @@ async fn an_untrusted_source_is_refused_with_the_options_that_help() {
     assert_eq!(listed.json::<serde_json::Value>().await.unwrap()["members"][0]["peerURLs"][0], all[0].urls()[1]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_first_member_that_lost_its_data_and_lists_only_itself_bootstraps_no_second_cluster() {
     let all = [1, 2, 3].map(Machine::new);
     let listed = all.each_ref().map(|one| format!("m{}={}", one.id, one.urls()[1])).join(",");
@@ -259,7 +259,7 @@ async fn a_first_member_that_lost_its_data_and_lists_only_itself_bootstraps_no_s
     assert_eq!(get(&all[0].ready().await, "kept").await.unwrap().count, 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_migrated_member_publishes_the_client_url_of_its_flags() {
     let all = [Machine::new(1)];
     all[0].stop_etcd(&all, 1, 1);
@@ -273,7 +273,7 @@ async fn a_migrated_member_publishes_the_client_url_of_its_flags() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn the_check_of_a_running_etcd_names_the_members_that_would_stop_a_migration_in_place() {
     let member = |id, name: &str, url: &str| pb::Member {
         id,
@@ -289,7 +289,7 @@ async fn the_check_of_a_running_etcd_names_the_members_that_would_stop_a_migrati
     assert!(differences.contains("member remove ab") && differences.contains("the same scheme"), "{differences}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn recover_takes_etcds_data_directory_and_the_survivor_starts_with_its_old_flags() {
     let all = [1, 2].map(Machine::new);
     all[0].stop_etcd(&all, 2, 2);

@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::client::bytes;
+use crate::etcd_api::client::bytes;
 
 const DELETE: i32 = 1;
 const PAGE_BYTES: usize = 4096;

@@ -192,7 +192,7 @@ fn check_response(grants: &Grants, request: &Value, needs: &Needs, response: &st
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[apply(one_worker_test!)]
 async fn no_response_discloses_a_key_that_the_caller_may_not_read() {
     let node = support::single_node().await;
     let anonymous = JsonClient::new(&node.url);

@@ -107,7 +107,7 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn large_responses_wait_for_memory_on_every_path_and_all_arrive() {
     let setup = Setup::start(2_048).await;
     let read = || Request::RequestRange(range(""));
@@ -138,7 +138,7 @@ async fn large_responses_wait_for_memory_on_every_path_and_all_arrive() {
     }
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_delete_is_not_proposed_until_there_is_memory_for_its_previous_values() {
     let setup = Setup::start(2_048).await;
     let key = |number: usize| format!("k/{number:02}/");
@@ -155,7 +155,7 @@ async fn a_delete_is_not_proposed_until_there_is_memory_for_its_previous_values(
     unread.read_all("delete").await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn slow_readers_delay_no_write_lease_small_read_event_or_health_check() {
     // The number of waiting readers equals the limit of requests in flight.
     let setup = Setup::start(4).await;
@@ -191,11 +191,11 @@ async fn slow_readers_delay_no_write_lease_small_read_event_or_health_check() {
     Unread { responses: Vec::new(), waiting }.read_all("slow reader").await;
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_read_only_user_can_not_use_the_memory_reserved_for_writes_by_adding_a_put_to_a_txn() {
     let setup = Setup::start(2_048).await;
-    let root = crate::watch::enable_auth(&setup.http).await;
-    let reader = crate::watch::add_user(&setup.http, &root, "reader", &[("read", "large")]).await;
+    let root = crate::etcd_api::watch::enable_auth(&setup.http).await;
+    let reader = crate::etcd_api::watch::add_user(&setup.http, &root, "reader", &[("read", "large")]).await;
     let setup = Setup { token: root.clone(), ..setup };
     let unread = setup.send((0..REQUESTS).map(|_| setup.grpc("Range", &range("")).bearer_auth(&reader))).await;
     let write = Request::RequestPut(PutRequest { key: bytes("a"), ..PutRequest::default() });
@@ -209,7 +209,7 @@ async fn a_read_only_user_can_not_use_the_memory_reserved_for_writes_by_adding_a
     assert_eq!(denied.await.unwrap().unwrap().headers()["grpc-status"], "7");
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn a_gateway_watch_counts_only_its_pending_json_line_toward_the_response_memory_limit() {
     let setup = Setup::start(2_048).await;
     let create = json!({"create_request": {"key": "bGFyZ2U=", "start_revision": 1}});
@@ -226,7 +226,7 @@ async fn a_gateway_watch_counts_only_its_pending_json_line_toward_the_response_m
     assert_eq!(line["result"]["events"][0]["kv"]["value"], "eHh4".repeat(VALUE_BYTES / 3));
 }
 
-#[tokio::test]
+#[apply(current_thread_test!)]
 async fn clients_that_flood_streams_without_reading_responses_fail_no_put_or_lease_grant() {
     const MEMORY: usize = 16 * 1024 * KIB;
     let node = support::single_node_with(|api| api.in_flight_bytes_max = MEMORY).await;

@@ -17,11 +17,11 @@ use quorate::types::{LeaseId, Selector};
 use super::Violation;
 use super::permissions::Permissions;
 use super::reference::Accepted;
-use crate::jwt::GUEST;
-use crate::machine::WALL_BEGIN;
-use crate::network::MachineIndex;
-use crate::requests::{Credential, Effect, Need, PREFIXES, Request, SECRET, USERS};
-use crate::users::{Received, TOKEN_TTL_MS, USER_LEASES};
+use crate::sim::jwt::GUEST;
+use crate::sim::machine::WALL_BEGIN;
+use crate::sim::network::MachineIndex;
+use crate::sim::requests::{Credential, Effect, Need, PREFIXES, Request, SECRET, USERS};
+use crate::sim::users::{Received, TOKEN_TTL_MS, USER_LEASES};
 
 pub(crate) const NO_EFFECT: &str = "no effect without permission";
 pub(crate) const NO_DISCLOSURE: &str = "no disclosure without permission";

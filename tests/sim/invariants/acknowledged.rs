@@ -12,9 +12,9 @@ use quorate::types::{LogPosition, NodeId, Revision};
 use super::Violation;
 use super::committed_log::CommittedLog;
 use super::reference::Reference;
-use crate::clients::{End, Op, OpKind};
-use crate::machine::Machine;
-use crate::store::WitnessRecord;
+use crate::sim::clients::{End, Op, OpKind};
+use crate::sim::machine::Machine;
+use crate::sim::store::WitnessRecord;
 
 #[derive(Default)]
 pub(super) struct Acknowledged {

@@ -31,7 +31,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::committed_log::CommittedLog;
 use super::reference::{Reference, Summary};
 use super::{Violation, successors};
-use crate::store::Store;
+use crate::sim::store::Store;
 
 const NAME: &str = "the archive is the log";
 

@@ -6,7 +6,7 @@ use quorate::raft::types::{Entry, Membership, Payload};
 use quorate::types::LogPosition;
 
 use super::{NodeLog, Violation, next};
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 const NAME: &str = "state machine safety";
 

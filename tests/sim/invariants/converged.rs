@@ -5,7 +5,7 @@
 use quorate::node::{NodeStatus, Role};
 
 use super::Violation;
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 /// Whether these nodes are ready, with one leader and equal states.
 pub(crate) fn is_converged(nodes: &[(MachineIndex, NodeStatus)]) -> bool {

@@ -12,7 +12,7 @@ use quorate::types::{LogPosition, NodeId};
 
 use super::committed_log::CommittedLog;
 use super::{NodeLog, Violation};
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 /// Every leadership (term, node) seen so far, with the leader's machine.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use rand::rngs::SmallRng;
 
 use super::Violation;
 use super::reference::Reference;
-use crate::clients::{End, Op, OpKind, everything};
+use crate::sim::clients::{End, Op, OpKind, everything};
 
 const NAME: &str = "history is compacted only as requested";
 

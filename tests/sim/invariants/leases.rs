@@ -10,7 +10,7 @@ use quorate::types::LeaseId;
 
 use super::Violation;
 use super::reference::Reference;
-use crate::clients::{End, Op, OpKind};
+use crate::sim::clients::{End, Op, OpKind};
 
 pub(super) struct Leases {
     /// The TTL in steps, on the fastest clock.

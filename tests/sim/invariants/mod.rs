@@ -54,13 +54,13 @@ use self::reference::Reference;
 use self::syncs::Syncs;
 pub(crate) use self::syncs::{FEED_DELIVERS, MIRROR_IS_SOURCE};
 use self::votes::Votes;
-use crate::clients::{End, Op};
-use crate::machine::Machine;
-use crate::network::MachineIndex;
-use crate::requests::Request;
-use crate::store::Store;
-use crate::users::Received;
-use crate::watchers::{WatchEvent, Watcher};
+use crate::sim::clients::{End, Op};
+use crate::sim::machine::Machine;
+use crate::sim::network::MachineIndex;
+use crate::sim::requests::Request;
+use crate::sim::store::Store;
+use crate::sim::users::Received;
+use crate::sim::watchers::{WatchEvent, Watcher};
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use quorate::node::{Alarm, ReplicaState, ReplicaStatus, ScrubResult};
 use quorate::types::{LogIndex, WallTime};
 
 use super::Violation;
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 const INVARIANT: &str = "no false alarm of replica verification";
 

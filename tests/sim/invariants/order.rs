@@ -6,7 +6,7 @@ use quorate::node::NodeStatus;
 use quorate::types::{LogIndex, Revision};
 
 use super::{NodeLog, Violation};
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 /// The highest indexes that one process has reported.
 #[derive(Debug, Clone, Copy, Default)]

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use quorate::state::{KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
 
-use crate::jwt;
-use crate::requests::{Credential, Need};
+use crate::sim::jwt;
+use crate::sim::requests::{Credential, Need};
 
 /// The permissions at one point in the log.
 #[derive(Debug, Clone, Default)]

@@ -13,7 +13,7 @@ use quorate::types::{KeyRange, LogPosition, Term};
 
 use super::Violation;
 use super::reference::Reference;
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 const NAME: &str = "quota usage is exact";
 

@@ -16,7 +16,7 @@ use quorate::workload::history::{
 use super::Violation;
 use super::acknowledged::Acknowledged;
 use super::reference::Reference;
-use crate::clients::{End, Op, OpKind, PLAIN, ReadScope, everything, min_revision};
+use crate::sim::clients::{End, Op, OpKind, PLAIN, ReadScope, everything, min_revision};
 
 #[derive(Default)]
 pub(super) struct Reads {

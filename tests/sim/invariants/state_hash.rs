@@ -8,7 +8,7 @@ use quorate::node::NodeStatus;
 
 use super::Violation;
 use super::reference::{Reference, Summary};
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 pub(super) fn check(place: MachineIndex, status: &NodeStatus, reference: &Reference) -> Result<(), Violation> {
     let Some(applied) = status.applied_index else { return Ok(()) };

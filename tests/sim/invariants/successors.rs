@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::Violation;
 use super::reference::Summary;
-use crate::store::Store;
+use crate::sim::store::Store;
 
 const NAME: &str = "revisions never go back";
 

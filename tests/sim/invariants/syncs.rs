@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::Violation;
 use super::history::all_of;
 use super::reference::{Accepted, Reference};
-use crate::syncs::{FEED, FEED_PREFIX, MIRROR, MIRROR_PREFIX, SOURCE_KEYS, source_write};
+use crate::sim::syncs::{FEED, FEED_PREFIX, MIRROR, MIRROR_PREFIX, SOURCE_KEYS, source_write};
 
 pub(crate) const MIRROR_IS_SOURCE: &str = "a mirror holds what its source held";
 pub(crate) const FEED_DELIVERS: &str = "a feed delivers every change";

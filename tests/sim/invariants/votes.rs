@@ -10,7 +10,7 @@ use quorate::raft::types::Vote;
 use quorate::raft::{LogRecord, MemoryLog};
 
 use super::Violation;
-use crate::network::MachineIndex;
+use crate::sim::network::MachineIndex;
 
 const NAME: &str = "a vote is on disk before it counts";
 

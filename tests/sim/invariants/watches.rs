@@ -9,7 +9,7 @@ use quorate::types::{Revision, Selector};
 
 use super::Violation;
 use super::reference::Reference;
-use crate::watchers::{Seen, WatchEvent};
+use crate::sim::watchers::{Seen, WatchEvent};
 
 fn wrong(what: String) -> Violation {
     Violation::new("every change is delivered once", what)

@@ -5,12 +5,12 @@ use quorate::state::Level;
 use quorate::types::limits::TXN_OPERATIONS_MAX;
 
 use super::{READY, Scenario};
-use crate::plan::{Access, Fault, Plan};
-use crate::run_through;
+use crate::sim::plan::{Access, Fault, Plan};
+use crate::sim::run_through;
 
 const OPERATIONS: usize = TXN_OPERATIONS_MAX + 1;
 
-#[test]
+#[apply(concurrent_test!)]
 fn large_transactions_are_applied_once_across_a_snapshot_and_a_power_cut_of_the_leader() {
     let (cut, end) = (READY + 100, READY + 2_000);
     let faults =
@@ -22,7 +22,7 @@ fn large_transactions_are_applied_once_across_a_snapshot_and_a_power_cut_of_the_
     assert!(measures.writes.iter().any(|write| write.sent > cut));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn no_large_transaction_is_applied_at_format_level_9() {
     let writes = |writer_operations| {
         let access = Some(Access { level: Level::CHECKED_APPLY, upgrade_at: None });

@@ -3,12 +3,12 @@
 use quorate::state::Level;
 
 use super::{READY, RTT, Scenario};
-use crate::episodes::{Schedule, resets, slow_disks};
-use crate::geography::{RATE_MAX, TRUE_RATE};
-use crate::measures::{Measures, latency};
-use crate::network::MachineIndex;
-use crate::plan::{Access, Fault, MACHINES, Plan};
-use crate::run_through;
+use crate::sim::episodes::{Schedule, resets, slow_disks};
+use crate::sim::geography::{RATE_MAX, TRUE_RATE};
+use crate::sim::measures::{Measures, latency};
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Access, Fault, MACHINES, Plan};
+use crate::sim::run_through;
 
 /// By this step, the transfer to machine 0 has outwaited the first grants, and the readers have new ones.
 const GRANTED: u64 = READY + 1_000;
@@ -46,7 +46,7 @@ fn first_write(measures: &Measures) -> u64 {
     measures.writes.first().expect("no write succeeded").answered
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn reads_take_no_round_trip_at_voters_and_learners() {
     let calm = GRANTED + 2_000..GRANTED + 3_200;
     let learner = vec![(GRANTED, Fault::Vote { place: 4, votes: false })];
@@ -55,7 +55,7 @@ fn reads_take_no_round_trip_at_voters_and_learners() {
     assert!([0, 1, 2, 4].into_iter().all(|place| latency(&measures.reads, place, calm.clone(), 100) <= LOCAL));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_write_at_the_leader_takes_one_round_trip_and_delays_reads_by_half_of_one() {
     let calm = GRANTED..GRANTED + 1_200;
     let measures = Scenario::far(3, &[0], &[0, 1, 2]).run_readers(calm.start, calm.end, Vec::new());
@@ -63,7 +63,7 @@ fn a_write_at_the_leader_takes_one_round_trip_and_delays_reads_by_half_of_one() 
     assert!((0..3).all(|place| latency(&measures.reads, place, calm.clone(), 100) < RTT * 2 / 3));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_write_at_a_follower_takes_one_and_a_half_round_trips() {
     let calm = GRANTED..GRANTED + 1_000;
     for voters in [3, 5] {
@@ -72,7 +72,7 @@ fn a_write_at_a_follower_takes_one_and_a_half_round_trips() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_reader_waits_for_an_entry_whose_commit_it_has_not_heard_of() {
     let late = vec![(GRANTED, Fault::SlowLink { from: 0, to: 2, delay: 20, steps: 800 })];
     let measures = Scenario::local(&[0], &[2]).run_readers(GRANTED, GRANTED + 800, late);
@@ -81,7 +81,7 @@ fn a_reader_waits_for_an_entry_whose_commit_it_has_not_heard_of() {
 
 /// In the second fault, the reader still reaches the leader, and asks for more grants. Their index is that of an
 /// entry that the reader lacks, so only its first reads are local.
-#[test]
+#[apply(concurrent_test!)]
 fn a_reader_that_gets_no_entries_stalls_writes_once_for_less_than_a_second() {
     let (steps, end) = (2_000, GRANTED + 2_000);
     for fault in [Fault::Partition { side: vec![2], steps }, Fault::BlockCalls { from: 0, to: 2, steps }] {
@@ -93,7 +93,7 @@ fn a_reader_that_gets_no_entries_stalls_writes_once_for_less_than_a_second() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_grant_counts_from_its_request() {
     let faults = vec![
         (GRANTED, Fault::SlowLink { from: 0, to: 2, delay: 250, steps: 1_200 }),
@@ -104,7 +104,7 @@ fn a_grant_counts_from_its_request() {
     assert!(is_local(&measures, 2, GRANTED + 110) && first_write(&measures) < GRANTED + 800);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_grant_expires_while_its_reader_is_suspended() {
     let faults = vec![
         (GRANTED, Fault::Partition { side: vec![2], steps: 1_500 }),
@@ -114,7 +114,7 @@ fn a_grant_expires_while_its_reader_is_suspended() {
     assert!(is_local(&measures, 2, GRANTED) && first_write(&measures) < GRANTED + 1_000);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_grants_of_a_leader_in_a_minority_expire_before_another_is_elected() {
     let mut scenario = Scenario::local(&[2, 3, 4], &[1]);
     scenario.settings.founders = 5;
@@ -124,7 +124,7 @@ fn the_grants_of_a_leader_in_a_minority_expire_before_another_is_elected() {
     assert!(is_local(&measures, 1, GRANTED) && first_write(&measures) < GRANTED + 1_000);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_leadership_transfer_outwaits_the_grants() {
     let faults =
         vec![(GRANTED, Fault::Partition { side: vec![1], steps: 1_200 }), (GRANTED, Fault::Transfer { to: 2 })];
@@ -133,7 +133,7 @@ fn a_leadership_transfer_outwaits_the_grants() {
 }
 
 /// A sole voter commits without its readers.
-#[test]
+#[apply(concurrent_test!)]
 fn no_grant_is_valid_once_the_leader_is_the_only_voter() {
     let shrunk = GRANTED + 2_000;
     for cut in [shrunk + 100, shrunk + 1_800] {
@@ -147,7 +147,7 @@ fn no_grant_is_valid_once_the_leader_is_the_only_voter() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_slow_reader_loses_its_grant_until_it_has_kept_up_again() {
     let (slow, recovered) = (GRANTED + 1_000..GRANTED + 2_500, GRANTED + 5_500..GRANTED + 6_000);
     let faults = slow_disks(GRANTED, [2], 200, slow.end - GRANTED);
@@ -156,7 +156,7 @@ fn a_slow_reader_loses_its_grant_until_it_has_kept_up_again() {
     assert!(latency(&measures.reads, 2, recovered, 0) <= LOCAL);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_read_asks_the_leader_if_the_last_entry_is_slow_to_commit() {
     let slow = GRANTED..GRANTED + 1_000;
     let measures =
@@ -164,14 +164,14 @@ fn a_read_asks_the_leader_if_the_last_entry_is_slow_to_commit() {
     assert!(first_write(&measures) > slow.end && latency(&measures.reads, 2, slow, 100) < 150);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_planned_restart_of_a_reader_stalls_no_write() {
     let restart = vec![(GRANTED + 100, Fault::Restart { place: 2, back_after: 300 })];
     let measures = Scenario::far(3, &[0], &[]).run_readers(GRANTED, GRANTED + 2_500, restart);
     assert!(measures.longest_outage(GRANTED..GRANTED + 2_500) < 3 * RTT);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn reads_take_the_round_trip_without_read_leases_or_at_format_level_9() {
     let scenario = || Scenario::far(3, &[0], &[1]).with_local_reads();
     let access = Some(Access { level: Level::CHECKED_APPLY, upgrade_at: None });

@@ -5,11 +5,11 @@ use std::time::Duration;
 use quorate::node::Consistency;
 
 use super::{READY, Scenario};
-use crate::episodes::{Schedule, resets, slow_disks};
-use crate::geography::Geography;
-use crate::network::MachineIndex;
-use crate::plan::{Fault, Plan};
-use crate::run_through;
+use crate::sim::episodes::{Schedule, resets, slow_disks};
+use crate::sim::geography::Geography;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Fault, Plan};
+use crate::sim::run_through;
 
 /// The step at which machine 0 loses its connections, and for how long.
 const RESET: u64 = READY + 1_800;
@@ -26,13 +26,13 @@ fn check_unnoticed_failover(scenario: Scenario, majority: &[MachineIndex], fault
     assert!(measures.writes.iter().any(|write| write.sent > RESET && write.answered < RESET + 400));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_replaced_leader_serves_no_read() {
     check_unnoticed_failover(Scenario::local(&[1, 2], &[0]), &[1, 2], Vec::new());
     check_unnoticed_failover(Scenario::far(3, &[1, 2], &[0]), &[1, 2], Vec::new());
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_learner_does_not_confirm_the_read_index_of_a_deposed_leader() {
     let learner = vec![(READY, Fault::Join { place: 3 }), (READY + 1_200, Fault::Vote { place: 3, votes: false })];
     let faults = [learner, resets(RESET, 3, [1, 2], RESET_STEPS)].concat();
@@ -40,7 +40,7 @@ fn a_learner_does_not_confirm_the_read_index_of_a_deposed_leader() {
 }
 
 /// Machine 1 can call all members, but only the replaced leader can call it.
-#[test]
+#[apply(concurrent_test!)]
 fn a_follower_of_the_new_leader_does_not_confirm_the_read_index_of_the_deposed_leader() {
     let faults = (2..5).map(|from| (RESET, Fault::Reset { from, to: 1, steps: RESET_STEPS })).collect();
     let mut scenario = Scenario::local(&[2, 3, 4], &[1]);
@@ -49,7 +49,7 @@ fn a_follower_of_the_new_leader_does_not_confirm_the_read_index_of_the_deposed_l
 }
 
 /// The followers miss the last commits of the old leader, and slow disks delay the first commit of the new one.
-#[test]
+#[apply(concurrent_test!)]
 fn a_new_leader_serves_no_read_before_it_has_committed_an_entry() {
     let (cut, steps) = (READY + 500, 2_400);
     let faults = [vec![(cut, Fault::Partition { side: vec![0], steps })], slow_disks(cut, [1, 2], 200, steps)];
@@ -57,7 +57,7 @@ fn a_new_leader_serves_no_read_before_it_has_committed_an_entry() {
     assert!(measures.reads.iter().any(|read| read.sent > cut && read.answered < cut + steps));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_bounded_read_counts_the_delay_of_the_leaders_response() {
     let reader_consistency = Consistency::Bounded { max_staleness: Duration::from_millis(10) };
     let slow = Fault::SlowLink { from: 0, to: 1, delay: 40, steps: 1_000 };
@@ -66,7 +66,7 @@ fn a_bounded_read_counts_the_delay_of_the_leaders_response() {
 }
 
 /// The test needs many readers, because each one blocks at its first read with a `min_revision`.
-#[test]
+#[apply(concurrent_test!)]
 fn a_clock_that_is_set_back_does_not_extend_the_bound_of_a_read() {
     let reader_consistency = Consistency::Bounded { max_staleness: Duration::from_millis(15) };
     for cut in [READY, READY + 7, READY + 14] {

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::{RTT, Scenario};
-use crate::episodes::{Schedule, slow_disks};
-use crate::geography::Geography;
-use crate::measures::{Measures, latency};
-use crate::network::MachineIndex;
-use crate::plan::{Fault, MACHINES, Plan, archiving, random_for};
-use crate::run_through;
-use crate::store::StoreBehaviour;
-use crate::witness::{ADDED, ARMED, site, site_loss};
+use crate::sim::episodes::{Schedule, slow_disks};
+use crate::sim::geography::Geography;
+use crate::sim::measures::{Measures, latency};
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Fault, MACHINES, Plan, archiving, random_for};
+use crate::sim::run_through;
+use crate::sim::store::StoreBehaviour;
+use crate::sim::witness::{ADDED, ARMED, site, site_loss};
 
 /// By this step, the leader has engaged the witness after a fault at [`ARMED`].
 const ENGAGED: u64 = ARMED + 4_000;
@@ -54,7 +54,7 @@ fn cut(at: u64, steps: u64) -> (u64, Fault) {
     (at, Fault::Partition { side: site(1, MACHINES), steps })
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn one_site_is_lost_and_after_its_return_the_other() {
     let second = ENGAGED + 4_000;
     for voters in [2, 4] {
@@ -66,7 +66,7 @@ fn one_site_is_lost_and_after_its_return_the_other() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_leaders_site_alone_serves_while_the_link_is_cut() {
     let healed = ARMED + FAILOVER;
     for voters in [2, 4] {
@@ -76,7 +76,7 @@ fn the_leaders_site_alone_serves_while_the_link_is_cut() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_other_site_stays_down_until_the_engaged_site_restarts() {
     let back = ENGAGED + FAILOVER;
     let faults = [vec![cut(ARMED, 20_000)], site_loss(ENGAGED, 0, 2, FAILOVER)].concat();
@@ -84,13 +84,13 @@ fn the_other_site_stays_down_until_the_engaged_site_restarts() {
     assert!(serving(&measures, ENGAGED + 100..back).is_empty() && serving(&measures, back..back + 3_000) == [0]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_site_that_fails_two_seconds_after_its_link_does_not_engage_the_witness() {
     let faults = [vec![cut(ARMED, FAILOVER)], site_loss(ARMED + 2_000, 0, 2, FAILOVER)].concat();
     assert_eq!(serving(&run(2, ARMED + FAILOVER, faults), ARMED + 100..ARMED + FAILOVER), [1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_healthy_cluster_serves_and_purges_its_log_without_the_store() {
     let (steps, end) = (7_000, ARMED + 7_000);
     let faults = (0..2).map(|place| (ARMED, Fault::StoreCut { place, steps }));
@@ -99,28 +99,28 @@ fn a_healthy_cluster_serves_and_purges_its_log_without_the_store() {
     assert!(report.measures.longest_outage(ARMED..end) < 3 * RTT && report.coverage.purges > 0, "{report}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_leader_that_reaches_the_store_too_late_does_not_engage_it() {
     let end = ARMED + FAILOVER + 2_000;
     let faults = vec![cut(ARMED, end), (ARMED, Fault::StoreCut { place: 0, steps: FAILOVER })];
     assert_eq!(serving(&run(2, end, faults), ARMED + 100..end), [1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_engagement_without_a_response_is_not_counted_and_fails_when_it_lands() {
     let end = ARMED + FAILOVER + 2_000;
     let faults = vec![cut(ARMED, end), (ARMED, Fault::LateWrites { place: 0, delay: 6_000, steps: end })];
     assert_eq!(serving(&run(2, end, faults), ARMED + 100..end), [1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_late_engagement_does_not_block_the_next_failover() {
     let (late, lost) = (Fault::LateWrites { place: 0, delay: 6_000, steps: 3_600 }, ENGAGED + 3_000);
     let faults = [vec![cut(ARMED, 3_400), (ARMED, late)], site_loss(lost, 0, 2, FAILOVER)].concat();
     assert_eq!(serving(&run(2, lost + FAILOVER, faults), lost + 100..lost + FAILOVER), [1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_release_without_a_response_ends_the_engagement_before_it_lands() {
     let (late, end) = (Fault::LateWrites { place: 0, delay: 2_000, steps: 20_000 }, ENGAGED + 5_000);
     let faults = vec![cut(ARMED, ENGAGED - ARMED), (ENGAGED, late), cut(ENGAGED + 2_500, end)];
@@ -128,7 +128,7 @@ fn a_release_without_a_response_ends_the_engagement_before_it_lands() {
 }
 
 /// Each request takes longer than openraft waits for a vote.
-#[test]
+#[apply(concurrent_test!)]
 fn two_sites_without_a_leader_agree_through_a_slow_store() {
     let (behaviour, end) = (StoreBehaviour { delay: (400, 500), refused: 0, unanswered: 0 }, ARMED + 18_000);
     let restart = Fault::Kill { place: 0, back_after: 10 };
@@ -138,7 +138,7 @@ fn two_sites_without_a_leader_agree_through_a_slow_store() {
 }
 
 /// The first run finds the election. In the second, the winner loses the store for a moment before it can engage it.
-#[test]
+#[apply(concurrent_test!)]
 fn the_other_site_leaves_a_new_leader_time_to_engage_the_witness() {
     let end = ARMED + 9_000;
     let mut faults = vec![cut(ARMED, end), (ARMED, Fault::Kill { place: 0, back_after: 10 })];
@@ -149,7 +149,7 @@ fn the_other_site_leaves_a_new_leader_time_to_engage_the_witness() {
     assert_eq!((serving(&measures, at..end), measures.elections_in(ARMED..end)), (vec![place], 1));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_idle_engaged_site_resumes_after_a_cut_between_its_members() {
     let end = ENGAGED + 3_500;
     let mut faults = site_loss(ARMED, 1, 4, end);
@@ -158,7 +158,7 @@ fn an_idle_engaged_site_resumes_after_a_cut_between_its_members() {
     assert_eq!(serving(&measure(&Plan { clients_from: end - 300, ..plan(4, end, faults) }), ENGAGED..end), [0]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_deleted_series_gives_no_site_a_vote() {
     let end = ENGAGED + FAILOVER;
     let restart = Fault::Kill { place: 1, back_after: 10 };
@@ -174,25 +174,25 @@ fn serving_after_deletion(voters: usize, numbers: Range<u64>, fault: (u64, Fault
     serving(&run(voters, end, faults), ENGAGED..end)
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_member_that_missed_the_engagement_does_not_take_a_gap_for_the_end() {
     let unaware = (ARMED, Fault::StoreCut { place: 1, steps: 5_500 });
     assert_eq!(serving_after_deletion(2, ENGAGEMENT..ENGAGEMENT + 1, unaware), [0]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_restarted_member_remembers_that_the_series_was_longer() {
     let restart = (ENGAGED + 1_000, Fault::Kill { place: 1, back_after: 10 });
     assert_eq!(serving_after_deletion(2, ENGAGEMENT..u64::MAX, restart), [0]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_member_learns_from_another_that_the_series_was_longer() {
     let unaware = (ARMED, Fault::StoreCut { place: 1, steps: 6_500 });
     assert_eq!(serving_after_deletion(4, ENGAGEMENT..u64::MAX, unaware), [0]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_witness_acknowledges_only_what_its_replicas_have_flushed() {
     for (voters, slow) in [(2, 0), (4, 2)] {
         let faults = [vec![cut(ARMED, ENGAGED - ARMED)], slow_disks(ENGAGED, [slow], 200, 2_000)].concat();
@@ -203,7 +203,7 @@ fn the_witness_acknowledges_only_what_its_replicas_have_flushed() {
 }
 
 /// Each half has one replica and one member of the other site. Only the half without the leader reaches the store.
-#[test]
+#[apply(concurrent_test!)]
 fn the_witness_confirms_no_read_without_all_of_its_replicas() {
     let (steps, end) = (6_000, ENGAGED + 6_000);
     let halves = [Fault::Partition { side: vec![0, 1], steps }, Fault::StoreCut { place: 0, steps }];
@@ -217,7 +217,7 @@ fn the_witness_confirms_no_read_without_all_of_its_replicas() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_member_that_was_replaced_while_it_was_cut_off_gets_no_vote() {
     let end = ENGAGED + 14_000;
     let faults =
@@ -227,20 +227,20 @@ fn a_member_that_was_replaced_while_it_was_cut_off_gets_no_vote() {
     assert_eq!(measures.voters_at(ENGAGED + 3_000), Some(4));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_rolling_restart_stalls_writes_for_less_than_two_seconds() {
     let restart = |place| Fault::Restart { place, back_after: 2_500 };
     let measures = run(2, ARMED + 13_000, vec![(ARMED, restart(1)), (ARMED + 7_000, restart(0))]);
     assert!(measures.longest_outage(ARMED..ARMED + 13_000) < 2_000);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_planned_stop_of_the_leaders_site_stalls_writes_for_less_than_two_seconds() {
     let stops = [0, 2].map(|place| (ARMED, Fault::Restart { place, back_after: 4_000 }));
     assert!(run(4, ARMED + 4_000, stops.into()).longest_outage(ARMED..ARMED + 4_000) < 2_000);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
     let end = ARMED + FAILOVER;
     let plan = plan(2, end, vec![(ARMED, Fault::SlowLink { from: 1, to: 0, delay: 250, steps: end })]);
@@ -252,7 +252,7 @@ fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_engaged_site_without_the_store_keeps_its_leader() {
     let end = ENGAGED + 3_000;
     let mut faults = site_loss(ARMED, 1, 4, end);
@@ -261,14 +261,14 @@ fn an_engaged_site_without_the_store_keeps_its_leader() {
     assert!(run(4, end, faults).longest_outage(ENGAGED..end) < 3 * RTT);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn leadership_moves_within_the_engaged_site() {
     let end = ENGAGED + 1_500;
     let measures = run(4, end, [site_loss(ARMED, 1, 4, end), vec![(ENGAGED, Fault::Transfer { to: 2 })]].concat());
     assert_eq!((measures.leader_at(ENGAGED + 500), serving(&measures, end - 300..end)), (Some(2), vec![0]));
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_leader_is_elected_again_if_the_target_of_its_transfer_is_lost() {
     let end = ARMED + 10_000;
     let mut plan = plan(2, end, [vec![(ARMED, Fault::Transfer { to: 1 })], site_loss(ARMED + 40, 1, 2, end)].concat());
@@ -278,7 +278,7 @@ fn a_leader_is_elected_again_if_the_target_of_its_transfer_is_lost() {
 }
 
 /// The first engagement is never released, because no member reaches the store while the link is up.
-#[test]
+#[apply(concurrent_test!)]
 fn a_new_leader_does_not_count_the_engagement_of_its_predecessor() {
     let (second, end) = (ENGAGED + 4_000, ENGAGED + 9_000);
     let faults = vec![
@@ -291,7 +291,7 @@ fn a_new_leader_does_not_count_the_engagement_of_its_predecessor() {
     assert_eq!(serving(&run(2, end, faults), second + 100..end), [1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
     let lost = ARMED + 2_500;
     let replace = vec![(ARMED, Fault::DeleteWitnessObjects(0..u64::MAX)), (ARMED + 1, Fault::SetWitness(true))];
@@ -300,8 +300,9 @@ fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
     assert_eq!(serving(&measure(&plan), lost + 100..lost + FAILOVER), [1]);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_invariants_hold_in_random_runs_with_a_witness() {
-    let engagements = [1_007, 1_017].map(|seed| run_through(&crate::witness::plan(seed).unwrap()).measures.engagements);
+    let engagements =
+        [1_007, 1_017].map(|seed| run_through(&crate::sim::witness::plan(seed).unwrap()).measures.engagements);
     assert_ne!(engagements, [0, 0]);
 }

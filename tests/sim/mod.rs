@@ -1,6 +1,6 @@
 //! Deterministic simulation of whole clusters on one thread. A seed determines the faults and every byte of the run.
 //!
-//! `cargo test --test sim` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
+//! `cargo test sim::` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
 //! variables. docs/internals/testing.md lists what the simulation does not cover.
 
 mod calls;
@@ -19,8 +19,6 @@ mod plan;
 mod processes;
 mod repair;
 mod requests;
-#[path = "../../src/test_support/scale.rs"]
-mod scale;
 mod scenarios;
 mod shrink;
 mod standby;
@@ -35,13 +33,13 @@ mod world;
 
 use std::collections::BTreeMap;
 
+use crate::scale::short_or_long;
 use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT, VerifyEvents};
 use machine::{DiskBehaviour, Settings};
 use measures::FastPaths;
 use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
 use quorate::state::Level;
-use scale::short_or_long;
 use world::{Failure, Options, Planted, Report, run};
 
 /// The defaults of `cargo test`. `scripts/sim` runs more.
@@ -152,7 +150,7 @@ fn staged(steps: u64, faults: impl IntoIterator<Item = (u64, Fault)>) -> Plan {
 
 /// A member is removed and wiped while the machine that received a write is paused. The late response is valid, because
 /// the wiped disk held the write when it was committed.
-#[test]
+#[apply(concurrent_test!)]
 fn a_late_acknowledgement_is_valid_although_a_disk_of_its_quorum_was_wiped_after_the_commit() {
     let has_such_an_answer = |shift: u64| {
         let rounds = (0..2).flat_map(|round| {
@@ -175,7 +173,7 @@ fn a_late_acknowledgement_is_valid_although_a_disk_of_its_quorum_was_wiped_after
 }
 
 /// The first compaction raises the format level; the member that joins is given a snapshot of what is left.
-#[test]
+#[apply(concurrent_test!)]
 fn history_is_compacted_while_members_crash() {
     let rounds = (0..16).flat_map(|round| {
         let (at, place) = (1_500 + 500 * round, round as usize % 3);
@@ -197,7 +195,7 @@ fn history_is_compacted_while_members_crash() {
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn shared_snapshots_rebuild_a_state_and_catch_up_a_member_while_members_crash_and_compact() {
     let rounds = (0..5).flat_map(|round| {
         let (at, place) = (2_500 + 700 * round, round as usize % 3);
@@ -215,7 +213,7 @@ fn shared_snapshots_rebuild_a_state_and_catch_up_a_member_while_members_crash_an
 }
 
 /// The invariant holds in every run. This one shows that it is put to the test.
-#[test]
+#[apply(concurrent_test!)]
 fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshots() {
     let rounds = (0..7).flat_map(|round| {
         let (at, place) = (1_500 + 1_000 * round, round as usize % 3);
@@ -235,7 +233,7 @@ fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshot
 }
 
 /// Until the clients start, the snapshots, the archive and the joining member are at revision 1 and have no keys.
-#[test]
+#[apply(concurrent_test!)]
 fn an_empty_store_advances_to_revision_1_while_members_crash() {
     let requests = (0..3).map(|place| (1_500, Fault::FirstRevision { place }));
     let snapshots = (0..3).map(|place| (2_600, Fault::Snapshot { place }));
@@ -254,7 +252,7 @@ fn an_empty_store_advances_to_revision_1_while_members_crash() {
 }
 
 /// The first declaration raises the format level; leaders are killed while they count what is stored.
-#[test]
+#[apply(concurrent_test!)]
 fn quota_usage_stays_exact_while_members_crash() {
     let rounds = (0..44).flat_map(|round| {
         let (at, place, prefix) = (1_500 + 500 * round, round as usize % 3, round as usize % 4);
@@ -274,7 +272,7 @@ fn quota_usage_stays_exact_while_members_crash() {
 }
 
 /// Clients without a response retry at another machine, and watchers resume at another machine.
-#[test]
+#[apply(concurrent_test!)]
 fn writes_apply_once_leases_expire_in_time_and_watches_miss_nothing_while_leaders_crash() {
     let crashes = (0..12).map(|round| (1_500 + 700 * round, Fault::Kill { place: LEADER, back_after: 300 }));
     let Events { repeated, watched, leases, .. } = run_through(&staged(13_000, crashes)).coverage;
@@ -306,17 +304,17 @@ fn check_users(access: Access, final_level: Level) {
     assert!(delivered >= 10 && mirrored >= 10 && level == final_level, "{report}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_at_format_level_8() {
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: None }, Level::LINKED_VALUES);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_across_the_upgrade_to_format_level_9() {
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: Some(3_000) }, Level::NEWEST);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn the_invariants_hold_in_every_seed() {
     let asked = RunOptions::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
     if asked.verbose
@@ -354,7 +352,7 @@ fn the_invariants_hold_in_every_seed() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn two_simulation_runs_with_the_same_seed_are_identical() {
     // Seeds 2 and 6 have users and syncs.
     for seed in short_or_long(vec![0, 1, 2, 6], (0..7).collect()) {
@@ -375,33 +373,33 @@ fn found(planted: Planted, seeds: u64) -> &'static str {
     panic!("{planted:?} is not found in {seeds} seeds");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_stale_read_is_detected() {
     assert_eq!(found(Planted::StaleRead, 10), "no stale read");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_double_apply_is_detected() {
     assert_eq!(found(Planted::DoubleApply, 10), "no write applied twice");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_loss_of_a_vote_is_detected() {
     assert_eq!(found(Planted::LostVote, 10), "a vote is on disk before it counts");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_loss_of_an_archive_object_is_detected() {
     assert_eq!(found(Planted::LostObject, 20), "the archive is the log");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_loss_of_a_write_is_detected() {
     assert_eq!(found(Planted::LostWrite, 10), "on the disks of a majority");
 }
 
 /// The watchdog exits the process, so the run is in a child process.
-#[test]
+#[apply(concurrent_test!)]
 fn an_injected_task_that_never_yields_is_detected() {
     const IN_CHILD: &str = "QUORATE_SIM_SPIN";
     if std::env::var_os(IN_CHILD).is_some() {
@@ -409,8 +407,11 @@ fn an_injected_task_that_never_yields_is_detected() {
         return;
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output =
-        child.args(["--exact", "an_injected_task_that_never_yields_is_detected"]).env(IN_CHILD, "1").output().unwrap();
+    let output = child
+        .args(["--exact", "sim::an_injected_task_that_never_yields_is_detected", "--nocapture"])
+        .env(IN_CHILD, "1")
+        .output()
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let is_reported = |line: &str| line.starts_with("FAILED seed 3 at step ") && line.contains(watchdog::TIME_ADVANCES);
     assert!(!output.status.success() && text.lines().any(is_reported), "{text}");
@@ -424,7 +425,7 @@ fn found_with_users(planted: Planted, level: Level) -> &'static str {
     failure.violation.of
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn injected_access_without_permission_is_detected() {
     for level in [Level::LINKED_VALUES, Level::NEWEST] {
         assert_eq!(found_with_users(Planted::UncheckedWrite, level), NO_EFFECT);
@@ -432,7 +433,7 @@ fn injected_access_without_permission_is_detected() {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn injected_losses_of_mirror_writes_and_feed_events_are_detected() {
     assert_eq!(found_with_users(Planted::LostMirrorWrite, Level::NEWEST), MIRROR_IS_SOURCE);
     assert_eq!(found_with_users(Planted::LostEvent, Level::NEWEST), FEED_DELIVERS);
@@ -452,7 +453,7 @@ fn options_of(command: &str) -> RunOptions {
     RunOptions::read(|name| variables.get(name).cloned()).unwrap_or_else(|wrong| panic!("{wrong}"))
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_failing_seed_shrinks_to_the_necessary_faults_and_the_printed_command_reproduces_the_failure() {
     let options = Options { verbose: false, planted: Some(Planted::StaleReadAfterClockJump) };
     let is_jump = |fault: &Fault| matches!(fault, Fault::Clock { .. });

@@ -1,10 +1,5 @@
 //! etcd's v3 API, tested against running nodes through gRPC and the JSON gateway.
 
-#[path = "../support/http.rs"]
-mod http;
-#[path = "../support/mod.rs"]
-mod support;
-
 mod auth;
 mod authority;
 mod client;

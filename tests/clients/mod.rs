@@ -5,7 +5,6 @@ mod command_line;
 mod contexts;
 mod escaping;
 mod failover;
-mod fake;
 mod man;
 mod retries;
 mod snapshots;

@@ -9,14 +9,8 @@ mod command;
 mod console;
 mod etcd;
 mod events;
-#[path = "../clients/fake.rs"]
-#[allow(dead_code, reason = "each test file uses its part")]
-mod fake;
 mod feeds;
 mod files;
-#[path = "../support/http.rs"]
-#[allow(dead_code, reason = "each test file uses its part")]
-mod http;
 mod leases;
 mod locks;
 mod mirrors;
@@ -25,8 +19,6 @@ mod preconditions;
 mod proxy;
 mod read_only;
 mod retries;
-#[path = "../support/mod.rs"]
-mod support;
 mod switchover;
 mod sync_alarms;
 mod syncs;

@@ -3,13 +3,6 @@
 //! Each test has its own processes, ports and directories, and checks what clients were told: acknowledged writes are
 //! on every node, rejected ones are on none, state hashes agree, and recorded histories are linearizable.
 
-#[macro_use]
-extern crate macro_rules_attribute;
-
-#[macro_use]
-#[path = "../support/harness.rs"]
-mod harness;
-
 mod access;
 mod alarms;
 mod any_data;
@@ -17,26 +10,33 @@ mod archive;
 mod authorization;
 mod bundle;
 mod catch_up;
+#[cfg(target_os = "linux")]
 mod clocks;
 mod compaction;
 mod config_check;
 mod contexts;
 mod crashes;
+#[cfg(target_os = "linux")]
 mod cut_off;
+#[cfg(target_os = "linux")]
 mod cuts;
 mod disk;
 mod disk_failures;
+#[cfg(target_os = "linux")]
 mod durability;
 mod encryption;
 mod etcd_mode;
 mod failover;
+#[cfg(target_os = "linux")]
 mod far;
 mod forming;
+#[cfg(target_os = "linux")]
 mod full_disk;
 mod hand_over;
 mod links;
 mod listen_urls;
 mod load;
+#[cfg(target_os = "linux")]
 mod local_reads;
 mod long_values;
 mod membership;
@@ -50,6 +50,7 @@ mod old_data_49956c25;
 mod old_data_5ba923f3;
 mod open_files;
 mod operator;
+#[cfg(target_os = "linux")]
 mod partitions;
 mod probes;
 mod process;
@@ -63,13 +64,12 @@ mod restore_steps;
 mod returning;
 mod rolled_back;
 mod runbook;
-#[path = "../../src/test_support/scale.rs"]
-mod scale;
 mod second_cluster;
 mod security_settings;
 mod series;
 mod setup;
 mod slow_requests;
+#[cfg(target_os = "linux")]
 mod snapshot_order;
 mod syncs;
 mod systemd;
@@ -80,14 +80,3 @@ mod verification;
 mod witness;
 mod witness_fencing;
 mod zones;
-
-/// Modules whose tests check a time limit, or run five members under load.
-const HEAVY: &[&str] =
-    &["crashes", "cuts", "far", "full_disk", "local_reads", "open_files", "partitions", "syncs", "zones"];
-
-fn main() -> std::process::ExitCode {
-    harness::run(|name| match name.split_once("::") {
-        Some((module, _)) if HEAVY.contains(&module) => harness::SLOTS / 2,
-        _ => 1,
-    })
-}

@@ -6,9 +6,6 @@
 //!
 //! Not covered: commands in prose, object stores (`scripts/backup-stores`), and delivery to NATS and Kafka.
 
-#[path = "../clients/fake.rs"]
-#[allow(dead_code, reason = "each test file uses its part")]
-mod fake;
 mod links;
 mod pages;
 mod site;
@@ -17,13 +14,14 @@ use std::path::Path;
 
 use quorate::backup::seal::Identities;
 
-use crate::pages::Block;
+use crate::manual::pages::Block;
 
 /// Defines a test for each scene, and the list `SCENES`.
 macro_rules! scenes {
     ($($scene:literal => $test:ident,)*) => {
         const SCENES: &[&str] = &[$($scene),*];
-        $(#[test]
+        $(#[cfg(target_os = "linux")]
+        #[apply(concurrent_test!)]
         fn $test() {
             site::play($scene);
         })*
@@ -89,7 +87,7 @@ fn is_run_elsewhere(block: &Block) -> bool {
     }
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn every_command_block_in_the_manual_is_run_by_a_test_or_exempted_with_a_reason() {
     let scenes: String = SCENES.iter().copied().map(site::scene).collect();
     let run = scenes.lines().filter_map(site::printed).map(|(block, _)| block);
@@ -99,7 +97,7 @@ fn every_command_block_in_the_manual_is_run_by_a_test_or_exempted_with_a_reason(
     assert!(left.is_empty(), "no scene in tests/manual/scenes runs {left:#?}");
 }
 
-#[test]
+#[apply(concurrent_test!)]
 fn a_path_or_host_outside_the_sandbox_is_detected() {
     for word in ["/var/lib/quorate", "file:/etc/key", "file:///srv", "s3://other", "n4.example:1", "10.3.0.1:7481"] {
         assert_eq!(site::foreign(&format!("true\nquorate --flag='{word}'")), Some(word));
@@ -107,7 +105,7 @@ fn a_path_or_host_outside_the_sandbox_is_detected() {
     assert_eq!(site::foreign("quorate ${DISK}/lib http://127.0.7.1:1/v1 read:app/  # not /etc"), None);
 }
 
-#[test]
+#[apply(concurrent_test!)]
 #[allow(deprecated, reason = "the only public way to the parser of settings")]
 fn every_block_of_settings_parses() {
     let folder = tempfile::tempdir().unwrap();

@@ -175,7 +175,7 @@ fn logs() {
     let _ = quorate::telemetry::init(quorate::telemetry::LogFormat::Text, "info");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn three_nodes_bootstrap_once_and_serve_through_any_of_them() {
     logs();
     let dir = tempfile::tempdir().unwrap();
@@ -217,7 +217,7 @@ async fn three_nodes_bootstrap_once_and_serve_through_any_of_them() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(concurrent_test!)]
 async fn a_node_whose_log_was_zeroed_refuses_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let (sockets, first) = listeners(&["n1"]).await;

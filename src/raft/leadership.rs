@@ -75,6 +75,8 @@ const TRANSFER_LEASES: u32 = 3;
 pub(super) struct Leadership {
     me: NodeId,
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    /// Fed by [`Self::announce_changes`].
+    changes: latest_value::Sender<()>,
     /// When the leader last contacted this node, in milliseconds since `epoch`; [`NEVER`] if not since startup.
     heard_ms: Arc<AtomicU64>,
     epoch: Instant,
@@ -106,6 +108,7 @@ impl Leadership {
         Self {
             me,
             metrics,
+            changes: latest_value::Sender::new(()),
             heard_ms: never(),
             epoch: clock::now(),
             transfer_began_ms: never(),
@@ -148,6 +151,7 @@ impl Leadership {
     /// While this is set, no other member counts as the leader. Its read indexes would refer to another history.
     pub(super) fn set_forked(&self, is_forked: bool) {
         self.is_forked.store(is_forked, Ordering::Relaxed);
+        self.changes.send_replace(());
     }
 
     /// Records whether entries or a snapshot from the leader fit on the disk, and passes that result on.
@@ -373,10 +377,22 @@ impl Leadership {
     /// A receiver that sees changes from now on. Subscribe first, then ask [`Self::leader`], so that no change is
     /// missed.
     pub(super) fn subscribe(&self) -> LeadershipChanges {
-        let mut metrics = self.metrics.clone();
-        // A clone inherits the version that the original has seen, so mark the current value as seen.
-        drop(metrics.borrow_and_update());
-        LeadershipChanges(metrics)
+        LeadershipChanges(self.changes.subscribe())
+    }
+
+    /// Notifies the subscribers until Raft stops. openraft's metrics also change with each append from the leader.
+    pub(super) async fn announce_changes(mut self) {
+        let mut announced = None;
+        loop {
+            let current = RaftServerMetrics { last_leader_contact: None, ..self.metrics.borrow_and_update().clone() };
+            if announced.as_ref() != Some(&current) {
+                announced = Some(current);
+                self.changes.send_replace(());
+            }
+            if self.metrics.changed().await.is_err() {
+                return;
+            }
+        }
     }
 }
 
@@ -405,7 +421,7 @@ impl Leader {
 }
 
 /// Waits for a change of the leader, the vote, the role or the membership.
-pub struct LeadershipChanges(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
+pub struct LeadershipChanges(latest_value::Receiver<()>);
 
 impl LeadershipChanges {
     /// Waits for the next change. Never returns once Raft has stopped.

@@ -255,7 +255,7 @@ impl Planner<'_> {
 
     /// Applies the mode to a key whose version in the preview is `seen`.
     fn select(&mut self, key: &[u8], seen: Option<&LiveValue>) -> Result<Selection, Error> {
-        let Undo { target, preview, options, .. } = *self.undo;
+        let Undo { target, options, .. } = *self.undo;
         let old = self.space.find(key, target)?;
         Ok(match options.mode {
             UndoMode::Rewind if self.is_same(key, old.as_ref(), seen)? => Selection::Unaffected,

@@ -8,6 +8,7 @@ use super::EarlyCommit;
 use super::notifier::Announcement;
 use super::outcomes::{EarlyOutcomes, Ticket};
 use crate::raft::quorum::{data_members, is_joint, is_quorum, voters};
+use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
 use crate::state::command::{Command, Operation};
@@ -145,13 +146,7 @@ impl EarlyCommit {
                         entries: vec![],
                         leader_commit: entry,
                     };
-                    // The response waits for this node's fsync. Raft's task handles the query right after the append.
-                    let is_handled = tokio::select! {
-                        biased;
-                        response = self.0.raft.append_entries(commit) => response.is_ok(),
-                        query = self.0.raft.with_raft_state(|_| ()) => query.is_ok(),
-                    };
-                    if !is_handled {
+                    if submit_append(&self.0.raft, commit).await.is_err() {
                         return;
                     }
                 }

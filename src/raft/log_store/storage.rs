@@ -8,6 +8,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 
 use futures::Stream;
+use futures::StreamExt as _;
 use futures::stream;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};

@@ -369,8 +369,8 @@ fn read_index_source(
     }
 }
 
-/// Starts the quorum watch, early commit, the renewal of read leases and grants, fast failover and the witness.
-/// Returns the flag that allows fast failover to campaign.
+/// Starts the notices of leadership changes, the quorum watch, early commit, the renewal of read leases and grants,
+/// fast failover and the witness. Returns the flag that allows fast failover to campaign.
 fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
@@ -386,7 +386,8 @@ fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<At
         elections: counters.fast_elections.clone(),
     };
     let ReadIndexSource { raft, peers, leadership, lease, timers, .. } = source.clone();
-    let tasks: [BoxFuture<'static, ()>; 6] = [
+    let tasks: [BoxFuture<'static, ()>; 7] = [
+        Box::pin(leadership.clone().announce_changes()),
         Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),
         Box::pin(source.clone().renew_lease(server.votes.clone())),

@@ -4,7 +4,7 @@
 //! writes, so it keeps them for the operator. It records an entry that the leader lacks in `log/fork.json`, and accepts
 //! no later entry and no snapshot until a leader has sent that entry.
 //!
-//! A member that was rolled back can lead in one term twice, so entries with equal ids are compared too.
+//! A member that was rolled back can lead in one term twice, so resent entries with equal ids are compared too.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,6 +30,8 @@ struct Fork {
     leader: LeaderId,
     /// An entry of this node that the leader lacks.
     entry: LogPosition,
+    /// Whether a leader had other content under that entry's id.
+    is_id_reused: bool,
 }
 
 /// What this node knows about the history of its leader.
@@ -78,7 +80,7 @@ impl ForkedLeader {
 }
 
 fn rejection(entry: LogPosition) -> io::Error {
-    io::Error::other(format!("the leader lacks committed entry {entry}; see 'quorate alarms'"))
+    io::Error::other(format!("the leader lacks or has purged committed entry {entry}; see 'quorate alarms'"))
 }
 
 /// Memberships are not compared, because releases differ in the details of a member that they keep.
@@ -123,20 +125,25 @@ impl PeerServer {
         if leader < self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(io::Error::other)? {
             return Ok(None);
         }
+        let sent = entries.iter().find(|sent| sent.log_id.index == entry.index.get());
+        let is_id_reused = known.is_some_and(|fork| fork.is_id_reused);
         if missing.is_some() {
+            let is_id_reused = is_id_reused || sent.is_some_and(|sent| sent.log_id == entry.into());
             tracing::error!(leader = leader.node_id.get(), %entry, "rejecting a leader that lacks a committed entry");
-            self.set_fork(Some(Fork { leader, entry })).await;
+            self.set_fork(Some(Fork { leader, entry, is_id_reused })).await;
             return Err(rejection(entry));
         }
         if prev.is_some_and(|prev| prev.index >= entry.index.get()) {
             // The leader then sends earlier entries.
             return Ok(Some(Response::Append(AppendResponse::Conflict)));
         }
-        match entries.iter().find(|sent| sent.log_id.index == entry.index.get()) {
-            Some(sent) if sent.log_id == entry.into() => self.set_fork(None).await,
-            Some(_) => return Err(rejection(entry)),
-            None => {}
+        let Some(sent) = sent else { return Ok(None) };
+        // If the entry was purged here, only its id is left to compare.
+        let own = self.log.read(entry.index, entry.index.next(), 1).await.unwrap_or_default();
+        if sent.log_id != entry.into() || own.first().map_or(is_id_reused, |own| !has_same_content(own, sent)) {
+            return Err(rejection(entry));
         }
+        self.set_fork(None).await;
         Ok(None)
     }
 

@@ -6,6 +6,7 @@ pub(super) mod compression;
 pub(super) mod contacts;
 mod disk_check;
 pub(super) mod forked_leader;
+pub(super) mod heartbeat;
 pub(super) mod lost_entries;
 pub(super) mod messages;
 pub(super) mod network;

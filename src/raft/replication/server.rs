@@ -16,6 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::compression::MessageDecompressor;
 use super::forked_leader::ForkedLeader;
+use super::heartbeat;
 use super::messages::{
     FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
     encode_timed_response,
@@ -71,18 +72,18 @@ pub(in crate::raft) struct PeerServer {
 }
 
 impl PeerHandler for PeerServer {
-    fn handle(&self, _: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(None, request))
+    fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(None, channel, request))
     }
 
-    fn handle_of(&self, caller: &str, _: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(Some(caller.to_owned()), request))
+    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(Some(caller.to_owned()), channel, request))
     }
 }
 
 impl PeerServer {
     /// `caller` is the name in the peer's certificate, if it has one.
-    async fn respond(&self, caller: Option<String>, request: Bytes) -> Option<Bytes> {
+    async fn respond(&self, caller: Option<String>, channel: Channel, request: Bytes) -> Option<Bytes> {
         let answer = async {
             // The request holds its share of the memory limit until it is answered.
             let request = self.decompressor.decompress(request).await.map_err(io::Error::other)?;
@@ -121,11 +122,12 @@ impl PeerServer {
                 if let Some(response) = self.check_history(&decoded).await? {
                     return Ok((response, None));
                 }
-                return Ok((self.answer(envelope.from, decoded).await?, None));
+                return Ok((self.answer(envelope.from, channel, decoded).await?, None));
             }
             // Return this leader's stage times, for the follower's slow-request log.
-            let timed =
-                async { Ok((self.answer(envelope.from, decoded).await?, Some(stages::times_at(clock::now())))) };
+            let timed = async {
+                Ok((self.answer(envelope.from, channel, decoded).await?, Some(stages::times_at(clock::now()))))
+            };
             stages::scope(Stage::Queue, clock::now(), timed).await
         };
         match answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string()), None)) {
@@ -134,12 +136,17 @@ impl PeerServer {
         }
     }
 
-    async fn answer(&self, from: NodeId, request: Request) -> io::Result<Response> {
+    async fn answer(&self, from: NodeId, channel: Channel, request: Request) -> io::Result<Response> {
         let (detector, witness) = (self.leadership.detector(), &self.read_index.peers.witness);
         Ok(match request {
             Request::Append(rpc) => {
                 self.check_disk_space(&rpc).await?;
-                let result = self.raft.append_entries(rpc).await.map_err(io::Error::other)?;
+                let result = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
+                    heartbeat::respond(&self.raft, rpc).await
+                } else {
+                    self.raft.append_entries(rpc).await
+                };
+                let result = result.map_err(io::Error::other)?;
                 let response = AppendResponse::from(result.inspect(|last| self.note_match(*last)));
                 // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
                 if !matches!(response, AppendResponse::HigherVote(_)) {

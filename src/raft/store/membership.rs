@@ -47,7 +47,7 @@ pub(in crate::raft) fn decode_membership(bytes: &[u8]) -> Result<StoredMembershi
         None => Ok(StoredMembership::default()),
         Some((&MEMBERSHIP_VERSION, body)) => postcard::from_bytes(body).map_err(malformed),
         Some((&MEMBERSHIP_VERSION_1, body)) => {
-            let old: openraft::StoredMembership<LeaderId, NodeId, MemberV1> =
+            let old: openraft::StoredMembership<LeaderId, openraft::Membership<NodeId, MemberV1>> =
                 postcard::from_bytes(body).map_err(malformed)?;
             Ok(StoredMembership::new(*old.log_id(), of_v1(old.membership())?))
         }

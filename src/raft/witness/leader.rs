@@ -18,7 +18,7 @@ use crate::clock::{self, Instant};
 use crate::raft::election::failover::Failover;
 use crate::raft::quorum::voters;
 use crate::raft::replication::messages::Request;
-use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
 use crate::transport::Channel;
 use crate::types::NodeId;
 
@@ -162,14 +162,16 @@ impl WitnessLeader<'_> {
                 state.log_ids.last().is_some_and(|last| last.index < floor.index)
                     || state.log_ids.get(floor.index).is_some_and(|own| own != floor)
             });
-            // No leader survives a restart, so this member has led in this term before a rollback.
-            let is_reused =
-                floor.leader_id == self.vote.leader_id && !self.series.has_written_floor_of(floor.leader_id);
-            if is_lost.await.ok()? || is_reused {
+            if is_lost.await.ok()? || self.has_led_before_as(floor.leader_id) {
                 lost_floor::record(self.node, floor.into()).await;
             }
         }
         Some(newest)
+    }
+
+    /// Whether a floor of this leader is from before a rollback. Otherwise no member leads in one term twice.
+    fn has_led_before_as(&self, leader: LeaderId) -> bool {
+        leader == self.vote.leader_id && !self.series.has_written_floor_of(leader)
     }
 
     /// W4
@@ -213,6 +215,9 @@ impl WitnessLeader<'_> {
     /// W9: a late engagement of an earlier leader must fail, or it would block the next failover.
     async fn write_vote(&self) -> Option<()> {
         let floor_leader = self.series.cached()?.record.floor.map(|floor| LogId::from(floor).leader_id);
+        if floor_leader.is_some_and(|leader| self.has_led_before_as(leader)) {
+            lost_floor::record(self.node, self.series.cached()?.record.floor?).await;
+        }
         if floor_leader < Some(self.vote.leader_id)
             && let Some(entry) = self.higher_floor(&[self.node.peers.me].into())
         {

@@ -63,3 +63,25 @@ async fn a_leader_that_can_send_but_not_receive_is_replaced() {
     cluster.write(old, "healed").await;
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_is_notified_of_an_election_but_not_of_appends() {
+    use futures::FutureExt as _;
+    let cluster = Cluster::start(3).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    cluster.write(leader, "first").await;
+    cluster.barrier(follower).await;
+    let (node, mut notices) = (cluster.node(follower), 0);
+    let mut changes = node.changes();
+    for number in 0..20 {
+        cluster.write(leader, &format!("k{number}")).await;
+        cluster.barrier(follower).await;
+        notices += changes.changed().now_or_never().map_or(0, |()| 1);
+    }
+    // The notice of the first election may be late.
+    assert!(notices <= 1, "{notices}");
+    cluster.isolate(leader);
+    tokio::time::timeout(TIMEOUT, changes.changed()).await.unwrap();
+    drop(node);
+    cluster.stop_all().await;
+}

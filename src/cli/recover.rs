@@ -152,7 +152,7 @@ impl Recover {
         let knows_config = !targets.is_empty() || self.encryption.config.is_some();
         let mut archives = Archives::compare(&self.archives, survivor, targets, &parser).await?;
         self.check_witness(survivor, &archives, &parser).await?;
-        let preflight = Preflight::run(global, survivor, !archives.all.is_empty(), knows_config).await;
+        let preflight = Preflight::run(global, &self.data_dir, survivor, !archives.all.is_empty(), knows_config).await;
         if !self.as_new_cluster {
             return report_only(global, survivor, &archives, &preflight);
         }
@@ -211,8 +211,8 @@ impl Recover {
     async fn fence_after_recovery(&self, global: &Global) -> Result<(), Failure> {
         let Some(location) = FormerMembers::read_witness(&self.data_dir) else {
             return Err(Failure::usage(format!(
-                "{} has no readable record of a former witness; run this as the node's user, on the node that was \
-                 recovered. If that directory is gone, delete the old cluster's folder from the witness's store",
+                "{} has no readable record of a former witness; check --data-dir, and run this as the node's user, on \
+                 the node that was recovered",
                 self.data_dir.display()
             )));
         };

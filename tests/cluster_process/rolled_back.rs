@@ -52,7 +52,8 @@ async fn a_member_keeps_its_writes_across_a_restart_although_the_majority_has_re
     assert!(quorate(&cluster.nodes[0], "", "get kept --timeout 2s").is_err(), "it must not serve its own history");
     cluster.nodes.iter_mut().for_each(Member::kill);
     let intact = &mut cluster.nodes[0];
-    quorate(intact, "", "recover --data-dir n1 --as-new-cluster --yes").unwrap();
+    let report = quorate(intact, "", "recover --data-dir n1 --as-new-cluster --yes").unwrap();
+    assert!(report.contains("two histories"), "{report}");
     intact.start();
     until(intact, "get kept", "yes").await;
     assert!(!intact.dir.join("log/fork.json").exists());

@@ -1,7 +1,9 @@
-//! Warnings before the recovery of a data directory: old members that still run, and unknown backup targets.
+//! Warnings before the recovery of a data directory: old members that still run, unknown backup targets, and a
+//! second history.
 //!
-//! Neither stops the recovery, because a rehearsal on a copy runs beside the live cluster.
+//! None stops the recovery, because a rehearsal on a copy runs beside the live cluster.
 
+use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,7 +15,8 @@ use crate::cli::connect::Global;
 use crate::cli::connection::Connection;
 use crate::cli::fields::Field;
 use crate::node::Survivor;
-use crate::types::{ClusterId, Member};
+use crate::raft::disputed_entry;
+use crate::types::{ClusterId, LogPosition, Member};
 
 /// The timeout of each of the two probes of a member. All members are probed at once.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,11 +45,18 @@ impl RespondingMember {
 pub(super) struct Preflight {
     responding: Vec<RespondingMember>,
     archive_warning: Option<&'static str>,
+    disputed_entry: Option<LogPosition>,
 }
 
 impl Preflight {
     /// `knows_config` says whether the node's `[[backup]]` blocks are known. A snapshot file gets no checks.
-    pub(super) async fn run(global: &Global, survivor: &Survivor, knows_archive: bool, knows_config: bool) -> Self {
+    pub(super) async fn run(
+        global: &Global,
+        dir: &Path,
+        survivor: &Survivor,
+        knows_archive: bool,
+        knows_config: bool,
+    ) -> Self {
         if survivor.identity().is_none() {
             return Self::default();
         }
@@ -62,7 +72,11 @@ impl Preflight {
             (true, false) => Some("The directory records no [[backup]] target. If the node has one, give --config."),
             (true, true) => None,
         };
-        Self { responding: probes.into_iter().flatten().collect(), archive_warning }
+        Self {
+            responding: probes.into_iter().flatten().collect(),
+            archive_warning,
+            disputed_entry: disputed_entry(dir),
+        }
     }
 
     /// The warning about old members; `None` if none responds.
@@ -79,7 +93,13 @@ impl Preflight {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.archive_warning.map(str::to_owned).into_iter().chain(self.member_warning()).collect()
+        let fork = self.disputed_entry.map(|entry| {
+            format!(
+                "The members have two histories, so do not choose by last_log. This node has entry {entry}, which its \
+                 last leader lacks. A recovery keeps the writes of one history; copy the other's data directory first."
+            )
+        });
+        [self.archive_warning.map(str::to_owned), self.member_warning(), fork].into_iter().flatten().collect()
     }
 
     /// The lines for the text report.

@@ -55,7 +55,7 @@ pub(super) fn warn_unfenced(WitnessLocation { url, folder, .. }: &WitnessLocatio
 fn failure(location: &WitnessLocation, error: &str) -> Failure {
     Failure::unavailable(format!(
         "can't fence the witness {}: {error}. The data directory is unchanged. Run the command again, or make sure that \
-         the other site can't start and omit --fence-witness",
+         the other site can't start and go on without the fence",
         location.url
     ))
 }

@@ -130,8 +130,9 @@ impl QuorumAlarms {
             View { me, roster, reachable, leader: context.leader().map(|(id, _)| id), witness: raft.witness_report() };
         // After this grace period, the probes have found out which members are unreachable.
         let mut found = self.evaluate(&view, probes::silence(context.timers));
-        // A node that rejects log entries because its disk is full still has a leader. The disk has its own alarm.
-        found.retain(|(_, cause)| cause.name != "no_leader" || !raft.rejects_data());
+        // A node that rejects the leader's entries, for a full disk or another history, has its own alarm for that.
+        let rejects_leader = raft.rejects_data() || raft.forked_leader().is_some();
+        found.retain(|(_, cause)| cause.name != "no_leader" || !rejects_leader);
         found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), lost_entries_cause(&one))));
         found
     }

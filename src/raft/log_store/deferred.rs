@@ -1,7 +1,8 @@
-//! Reads committed entries only when they are applied, so that a backlog is never fully in memory.
+//! Keeps the commands of a backlog out of memory until they are applied.
 //!
 //! openraft collects a whole committed range before it applies any of it, and reads 1,024 entries ahead, whatever their
-//! size. It uses only their indexes. So it gets placeholders, which the state store replaces.
+//! size. It uses only their ids and memberships. So it gets placeholders without commands, and the state store reads
+//! the entries again.
 
 use std::io;
 use std::ops::Range;
@@ -9,12 +10,13 @@ use std::ops::Range;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
 use super::{LogStore, READ_BYTES_MAX};
-use crate::raft::types::{Entry, LeaderId, LogId, Payload};
-use crate::types::{NodeId, Term};
+use crate::raft::types::{Entry, Payload};
 
-pub(super) fn placeholder(index: u64) -> Entry {
-    let leader_id = LeaderId { term: Term::ZERO, node_id: NodeId::ZERO };
-    Entry { log_id: LogId { leader_id, index }, payload: Payload::Blank }
+pub(super) fn placeholder(entry: Entry) -> Entry {
+    match entry.payload {
+        Payload::Normal(_) => Entry { log_id: entry.log_id, payload: Payload::Blank },
+        Payload::Blank | Payload::Membership(_) => entry,
+    }
 }
 
 /// Replaces the placeholders of a log by its entries.
@@ -58,7 +60,7 @@ impl DeferredReader {
         let entries = entries.map(Some).chain(stream::repeat_with(|| None));
         let pairs = stream::iter(placeholders).zip(entries).map(|((placeholder, value), entry)| {
             let index = placeholder.log_id.index;
-            let entry = entry.transpose()?.filter(|entry| entry.log_id.index == index);
+            let entry = entry.transpose()?.filter(|entry| entry.log_id == placeholder.log_id);
             Ok((entry.ok_or_else(|| io::Error::other(format!("entry {index} is missing from the log")))?, value))
         });
         pairs.boxed()

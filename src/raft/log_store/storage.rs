@@ -7,9 +7,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-use futures::Stream;
-use futures::StreamExt as _;
-use futures::stream;
+use futures::{Stream, TryStreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 
@@ -39,11 +37,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = half_open(&range);
-        if self.defers_reads {
-            stream::iter(from..to).map(placeholder).map(Ok).left_stream()
-        } else {
-            self.stream(from..to).right_stream()
-        }
+        let is_deferred = self.defers_reads;
+        self.stream(from..to).map_ok(move |entry| if is_deferred { placeholder(entry) } else { entry })
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

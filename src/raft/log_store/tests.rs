@@ -237,7 +237,7 @@ async fn old_entries_are_streamed_from_disk_in_order() {
 }
 
 #[tokio::test]
-async fn a_backlog_is_read_only_when_it_is_applied_and_a_missing_entry_is_an_error() {
+async fn a_backlog_has_no_commands_until_it_is_applied_and_a_missing_entry_is_an_error() {
     use futures::{StreamExt as _, TryStreamExt as _};
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
@@ -245,8 +245,10 @@ async fn a_backlog_is_read_only_when_it_is_applied_and_a_missing_entry_is_an_err
         append(&mut store, (from..from + 10).map(|index| entry(1, index))).await.unwrap();
     }
     let reader = store.defer_reads();
-    let placeholders: Vec<_> = store.entries_stream(5..301).await.try_collect().await.unwrap();
-    assert_eq!(store.metrics().cold_reads.get(), 0);
+    let mut placeholders: Vec<_> = store.entries_stream(5..300).await.try_collect().await.unwrap();
+    let blank = |index| Entry { log_id: id(1, index), payload: Payload::Blank };
+    assert_eq!(placeholders, (5..300).map(blank).collect::<Vec<_>>());
+    placeholders.push(blank(300));
     let mut read: Vec<_> = reader.resolve(placeholders.into_iter().zip(5..).collect()).collect().await;
     assert_eq!(read.pop().unwrap().unwrap_err().to_string(), "entry 300 is missing from the log");
     assert!(read.into_iter().map(Result::unwrap).eq((5..300).map(|index| (entry(1, index), index))));

@@ -6,7 +6,7 @@
 //!
 //! A member that was rolled back can lead in one term twice, so resent entries with equal ids are compared too.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
@@ -77,6 +77,11 @@ impl ForkedLeader {
         })
         .await?
     }
+}
+
+/// The entry for whose lack the member with this data directory rejects its leader.
+pub(crate) fn disputed_entry(data_dir: &Path) -> Option<LogPosition> {
+    ForkedLeader::open(data_dir.join("log")).ok()?.get().map(|(_, entry)| entry)
 }
 
 fn rejection(entry: LogPosition) -> io::Error {

@@ -118,7 +118,7 @@ fn on_a_majority(
     let Some(entry) = committed_log.get(index) else { return Ok(false) };
     let position = LogPosition::from(entry.log_id);
     let learners: Vec<NodeId> =
-        committed_log.membership_at(index).iter().flat_map(|members| members.learner_ids()).collect();
+        committed_log.membership_at(index).iter().flat_map(|members| members.non_write_voter_ids()).collect();
     let may_vote = |machine: &&Machine| ids[machine.place].is_none_or(|id| !learners.contains(&id));
     let holders = machines.iter().filter(may_vote).filter(|machine| machine.log.durably_holds(position)).count();
     // A witness counts as a disk if its record keeps every member without the entry from getting its vote.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::raft::election::votes::PROMISE;
 use crate::raft::replication::messages::{Request, Response};
+use crate::raft::replication::wire::VoteRequest;
 use crate::raft::types::{LogId, Vote};
 use crate::state::RequestId;
 
@@ -141,7 +142,7 @@ async fn a_restarted_voter_grants_no_vote_until_any_read_lease_has_expired() {
     cluster.stop(3).await;
     let started = clock::now();
     cluster.open(3).await;
-    let request = Request::Vote(openraft::raft::VoteRequest::new(Vote::new(Term::new(9), NodeId::new(2)), last_log_id));
+    let request = Request::Vote(VoteRequest::new(Vote::new(Term::new(9), NodeId::new(2)), last_log_id));
     let (peers, voter) = (cluster.peers(2), member(3));
     loop {
         let response = peers.call(NodeId::new(3), &voter, Channel::Control, &request, TIMEOUT).await.unwrap();

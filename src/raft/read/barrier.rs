@@ -288,9 +288,8 @@ impl ReadIndexSource {
         if let Some(index) = self.read_by_lease().await {
             return Ok(index);
         }
-        // On a high-latency network, openraft's confirmations prove no read. It takes the response to a pipelined
-        // append for that to a later empty one, and `voter_logs` answers some appends locally. It also sends one
-        // confirmation at a time. The witness's acknowledgements prove no read either.
+        // On a high-latency network, openraft's confirmations prove no read. `voter_logs` answers some appends
+        // locally, and openraft sends one confirmation at a time. The witness's acknowledgements prove no read either.
         let witness_idle = self.peers.witness.idle_period();
         if self.timers.far() || witness_idle.is_none() {
             return self.confirmed_by_members(timeout).await;

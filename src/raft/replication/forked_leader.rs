@@ -1,46 +1,35 @@
-//! Rejects leaders whose log is of another history than this node's.
-//!
-//! Raft elects no such leader unless a disk was rolled back. This node may then have the only copy of acknowledged
-//! writes, so it keeps them for the operator. It records an entry that the leader lacks in `log/fork.json`, and accepts
-//! no later entry and no snapshot until a leader has sent that entry.
-//!
-//! A member that was rolled back can lead in one term twice, so resent entries with equal ids are compared too.
+//! Records that this node has rejected a leader of another history (`history_check`), in `log/fork.json`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::messages::{Request, Response};
-use super::server::PeerServer;
-use super::wire::AppendResponse;
 use crate::host;
-use crate::raft::log_store::READ_BYTES_MAX;
-use crate::raft::types::{Entry, LeaderId, LogId, Payload};
-use crate::types::{LogIndex, LogPosition, NodeId};
+use crate::raft::types::LeaderId;
+use crate::types::{LogPosition, NodeId};
 
-const FILE: &str = "fork.json";
+pub(super) const FILE: &str = "fork.json";
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Fork {
+pub(super) struct Fork {
     /// The last leader that was rejected.
-    leader: LeaderId,
+    pub(super) leader: LeaderId,
     /// An entry of this node that the leader lacks.
-    entry: LogPosition,
+    pub(super) entry: LogPosition,
     /// Whether a leader had other content under that entry's id.
-    is_id_reused: bool,
+    pub(super) is_id_reused: bool,
 }
 
 /// What this node knows about the history of its leader.
 pub(in crate::raft) struct ForkedLeader {
     log_dir: PathBuf,
-    fork: Mutex<Option<Fork>>,
+    pub(super) fork: Mutex<Option<Fork>>,
     saving: tokio::sync::Mutex<()>,
     /// The number of accepted appends that have reached this node's last applied entry.
-    matches: AtomicU64,
+    pub(super) matches: AtomicU64,
 }
 
 impl ForkedLeader {
@@ -68,7 +57,7 @@ impl ForkedLeader {
         self.matches.load(Ordering::Relaxed)
     }
 
-    async fn save(&self) -> io::Result<()> {
+    pub(super) async fn save(&self) -> io::Result<()> {
         let _saving = self.saving.lock().await;
         let (dir, fork) = (self.log_dir.clone(), *self.fork.lock());
         host::blocking(move || match fork {
@@ -82,101 +71,4 @@ impl ForkedLeader {
 /// The entry for whose lack the member with this data directory rejects its leader.
 pub(crate) fn disputed_entry(data_dir: &Path) -> Option<LogPosition> {
     ForkedLeader::open(data_dir.join("log")).ok()?.get().map(|(_, entry)| entry)
-}
-
-fn rejection(entry: LogPosition) -> io::Error {
-    io::Error::other(format!("the leader lacks or has purged committed entry {entry}; see 'quorate alarms'"))
-}
-
-/// Memberships are not compared, because releases differ in the details of a member that they keep.
-fn has_same_content(own: &Entry, sent: &Entry) -> bool {
-    matches!((&own.payload, &sent.payload), (Payload::Membership(_), Payload::Membership(_)))
-        || own.payload == sent.payload
-}
-
-impl PeerServer {
-    fn last_applied(&self) -> Option<LogId> {
-        self.state.applied().borrow().position.map(LogId::from)
-    }
-
-    /// Records that the leader's log matches this node's up to `last`.
-    pub(super) fn note_match(&self, last: Option<LogId>) {
-        if last >= self.last_applied() {
-            self.forked_leader.matches.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Fails for an append or a snapshot of another history. Returns a response if Raft must not get the request.
-    pub(super) async fn check_history(&self, request: &Request) -> io::Result<Option<Response>> {
-        let mut known = *self.forked_leader.fork.lock();
-        let has_won = |fork: &mut Fork| self.last_applied().is_some_and(|applied| applied.leader_id > fork.leader);
-        if known.take_if(has_won).is_some() {
-            self.set_fork(None).await;
-        }
-        let (leader, prev, entries) = match request {
-            Request::Append(rpc) => (rpc.vote.leader_id, rpc.prev_log_id, &rpc.entries[..]),
-            Request::SnapshotBegin(offer) | Request::SnapshotStreamBegin(offer) | Request::SnapshotEnd(offer) => {
-                known.map_or(Ok(()), |fork| Err(rejection(fork.entry)))?;
-                (offer.vote.leader_id, offer.meta.last_log_id, &[][..])
-            }
-            _ => return Ok(None),
-        };
-        if let Some(fork) = known.filter(|fork| fork.leader == leader) {
-            return Err(rejection(fork.entry));
-        }
-        let missing = self.find_missing(prev, entries).await.map(LogPosition::from);
-        let Some(entry) = missing.into_iter().chain(known.map(|fork| fork.entry)).min() else { return Ok(None) };
-        // A deposed leader may lack an entry that its successor has committed. Raft rejects it.
-        if leader < self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(io::Error::other)? {
-            return Ok(None);
-        }
-        let sent = entries.iter().find(|sent| sent.log_id.index == entry.index.get());
-        let is_id_reused = known.is_some_and(|fork| fork.is_id_reused);
-        if missing.is_some() {
-            let is_id_reused = is_id_reused || sent.is_some_and(|sent| sent.log_id == entry.into());
-            tracing::error!(leader = leader.node_id.get(), %entry, "rejecting a leader that lacks a committed entry");
-            self.set_fork(Some(Fork { leader, entry, is_id_reused })).await;
-            return Err(rejection(entry));
-        }
-        if prev.is_some_and(|prev| prev.index >= entry.index.get()) {
-            // The leader then sends earlier entries.
-            return Ok(Some(Response::Append(AppendResponse::Conflict)));
-        }
-        let Some(sent) = sent else { return Ok(None) };
-        // If the entry was purged here, only its id is left to compare.
-        let own = self.log.read(entry.index, entry.index.next(), 1).await.unwrap_or_default();
-        if sent.log_id != entry.into() || own.first().map_or(is_id_reused, |own| !has_same_content(own, sent)) {
-            return Err(rejection(entry));
-        }
-        self.set_fork(None).await;
-        Ok(None)
-    }
-
-    /// An entry of this node that is not in a log with these entries, and that no leader may replace.
-    async fn find_missing(&self, prev: Option<LogId>, entries: &[Entry]) -> Option<LogId> {
-        let applied = self.last_applied()?;
-        let mut ids = prev.into_iter().chain(entries.iter().map(|entry| entry.log_id));
-        // A log with `applied` has no later leader before it, and no earlier leader after it.
-        if ids.any(|id| id.cmp(&applied) != id.index.cmp(&applied.index)) {
-            return Some(applied);
-        }
-        // Only a resent entry causes a read.
-        let from = entries.first()?.log_id.index;
-        let last = self.raft.metrics().borrow_watched().last_log_index.filter(|last| *last >= from)?;
-        let to = (last + 1).min(from + entries.len() as u64);
-        let own = self.log.read(LogIndex::new(from), LogIndex::new(to), READ_BYTES_MAX).await.ok()?;
-        let is_missing = |own: &&Entry| match entries.get((own.log_id.index - from) as usize) {
-            Some(sent) if sent.log_id == own.log_id => !has_same_content(own, sent),
-            sent => sent.is_some() && own.log_id.index <= applied.index,
-        };
-        own.iter().find(is_missing).map(|own| own.log_id)
-    }
-
-    async fn set_fork(&self, fork: Option<Fork>) {
-        *self.forked_leader.fork.lock() = fork;
-        self.leadership.set_forked(fork.is_some());
-        if let Err(error) = self.forked_leader.save().await {
-            tracing::error!(file = FILE, %error, "can't record whether the leader's history differs from this node's");
-        }
-    }
 }

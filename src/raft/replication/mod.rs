@@ -7,6 +7,7 @@ pub(super) mod contacts;
 mod disk_check;
 pub(super) mod forked_leader;
 pub(super) mod heartbeat;
+mod history_check;
 pub(super) mod lost_entries;
 pub(super) mod messages;
 pub(super) mod network;

@@ -495,8 +495,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
         Box::pin(async move {
             let (first, rest) = input.fuse().into_future().await;
-            match first.as_ref().and_then(|first| self.voter_logs.acknowledge(self.target, first)) {
-                Some(matched) => Ok(stream::iter([Ok(Ok(Some(matched)))]).boxed()),
+            match first.as_ref().and_then(|first| self.voter_logs.respond(self.target, first)) {
+                Some(response) => Ok(stream::iter([Ok(response)]).boxed()),
                 None => self.send_appends(stream::iter(first).chain(rest), option).await,
             }
         })

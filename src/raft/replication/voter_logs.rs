@@ -1,7 +1,7 @@
 //! Lets a new leader on a high-latency network skip openraft's search for the end of a voter's log.
 //!
-//! openraft finds that end by bisection, and each step takes a round trip with up to a full append of old entries. No
-//! write commits meanwhile. A granted vote names the voter's last entry, so the steps up to it are answered here.
+//! openraft tries its own end first, and then bisects. Each step takes a round trip, and no write commits
+//! meanwhile. A granted vote names the voter's last entry, so the steps up to it are answered here.
 //!
 //! Only entries of earlier leaders are acknowledged this way, and Raft commits nothing by counting those. But openraft
 //! also takes each answer as a confirmation of the leadership, so it must not be relied on for reads.
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteResponse};
 use parking_lot::Mutex;
 
 use super::wire::VoteRequest;
@@ -59,19 +59,30 @@ impl VoterLogs {
         self.votes.lock().get(&voter).is_some_and(|vote| vote.received_at.elapsed() < EVIDENCE_AGE_MAX)
     }
 
-    /// The last of the request's entries that `voter` is known to have.
-    pub(super) fn acknowledge(&self, voter: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    /// The response to a step of the search, as far as the vote of `voter` shows it.
+    pub(super) fn respond(
+        &self,
+        voter: NodeId,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Option<AppendResult<TypeConfig>> {
         let mut votes = self.votes.lock();
         let GrantedVote { candidate, last, received_at } = *votes.get(&voter)?;
         if candidate != request.vote.leader_id || received_at.elapsed() >= EVIDENCE_AGE_MAX {
             return None;
         }
-        let matched = request.entries.iter().map(|entry| entry.log_id).rfind(|id| *id <= last)?;
+        if let Some(log_id) = request.prev_log_id.filter(|prev| *prev > last) {
+            let conflict = AppendError::Conflict { log_id, hint: Some(ConflictHint::new(vec![last])) };
+            // A late vote may be older than the entries that the voter has received from this leader.
+            let is_first_step = log_id.leader_id != candidate && request.entries.first()?.log_id.leader_id == candidate;
+            return is_first_step.then_some(Err(conflict));
+        }
+        let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let matched = ids.rfind(|id| *id <= last)?;
         if matched == last {
             // If the voter has lost entries since, the next search must reach it.
             votes.remove(&voter);
         }
-        Some(matched)
+        Some(Ok(Some(matched)))
     }
 }
 
@@ -105,13 +116,28 @@ mod tests {
         logs
     }
 
+    impl VoterLogs {
+        fn acknowledge(&self, voter: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+            self.respond(voter, request)?.unwrap()
+        }
+    }
+
+    #[test]
+    fn the_first_step_is_sent_back_to_the_end_of_a_shorter_log() {
+        let logs = after_vote(50, 3, true, (2, 17));
+        let conflict = AppendError::Conflict { log_id: id((2, 20)), hint: Some(ConflictHint::new(vec![id((2, 17))])) };
+        assert_eq!(logs.respond(VOTER, &append(21, 21)), Some(Err(conflict)));
+        assert_eq!(logs.respond(VOTER, &append(22, 23)), None);
+    }
+
     #[test]
     fn a_granted_vote_acknowledges_only_entries_that_voter_and_leader_share() {
         for (last, request, expected) in [
             ((2, 20), append(3, 6), Some(6)),
             ((2, 20), append(15, 21), Some(20)),
             ((2, 17), append(15, 21), Some(17)),
-            ((2, 14), append(15, 21), None),
+            ((2, 14), append(15, 21), Some(14)),
+            ((2, 13), append(15, 21), None),
             // The voter's entries from 11 on are not the leader's.
             ((1, 15), append(8, 14), None),
         ] {

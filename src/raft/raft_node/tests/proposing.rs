@@ -320,7 +320,7 @@ async fn a_deposed_leader_forwards_writes_while_its_own_rounds_are_stuck() {
     // Raft learns of the successor before the peer RPC handler records the contact.
     let (node, entries) = (cluster.node(old), Vec::new());
     let heartbeat = openraft::raft::AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-    node.0.raft.append_entries(heartbeat).await.unwrap();
+    node.0.raft.append_entries(heartbeat).await.unwrap().unwrap();
     let outages = node.0.leadership.outages();
     until("it follows", || matches!(node.leader(), Leader::Other(..)) && !outages.borrow().lost_quorum).await;
     cluster.network.heal_all();

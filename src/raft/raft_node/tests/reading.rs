@@ -96,6 +96,8 @@ async fn every_member_serves_linearizable_reads_after_a_leader_change() {
 async fn a_failed_read_barrier_distinguishes_lag_no_quorum_and_no_leader() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    // Without the first entry, the follower would not know the leader's address.
+    cluster.barrier(follower).await;
 
     cluster.gate(follower).hold(Channel::Append);
     cluster.write(leader, "not-there-yet").await;

@@ -213,7 +213,7 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
     /// Makes the directory entries and the settings file durable that sled itself does not sync.
     fn sync_creation(&self) -> Result<(), Error> {
         if !stamps::exist(&self.path) {
-            self.stamp(stamps::begin)?;
+            self.stamp(stamps::create)?;
         }
         let parent = match self.path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),

@@ -135,7 +135,13 @@ pub(super) fn check(store: &Path) -> io::Result<()> {
     }
 }
 
-/// Records that the files are about to change. Also creates the stamps of a store that has none.
+/// Creates the stamps of a store that has none.
+pub(super) fn create(store: &Path) -> io::Result<()> {
+    File::create(store.join(NAME))?;
+    begin(store)
+}
+
+/// Records that the files are about to change.
 pub(super) fn begin(store: &Path) -> io::Result<()> {
     write(store, &Stamps::of(false, files(store)?))
 }
@@ -289,7 +295,11 @@ fn write(store: &Path, stamps: &Stamps) -> io::Result<()> {
     let framed_bytes = (body.len() + framed::OVERHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
     body.resize(framed_bytes - framed::OVERHEAD_BYTES, 0);
     let frame = framed::seal(MAGIC, VERSION, &body);
-    let file = File::options().write(true).create(true).truncate(false).open(store.join(NAME))?;
+    let file = match File::options().write(true).open(store.join(NAME)) {
+        // A new file would make the removal of the directory fail, if that is under way. The next opening creates one.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
     file.write_all_at(&frame, 0)?;
     file.set_len(frame.len() as u64)?;
     file.sync_data()
@@ -331,7 +341,7 @@ mod tests {
         ] {
             write_at(&store.join(name), bytes, NOON);
         }
-        how(&store).unwrap();
+        create(&store).and_then(|()| how(&store)).unwrap();
         set(&store.join(NAME), NOON);
         check(&store).unwrap();
         (dir, store)

@@ -11,7 +11,7 @@ use quorate::tls::{CertificateAuthority, ClientTls};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::encryption::source;
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http, port};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
 use crate::cluster_process::recovering::await_log;
 
 /// Runs the program with the words of `line`, under a permissive umask. Returns its output, or its exit code and error.
@@ -138,7 +138,7 @@ async fn sighup_reloads_certificates_and_terminates_no_node_even_during_startup(
 #[apply(concurrent_test!)]
 async fn sighup_does_not_terminate_a_development_cluster() {
     let mut cluster = alone(&[]).await;
-    let first = std::iter::repeat_with(|| (port(), port())).find(|(first, next)| first + 1 == *next).unwrap().0;
+    let first = crate::ports::reserve(2);
     let node = &mut cluster.nodes[0];
     node.client_addr = format!("127.0.0.1:{first}");
     node.settings.prelude = Some(format!("exec \"$0\" dev --nodes 1 --port {first} --data-dir {}", node.dir.display()));

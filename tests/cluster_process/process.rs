@@ -258,13 +258,9 @@ pub(crate) fn client_builder() -> reqwest::ClientBuilder {
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }
 
-/// A port that is free, and is not given to another test.
-pub(crate) fn port() -> u16 {
-    crate::ports::reserve(1)
-}
-
+/// A free address that no other test gets.
 pub(crate) fn address() -> String {
-    format!("127.0.0.1:{}", port())
+    format!("127.0.0.1:{}", crate::ports::reserve(1))
 }
 
 /// Nodes with the same `--initial-cluster`, usually three.

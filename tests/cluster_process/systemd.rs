@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster_process::disk::{Disk, Fault};
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http, port};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 use crate::cluster_process::setup::alone;
 
 const READY: &str = "READY=1";
@@ -216,7 +216,7 @@ async fn a_development_cluster_sends_no_notifications() {
     let mut dev = Command::new(env!("CARGO_BIN_EXE_quorate"));
     dev.args(["dev", "--nodes", "1", "--data-dir"]).arg(dir.path()).envs(manager.env.clone());
     // `quorate dev` needs two consecutive ports.
-    let first = std::iter::repeat_with(|| (port(), port())).find(|(first, second)| first + 1 == *second).unwrap().0;
+    let first = crate::ports::reserve(2);
     let mut dev = dev.args(["--port", &first.to_string()]).stdout(Stdio::piped()).spawn().unwrap();
     let mut banner = dev.stdout.take().unwrap();
     let read = tokio::task::spawn_blocking(move || std::io::Read::read(&mut banner, &mut [0])).await;

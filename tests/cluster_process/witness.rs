@@ -218,8 +218,9 @@ async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes
     cluster.nodes[1].kill();
     let node = &mut cluster.nodes[0];
     until(node, "put lost yes --output json", "\"mod_revision\"").await;
-    roll_back(&mut cluster, copy);
-    let node = &cluster.nodes[0];
+    node.kill();
+    node.dir = copy;
+    node.start();
     await_alarm_output(node, &["requires entry", "--ignore-witness-floor"]).await;
     let alarms = crate::cluster_process::alarms::alarms(node, &[]);
     let entry = alarms.split_once("requires entry ").unwrap().1.split([',', ' ']).next().unwrap();

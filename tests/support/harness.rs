@@ -8,7 +8,7 @@ use std::io::{Read as _, Seek as _};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
-use std::{env, fs, thread};
+use std::{env, thread};
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use tokio::sync::Semaphore;
@@ -108,9 +108,6 @@ fn run_child(name: &str, niceness: u8) -> Result<(), Failed> {
     let text = String::from_utf8_lossy(&bytes);
     if !status.success() || !text.contains(" 1 passed;") {
         return Err(format!("{text}\n{status}").into());
-    }
-    if fs::read_dir(&dir)?.next().is_some() {
-        eprintln!("LEFT {name}: {}", String::from_utf8_lossy(&Command::new("find").arg(dir.path()).output()?.stdout));
     }
     Ok(())
 }

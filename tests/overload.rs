@@ -206,7 +206,7 @@ async fn unread_responses_use_bounded_memory() {
     // A request waits for memory until its deadline is near.
     let soon = &[("quorate-timeout", "1s")];
     assert!(refused(&http, "GET", "/v1/kv/large", soon, "").await.detail.contains("unsent responses"));
-    // Unoptimized code can take a second to encode this page, which would be another error.
+    // The node gives up at nine tenths of the time that is left after it has encoded this page, which takes long.
     refused(&http, "GET", "/v1/kv?prefix=l", &[("quorate-timeout", "5s")], "").await;
     let txn = r#"{"success":[{"put":{"key":"new","value":"v"}},{"get":{"key":"large"}}]}"#;
     // Writes have a separate memory budget, so only an unread response to a write can get other writes rejected.

@@ -189,19 +189,26 @@ async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_l
     until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
     cluster.nodes[1].kill();
     until(&cluster.nodes[0], "put lost yes --output json", "\"mod_revision\"").await;
-    let lost_term = cluster.nodes[0].status().await.unwrap().term;
+    let lost = cluster.nodes[0].status().await.unwrap();
     let store = folder(&cluster, "witness");
     let aside = store.with_extension("aside");
     cluster.nodes[0].kill();
     fs::rename(&store, &aside).unwrap();
     cluster.nodes[0].dir = copy;
+    cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push("--snapshot-log-bytes=64KiB".into()));
     cluster.start_all().await;
     // A later term passes every comparison with the floor.
     let deadline = Instant::now() + PATIENCE;
-    while cluster.nodes[1].status().await.unwrap().term <= lost_term {
+    while cluster.nodes[1].status().await.unwrap().term <= lost.term {
         let transfer = format!("leader transfer {}", cluster.nodes[cluster.follower().await].name);
         let result = quorate(&cluster.nodes[0], "", &transfer);
         assert!(Instant::now() < deadline, "{result:?}");
+    }
+    // The log then no longer shows which entry it had at the floor's index.
+    let leader = &cluster.nodes[cluster.leader().await];
+    while leader.status().await.unwrap().purged_index <= lost.commit_index {
+        until(leader, &format!("put filler {} --output json", "x".repeat(40_000)), "\"mod_revision\"").await;
+        assert!(Instant::now() < deadline + PATIENCE, "the log is not purged");
     }
     fs::rename(&aside, &store).unwrap();
     await_alarm_output(&cluster.nodes[1], &["was elected without entry"]).await;

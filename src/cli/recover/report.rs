@@ -136,7 +136,7 @@ pub(super) fn consequences(survivor: &Survivor, archives: &Archives<'_>) -> Stri
     }
     if others > 0 && survivor.identity().is_some() {
         let advice = "If another node survives, run this command there too, and choose the node with the greatest last_log, comparing \
-         the numbers from left to right.";
+         the numbers from left to right. That rule does not hold if any node warns of two histories.";
         lines.push(advice.to_owned());
     }
     lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")

@@ -59,17 +59,18 @@ fn rolled_back(raft: &RaftNode, has_leader: bool) -> Option<(String, Cause)> {
     let (effect, action) = if has_leader {
         (
             "it may have lost votes",
-            "once the cluster is redundant, stop this node, empty its data directory and start it",
+            "stop any copy of this member; once the cluster is redundant, stop this node, empty its data directory and \
+             start it",
         )
     } else {
         (
             "it can't be elected with the witness",
-            "start the other members; if there is still no leader, they all lack acknowledged writes: bring back this \
-             member's newer disk, or run 'quorate recover', which loses those writes unless an archive has them. If a copy of \
-             a member has run instead, stop it, and restart all members with --ignore-witness-floor and that entry",
+            "stop any copy of a member, and start the other members; if there is still no leader, they all lack \
+             acknowledged writes: bring back this member's newer disk, run 'quorate recover' if an archive has those \
+             writes, or accept their loss by restarting all members with --ignore-witness-floor and that entry",
         )
     };
-    let detail = format!("this member's disk was rolled back to an earlier copy: {evidence}; {effect}");
+    let detail = format!("this member's disk was rolled back, or a copy of it has run: {evidence}; {effect}");
     let cause = Cause { name: "member_forgot", since: None, detail, action };
     Some((name_of(raft, raft.id()), cause))
 }

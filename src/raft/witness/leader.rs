@@ -30,6 +30,8 @@ pub(super) struct WitnessLeader<'a> {
     pub(super) witness: NodeId,
     pub(super) series: &'a Series,
     pub(super) vote: Vote,
+    /// Whether the log lacked an entry when this leader was elected. It may be purged before the store responds.
+    pub(super) lacked_at_election: &'a (dyn Fn(LogId) -> bool + Sync),
     pub(super) decision: Mutex<Decision>,
     /// When each voter last responded as quickly as a heartbeat requires.
     pub(super) responses: Mutex<BTreeMap<NodeId, Instant>>,
@@ -156,13 +158,9 @@ impl WitnessLeader<'_> {
     /// Reads the record before a write. Reports a floor that this log lacks, because the write erases that evidence.
     async fn read(&self) -> Option<Version> {
         let newest = self.series.read().await.ok()?;
-        if let Some(floor) = newest.record.floor.map(LogId::from).filter(|floor| floor.leader_id <= self.vote.leader_id)
-        {
-            let is_lost = self.node.raft.with_raft_state(move |state| {
-                state.log_ids.last().is_some_and(|last| last.index < floor.index)
-                    || state.log_ids.get(floor.index).is_some_and(|own| own != floor)
-            });
-            if is_lost.await.ok()? || self.has_led_before_as(floor.leader_id) {
+        if let Some(floor) = newest.record.floor.map(LogId::from) {
+            let is_lost = floor.leader_id < self.vote.leader_id && (self.lacked_at_election)(floor);
+            if is_lost || self.has_led_before_as(floor.leader_id) {
                 lost_floor::record(self.node, floor.into()).await;
             }
         }

@@ -16,6 +16,7 @@ use crate::raft::election::failover::Failover;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::quorum::is_voter;
 use crate::raft::replication::messages::{Request, Response};
+use crate::raft::types::LogId;
 use crate::transport::Channel;
 use crate::types::NodeId;
 
@@ -88,7 +89,13 @@ async fn lead(node: &Failover, witness: NodeId, series: &Series) {
         (vote.committed && vote.leader_id.node_id == node.peers.me && leadership.leader() == Leader::Me).then_some(vote)
     };
     let work = |vote| async move {
-        WitnessLeader { node, witness, series, vote, decision: <_>::default(), responses: <_>::default() }.run().await;
+        let Ok(ids) = node.raft.with_raft_state(|state| state.log_ids.clone()).await else { return };
+        let lacked_at_election = &|entry: LogId| {
+            ids.last().is_some_and(|last| last.index < entry.index)
+                || ids.get(entry.index).is_some_and(|own| own != entry)
+        };
+        let (decision, responses) = Default::default();
+        WitnessLeader { node, witness, series, vote, lacked_at_election, decision, responses }.run().await;
     };
     restart_on_change(leadership, own_vote, work).await;
 }

@@ -133,6 +133,10 @@ impl WalPayload {
         self.body.len()
     }
 
+    pub(super) fn has_commands(&self) -> bool {
+        self.kind == Kind::Normal
+    }
+
     /// Converts from openraft's payload.
     ///
     /// # Errors

@@ -9,15 +9,9 @@ use std::ops::Range;
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
+use super::wal::Content;
 use super::{LogStore, READ_BYTES_MAX};
-use crate::raft::types::{Entry, Payload};
-
-pub(super) fn placeholder(entry: Entry) -> Entry {
-    match entry.payload {
-        Payload::Normal(_) => Entry { log_id: entry.log_id, payload: Payload::Blank },
-        Payload::Blank | Payload::Membership(_) => entry,
-    }
-}
+use crate::raft::types::Entry;
 
 /// Replaces the placeholders of a log by its entries.
 #[derive(Clone)]
@@ -32,7 +26,11 @@ impl LogStore {
 
     /// Reads entries in batches. They must be committed and not yet in a snapshot, so that none is truncated or purged
     /// between two batches.
-    pub(super) fn stream(&self, range: Range<u64>) -> impl Stream<Item = io::Result<Entry>> + Send + Unpin + use<> {
+    pub(super) fn stream(
+        &self,
+        range: Range<u64>,
+        content: Content,
+    ) -> impl Stream<Item = io::Result<Entry>> + Send + Unpin + use<> {
         let (inner, to) = (self.inner.clone(), range.end);
         let batches = stream::try_unfold(range.start, move |from| {
             let inner = inner.clone();
@@ -40,7 +38,7 @@ impl LogStore {
                 if from >= to {
                     return Ok(None);
                 }
-                let entries = inner.read(from..to, READ_BYTES_MAX).await?;
+                let entries = inner.read_as(from..to, READ_BYTES_MAX, content).await?;
                 let next = entries.last().map(|entry| entry.log_id.index + 1);
                 Ok::<_, io::Error>(next.map(|next| (stream::iter(entries).map(Ok), next)))
             }
@@ -56,7 +54,7 @@ impl DeferredReader {
         placeholders: Vec<(Entry, T)>,
     ) -> stream::BoxStream<'static, io::Result<(Entry, T)>> {
         let from = placeholders.first().map_or(0, |(first, _)| first.log_id.index);
-        let entries = self.0.stream(from..from + placeholders.len() as u64);
+        let entries = self.0.stream(from..from + placeholders.len() as u64, Content::Commands);
         let entries = entries.map(Some).chain(stream::repeat_with(|| None));
         let pairs = stream::iter(placeholders).zip(entries).map(|((placeholder, value), entry)| {
             let index = placeholder.log_id.index;

@@ -7,14 +7,13 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-use futures::{Stream, TryStreamExt as _};
+use futures::Stream;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 
 use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
-use super::deferred::placeholder;
 use super::flush::Waiter;
-use super::wal::next_index;
+use super::wal::{Content, next_index};
 use super::{LogStore, READ_BYTES_MAX};
 use crate::raft::types::{Entry, LogId, LogState, TypeConfig, Vote};
 use crate::types::LogPosition;
@@ -37,8 +36,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = half_open(&range);
-        let is_deferred = self.defers_reads;
-        self.stream(from..to).map_ok(move |entry| if is_deferred { placeholder(entry) } else { entry })
+        self.stream(from..to, if self.defers_reads { Content::Placeholder } else { Content::Commands })
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

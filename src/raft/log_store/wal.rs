@@ -24,7 +24,7 @@ use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
 use crate::encryption::Keyring;
 use crate::host;
 use crate::host::removal::{self, HeldFile};
-use crate::raft::types::Entry;
+use crate::raft::types::{Entry, Payload};
 use crate::storage::open_value_files_max;
 use crate::types::LogPosition;
 
@@ -36,6 +36,14 @@ const CHECKPOINT_BYTES: u64 = 256;
 
 /// The file descriptors that are still reserved for a log after a purge, and that it does not use then.
 const SPARE_DESCRIPTORS: usize = 16;
+
+/// What a read returns for an entry with commands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    Commands,
+    /// A blank entry, which needs no decryption.
+    Placeholder,
+}
 
 /// A permit for each purged chunk that may be kept open. Most use the descriptors that are reserved for the value files
 /// of a second state, which opens few of them while it is loaded.
@@ -173,7 +181,13 @@ impl Wal {
         from >= self.open_from || from + self.log.stats().cached_entries >= next_index(self.log.marks().last.as_ref())
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: u64, keyring: Option<&Keyring>) -> io::Result<Vec<Entry>> {
+    fn read(
+        &self,
+        range: Range<u64>,
+        bytes_max: u64,
+        content: Content,
+        keyring: Option<&Keyring>,
+    ) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         // raft-log wants start <= end.
@@ -182,7 +196,12 @@ impl Wal {
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(false);
             }
-            entries.push(payload.decrypted(keyring, position)?.decode_entry(position)?);
+            entries.push(match content {
+                Content::Placeholder if payload.has_commands() => {
+                    Entry { log_id: position.into(), payload: Payload::Blank }
+                }
+                _ => payload.decrypted(keyring, position)?.decode_entry(position)?,
+            });
             Ok(true)
         })?;
         Ok(entries)
@@ -214,14 +233,23 @@ impl Inner {
 
     /// Reads entries: all of the range, or about `bytes_max` bytes of it and at least one.
     pub(super) async fn read(self: &Arc<Self>, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
+        self.read_as(range, bytes_max, Content::Commands).await
+    }
+
+    pub(super) async fn read_as(
+        self: &Arc<Self>,
+        range: Range<u64>,
+        bytes_max: u64,
+        content: Content,
+    ) -> io::Result<Vec<Entry>> {
         if let Some(wal) = self.wal.try_read()
             && wal.has_in_memory(range.start)
         {
-            return wal.read(range, bytes_max, self.keyring.as_deref());
+            return wal.read(range, bytes_max, content, self.keyring.as_deref());
         }
         self.context.metrics.cold_reads.inc();
         let inner = Arc::clone(self);
-        blocking(move || inner.wal.read().read(range, bytes_max, inner.keyring.as_deref())).await
+        blocking(move || inner.wal.read().read(range, bytes_max, content, inner.keyring.as_deref())).await
     }
 
     /// Waits until everything written so far is on disk.

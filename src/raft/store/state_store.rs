@@ -504,7 +504,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
         let entries = match &self.deferred {
-            Some(log) => Either::Left(log.resolve(entries.try_collect().await?)),
+            Some(log) => Either::Left(log.resolve(entries.try_collect().await.inspect_err(|error| self.fail(error))?)),
             None => Either::Right(entries),
         };
         self.apply_all(entries, false).await.map(drop).inspect_err(|error| self.fail(error))

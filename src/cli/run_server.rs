@@ -180,7 +180,7 @@ pub(super) fn member_config_with_secrets(config: &ResolvedConfig) -> Result<Memb
 /// Raises the open file limit as far as allowed. Fails if it is still too low for these nodes.
 pub(super) fn raise_file_limit(nodes: &[ResolvedConfig]) -> Result<(), Failure> {
     let allowed = files::raise_limit();
-    let reserved: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.log_chunk_bytes())).collect();
+    let reserved: Vec<_> = nodes.iter().map(|_| OpenFiles::at_startup()).collect();
     let capacity = files::client_connection_capacity();
     let wanted: usize = nodes.iter().map(|node| node.tuning.connections_max).sum();
     drop(reserved);

@@ -174,7 +174,7 @@ impl Node {
         options: NodeOptions,
     ) -> Self {
         let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local, transport));
-        let datadir = Arc::new(DataDir::new(open_error, config.raft.fitted_to_disk().log.chunk_bytes));
+        let datadir = Arc::new(DataDir::new(open_error));
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
         let compactions = Arc::new(ManualCompaction::default());

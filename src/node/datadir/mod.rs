@@ -34,10 +34,10 @@ pub(super) struct DataDir {
 }
 
 impl DataDir {
-    pub(super) fn new(open_error: Option<DirectoryError>, log_file_bytes: u64) -> Self {
+    pub(super) fn new(open_error: Option<DirectoryError>) -> Self {
         Self {
             open_error: Mutex::new(open_error),
-            open_files: Mutex::new(OpenFiles::new(log_file_bytes)),
+            open_files: Mutex::new(OpenFiles::at_startup()),
             free_space: FreeSpace::default(),
         }
     }
@@ -53,7 +53,7 @@ impl DataDir {
     /// Adjusts the reserved file descriptors to the log and the membership, and follows Raft's measurements of the
     /// disk.
     pub(super) fn refresh(&self, raft: &RaftNode) {
-        self.open_files.lock().reserve(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
+        self.open_files.lock().reserve(raft.log_files().len(), raft.roster().members.len().saturating_sub(1));
         self.free_space.follow(raft.disk());
     }
 }

@@ -31,22 +31,24 @@ const CONNECTIONS_PER_MEMBER: usize = 5;
 #[derive(Debug)]
 pub struct OpenFiles {
     reserved: ReservedFiles,
-    log_file_bytes: u64,
 }
 
 impl OpenFiles {
-    /// Reserves what a starting node needs, with log files of this size.
+    /// Reserves what a starting node needs. The argument has no effect, and remains for released callers.
     #[must_use]
-    pub fn new(log_file_bytes: u64) -> Self {
-        let mut files = Self { reserved: ReservedFiles::default(), log_file_bytes };
+    pub fn new(_log_file_bytes: u64) -> Self {
+        Self::at_startup()
+    }
+
+    pub(crate) fn at_startup() -> Self {
+        let mut files = Self { reserved: ReservedFiles::default() };
         files.reserve(0, PEERS_MIN);
         files
     }
 
-    /// Reserves what a node needs for a log of this size and this number of other members.
-    pub(super) fn reserve(&mut self, log_bytes: u64, peers: usize) {
-        let log = usize::try_from(log_bytes / self.log_file_bytes.max(1)).unwrap_or(usize::MAX);
-        let log = LOG_FILES.max(log.saturating_add(log / LOG_GROWTH_PART));
+    /// Reserves what a node needs for these numbers of log files and other members.
+    pub(super) fn reserve(&mut self, log_files: usize, peers: usize) {
+        let log = LOG_FILES.max(log_files + log_files / LOG_GROWTH_PART);
         let connections = peers.max(PEERS_MIN) * CONNECTIONS_PER_MEMBER;
         let state = STATE_FILES + 2 * (open_value_files_max() - 1);
         self.reserved.set(STATES * state + OTHER_FILES + connections + log, connections);

@@ -76,6 +76,8 @@ type Map = BTreeMap<Bytes, Bytes>;
 struct EngineState {
     visible: Map,
     durable: Map,
+    /// The bytes of the keys and values in `durable`.
+    durable_bytes: usize,
     unflushed: Vec<Batch>,
     values: LongValues,
     faults: Faults,
@@ -157,9 +159,7 @@ impl MemoryEngine {
         unflushed.truncate(keep);
         let kept = unflushed.len();
         state.values.crash(kept);
-        for batch in unflushed {
-            apply(&mut state.durable, batch);
-        }
+        state.persist(unflushed);
         state.visible = state.durable.clone();
         state.faults = Faults::default();
         state.broken = None;
@@ -210,6 +210,19 @@ impl MemoryEngines {
 }
 
 impl EngineState {
+    fn persist(&mut self, batches: Vec<Batch>) {
+        for write in batches.into_iter().flatten() {
+            let (key_bytes, replaced) = match write {
+                Write::Put(key, value) => {
+                    self.durable_bytes += key.len() + value.len();
+                    (key.len(), self.durable.insert(key, value))
+                }
+                Write::Delete(key) => (key.len(), self.durable.remove(&key)),
+            };
+            self.durable_bytes -= replaced.map_or(0, |value| key_bytes + value.len());
+        }
+    }
+
     fn usable(&self) -> Result<(), Error> {
         match self.broken {
             None => Ok(()),
@@ -298,9 +311,7 @@ impl Engine for MemoryEngine {
         state.count_write(FaultPoint::Flush, "flush")?;
         state.values.unflushed.clear();
         let unflushed = std::mem::take(&mut state.unflushed);
-        for batch in unflushed {
-            apply(&mut state.durable, batch);
-        }
+        state.persist(unflushed);
         Ok(())
     }
 
@@ -308,8 +319,7 @@ impl Engine for MemoryEngine {
     fn size_on_disk(&self) -> Result<u64, Error> {
         let state = self.state.read();
         state.usable()?;
-        let bytes: usize = state.durable.iter().map(|(key, value)| key.len() + value.len()).sum();
-        Ok(bytes as u64 + state.values.files.keys().map(|file| state.values.length(*file)).sum::<u64>())
+        Ok(state.durable_bytes as u64 + state.values.files.keys().map(|file| state.values.length(*file)).sum::<u64>())
     }
 
     fn values(&self) -> Option<&dyn Values> {

@@ -17,6 +17,7 @@ use quorate::types::{Key, LeaseId};
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
+use crate::scale::short_or_long;
 use crate::sim::invariants::Violation;
 use crate::sim::machine::{Crash, Settings};
 use crate::sim::network::MachineIndex;
@@ -172,7 +173,8 @@ impl World {
 
 #[apply(concurrent_test!)]
 fn corruption_does_not_spread_to_other_replicas_the_archive_or_a_standby() {
-    let reports: Vec<_> = (1_000..1_040).filter_map(plan).map(|plan| run_through(&plan)).collect();
+    let reports: Vec<_> =
+        (1_000..short_or_long(1_020, 1_040)).filter_map(plan).map(|plan| run_through(&plan)).collect();
     assert!(reports.iter().all(|report| report.coverage.archived.2 > 0), "every archive is restored");
-    assert!(reports.iter().map(|report| report.measures.repairs).sum::<u64>() >= 4);
+    assert!(reports.iter().map(|report| report.measures.repairs).sum::<u64>() >= reports.len() as u64);
 }

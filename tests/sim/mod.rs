@@ -355,7 +355,7 @@ fn the_invariants_hold_in_every_seed() {
 #[apply(concurrent_test!)]
 fn two_simulation_runs_with_the_same_seed_are_identical() {
     // Seeds 2 and 6 have users and syncs.
-    for seed in short_or_long(vec![0, 1, 2, 6], (0..7).collect()) {
+    for seed in short_or_long(vec![1, 2], (0..7).collect()) {
         let (one, other) = (passes(seed, 5_000), passes(seed, 5_000));
         assert_eq!(one.to_string(), other.to_string(), "seed {seed}");
     }

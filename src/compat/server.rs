@@ -162,7 +162,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_old_configuration_and_options_open_a_member() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let MemberConfig { node, client_addr, peer_addr, .. } =
             MemberConfig::new("n1", dir.path(), "127.0.0.1:0", "127.0.0.1:0");
         let api = ApiConfig { value_bytes_max: 7, ..ApiConfig::default() };

@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn spilled_entries_stay_readable_and_current_during_concurrent_evictions() {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = crate::test_support::files::store_dir().unwrap();
         let cache = LatestCache::new(64 * 1024, |_| Spill::new(folder.path(), 8 << 20).map(Spill::without_reserve));
         let work = |owner: u8| {
             let keys = || (0..1_000).map(|at| (at, Bytes::from(format!("{owner}/{at}"))));

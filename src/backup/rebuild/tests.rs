@@ -17,6 +17,7 @@ use crate::backup::stage::{Progress, Stage, StageError, StagedFiles};
 use crate::backup::tests::history::{CLUSTER, EntrySpec, History, entries, put, repository};
 use crate::state::Txn;
 use crate::storage::{FaultPoint, MemoryEngine};
+use crate::test_support::files::store_dir;
 use crate::types::LogIndex;
 
 /// Downloads the objects for `target` into a temporary directory.
@@ -26,7 +27,7 @@ async fn stage(
     target: RestorePoint,
     keys: &Identities,
 ) -> Result<(TempDir, StagedFiles), StageError> {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let plan = plan::plan(catalogue, target).unwrap();
     let staged = Stage::open(folder.path())?.fill(repository, &plan, keys, |_| ()).await?;
     Ok((folder, staged))
@@ -73,7 +74,7 @@ proptest! {
         picks in prop::collection::vec(any::<prop::sample::Index>(), 6),
         encrypted in any::<bool>(),
     ) {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = store_dir().unwrap();
         let fulls: Vec<u64> = fulls.iter().map(|at| at.index(entries.len() + 1) as u64).collect();
         let history = History::new(folder.path(), &entries, &fulls);
         let begin = *fulls.iter().min().unwrap();
@@ -147,7 +148,7 @@ async fn archived(folder: &std::path::Path, recipients: &Recipients) -> (Reposit
 
 #[tokio::test]
 async fn a_restore_to_a_revision_inside_a_log_entry_applies_only_the_commands_up_to_that_revision() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (repository, history, catalogue) = archived(folder.path(), &Recipients::default()).await;
     // Entry 7 makes revisions 19 to 21.
     let target = RestorePoint::Revision(Revision::new(20));
@@ -171,7 +172,7 @@ async fn a_temporarily_wrong_clock_does_not_affect_points_outside_that_period() 
             let step = 10_000 + i64::from(entry == 10) * off - i64::from(entry == 13) * off;
             EntrySpec::Commands(vec![(step, Txn { success: vec![put(1, entry)], ..Txn::default() })])
         });
-        let folder = tempfile::tempdir().unwrap();
+        let folder = store_dir().unwrap();
         let history = History::new(folder.path(), &entries.collect::<Vec<_>>(), &[2]);
         let cuts: [&[(u64, u64, bool)]; 3] = [
             &[(1, 9, true), (10, 12, true), (13, 40, true)],
@@ -194,7 +195,7 @@ async fn a_temporarily_wrong_clock_does_not_affect_points_outside_that_period() 
 
 #[tokio::test]
 async fn a_resumed_restore_downloads_only_missing_or_corrupt_files() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (repository, history, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
     let stage = Stage::open(&folder.path().join("stage")).unwrap();
@@ -250,7 +251,7 @@ type Corruption = fn(&mut Vec<u8>);
 
 #[tokio::test]
 async fn errors_name_the_faulty_object_or_the_key_problem() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (key, public) = Identities::generate();
     let recipients = Recipients::parse(&[public]).unwrap();
     for kind in [Kind::Full, Kind::Log] {
@@ -284,7 +285,7 @@ async fn errors_name_the_faulty_object_or_the_key_problem() {
 
 #[tokio::test]
 async fn a_forged_log_fails_the_state_hash_check() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let history = History::new(folder.path(), &regular(), &[2]);
     // A forgery with valid checksums: one entry differs.
     let mut other = regular();
@@ -298,7 +299,7 @@ async fn a_forged_log_fails_the_state_hash_check() {
 
 #[tokio::test]
 async fn a_revision_beyond_the_log_is_reported_by_the_replay() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let history = History::new(folder.path(), &regular(), &[2]);
     let repository = repository();
     let catalogue = history.archive(&repository, &[(3, 9, false)], &Recipients::default()).await;
@@ -311,7 +312,7 @@ async fn a_revision_beyond_the_log_is_reported_by_the_replay() {
 
 #[tokio::test]
 async fn objects_of_another_cluster_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let (_folder, staged) = stage(&repository, &catalogue, RestorePoint::Latest, &Identities::default()).await.unwrap();
     let other = StagedFiles { cluster: ClusterId::new(CLUSTER.get() + 1), ..staged };
@@ -334,7 +335,7 @@ fn newer(file: &std::path::Path, at: usize, magic: [u8; 4]) {
 
 #[tokio::test]
 async fn a_newer_format_is_not_reported_as_corruption() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     for of_log in [true, false] {
         let (_folder, staged) =
@@ -365,7 +366,7 @@ fn a_local_read_error_is_not_corruption() {
 
 #[tokio::test]
 async fn a_huge_size_in_a_manifest_fails_the_space_check_without_overflow() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let mut plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
     plan.full.plain_bytes = u64::MAX;
@@ -376,7 +377,7 @@ async fn a_huge_size_in_a_manifest_fails_the_space_check_without_overflow() {
 
 #[tokio::test]
 async fn an_empty_replay_flushes_the_loaded_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = store_dir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let (_folder, staged) = stage(&repository, &catalogue, RestorePoint::Latest, &Identities::default()).await.unwrap();
     let loaded = || {
@@ -450,7 +451,7 @@ impl Engine for Panics {
 #[test]
 fn a_panic_in_a_checkpoint_ends_the_replay() {
     let message = panics(|| {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = store_dir().unwrap();
         let one = |at: u8| (1, Txn { success: vec![put(at, 39)], ..Txn::default() });
         let entries: Vec<EntrySpec> = (0..200).map(|at| EntrySpec::Commands(vec![one(at)])).collect();
         let history = History::new(folder.path(), &entries, &[]);

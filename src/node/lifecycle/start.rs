@@ -299,7 +299,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_crash_right_after_log_creation_is_not_mistaken_for_a_lost_log() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let member = Member { name: "n1".into(), ..Member::default() };
         let config = NodeConfig {
             data_dir: dir.path().to_owned(),

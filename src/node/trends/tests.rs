@@ -79,7 +79,8 @@ impl Cluster {
         let host = SimulatedHost::new(1);
         host.set_wall(WallTime::new(1_800_000_009_999));
         let _host = host.enter();
-        let (dir, network, faults) = (tempfile::tempdir().unwrap(), Network::new(), Arc::<Mutex<Faults>>::default());
+        let (dir, network, faults) =
+            (crate::test_support::files::store_dir().unwrap(), Network::new(), Arc::<Mutex<Faults>>::default());
         let start = async |name: &str| {
             let data_dir = dir.path().join(name);
             let log = LogConfig { medium: LogMedium::Memory(MemoryLog::new()), ..LogConfig::default() };

@@ -18,6 +18,7 @@ use self::machine::Machine;
 use super::*;
 use crate::clock;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
+use crate::test_support::files::store_dir;
 use crate::types::{NodeId, Term};
 
 /// Small chunks, so that a few entries fill several.
@@ -77,7 +78,7 @@ struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, Machine), openraft::StorageError<TypeConfig>> {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let store = open(dir.path());
         Ok((dir, store, Machine::default()))
     }
@@ -100,7 +101,7 @@ fn enabling_entry() -> Entry {
 
 #[tokio::test]
 async fn a_start_without_replay_finds_a_committed_entry_that_enables_authentication() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     {
         let mut store = open(dir.path());
         append(&mut store, [entry(1, 0), entry(1, 1), enabling_entry(), entry(1, 3)]).await.unwrap();
@@ -117,7 +118,7 @@ async fn a_start_without_replay_finds_a_committed_entry_that_enables_authenticat
 #[tokio::test]
 async fn an_uncommitted_auth_enable_entry_is_detected_until_it_is_truncated() {
     let after = |store: &LogStore, applied| store.enables_auth_after(Some(LogIndex::new(applied)));
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     {
         let mut store = open(dir.path());
         append(&mut store, [entry(1, 0), entry(1, 1), enabling_entry(), entry(1, 3)]).await.unwrap();
@@ -134,7 +135,7 @@ async fn an_uncommitted_auth_enable_entry_is_detected_until_it_is_truncated() {
 
 #[tokio::test]
 async fn flushed_records_survive_reopening() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     {
         let mut store = open(dir.path());
         assert!(store.created());
@@ -159,7 +160,7 @@ async fn flushed_records_survive_reopening() {
 
 #[tokio::test]
 async fn purged_chunks_are_deleted() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
     let (files, bytes) = (chunk_files(dir.path()).len(), store.size_on_disk());
@@ -173,7 +174,7 @@ async fn purged_chunks_are_deleted() {
 
 #[tokio::test]
 async fn purged_chunks_are_freed_in_steps_unless_the_state_links_them() {
-    let (dir, state) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (dir, state) = (store_dir().unwrap(), store_dir().unwrap());
     let mut store = open(dir.path());
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
     let (chunks, link) = (chunk_files(dir.path()), state.path().join("link"));
@@ -193,7 +194,7 @@ async fn purged_chunks_are_freed_in_steps_unless_the_state_links_them() {
 
 #[tokio::test]
 async fn a_scrub_reports_a_chunk_that_shrinks_under_it_unless_the_chunk_was_removed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     let large =
         |index| Entry { log_id: id(1, index), payload: Payload::Normal(Bytes::from(vec![7; 900 * 1024]).into()) };
@@ -210,7 +211,7 @@ async fn a_scrub_reports_a_chunk_that_shrinks_under_it_unless_the_chunk_was_remo
 
 #[tokio::test]
 async fn a_read_stops_at_its_byte_limit_but_returns_at_least_one_entry() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     let large =
         |index| Entry { log_id: id(1, index), payload: Payload::Normal(Bytes::from(vec![7; 900 * 1024]).into()) };
@@ -226,7 +227,7 @@ async fn a_read_stops_at_its_byte_limit_but_returns_at_least_one_entry() {
 #[tokio::test]
 async fn old_entries_are_streamed_from_disk_in_order() {
     use futures::TryStreamExt as _;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     for from in (0..300).step_by(10) {
         append(&mut store, (from..from + 10).map(|index| entry(1, index))).await.unwrap();
@@ -239,7 +240,7 @@ async fn old_entries_are_streamed_from_disk_in_order() {
 #[tokio::test]
 async fn a_backlog_has_no_commands_until_it_is_applied_and_a_missing_entry_is_an_error() {
     use futures::{StreamExt as _, TryStreamExt as _};
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     for from in (0..300).step_by(10) {
         append(&mut store, (from..from + 10).map(|index| entry(1, index))).await.unwrap();
@@ -257,7 +258,7 @@ async fn a_backlog_has_no_commands_until_it_is_applied_and_a_missing_entry_is_an
 
 #[tokio::test]
 async fn a_committed_mark_reaches_the_disk_without_an_append() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..3).map(|index| entry(1, index))).await.unwrap();
     let flushes = |store: &LogStore| {
@@ -272,7 +273,7 @@ async fn a_committed_mark_reaches_the_disk_without_an_append() {
     }
     assert_eq!(flushes(&store), (writes + 1, fsyncs));
     // A copy of the files shows what a restarted process would read.
-    let copy = tempfile::tempdir().unwrap();
+    let copy = store_dir().unwrap();
     for file in chunk_files(dir.path()) {
         std::fs::copy(&file, copy.path().join(file.file_name().unwrap())).unwrap();
     }
@@ -287,7 +288,7 @@ async fn a_committed_mark_reaches_the_disk_without_an_append() {
 
 #[tokio::test]
 async fn a_committed_mark_costs_no_fsync_under_load() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     let mut pauses = 0;
     for index in 0..50 {
@@ -303,7 +304,7 @@ async fn a_committed_mark_costs_no_fsync_under_load() {
 
 #[tokio::test]
 async fn a_committed_mark_neither_goes_back_nor_beyond_the_log() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..3).map(|index| entry(1, index))).await.unwrap();
     for mark in [Some(id(1, 1)), Some(id(1, 0)), None, Some(id(1, 9))] {
@@ -314,7 +315,7 @@ async fn a_committed_mark_neither_goes_back_nor_beyond_the_log() {
 
 #[tokio::test]
 async fn a_log_reset_to_a_later_position_accepts_appends_after_that_position() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..3).map(|index| entry(1, index))).await.unwrap();
     let refused = store.reset_to(position(1, 1)).await.unwrap_err();
@@ -331,7 +332,7 @@ async fn a_log_reset_to_a_later_position_accepts_appends_after_that_position() {
 #[tokio::test]
 async fn a_log_continues_after_a_snapshot_that_replaced_its_uncommitted_tail() {
     for medium in [LogMedium::Disk, LogMedium::Memory(MemoryLog::new())] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let config = LogConfig { medium, ..small() };
         let mut store = LogStore::open(dir.path(), config.clone()).unwrap();
         append(&mut store, (0..=50).map(|index| entry(3, index))).await.unwrap();
@@ -355,7 +356,7 @@ async fn a_log_continues_after_a_snapshot_that_replaced_its_uncommitted_tail() {
 
 #[tokio::test]
 async fn after_each_start_all_entries_are_retained_until_the_archived_index_is_set() {
-    let dir = TempDir::new().unwrap();
+    let dir = store_dir().unwrap();
     for _ in 0..2 {
         let store = open(dir.path());
         assert_eq!(store.retained_after(), Some(0));
@@ -368,7 +369,7 @@ async fn after_each_start_all_entries_are_retained_until_the_archived_index_is_s
 
 #[tokio::test]
 async fn a_log_in_use_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let _store = open(dir.path());
     let refused = LogStore::open(dir.path(), small()).unwrap_err();
     assert!(matches!(refused, LogError::InUse { .. }), "{refused}");
@@ -376,7 +377,7 @@ async fn a_log_in_use_is_refused() {
 
 #[tokio::test]
 async fn a_rejected_append_fails_its_caller_and_its_callback_and_is_fatal() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, [entry(1, 0)]).await.unwrap();
     let (tx, rx) = TypeConfig::oneshot();
@@ -388,7 +389,7 @@ async fn a_rejected_append_fails_its_caller_and_its_callback_and_is_fatal() {
 
 #[tokio::test]
 async fn metrics_are_registered() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     let mut registry = Registry::default();
     store.register_metrics(&mut registry);
@@ -402,7 +403,7 @@ async fn metrics_are_registered() {
 
 #[tokio::test]
 async fn entries_that_were_evicted_from_the_cache_are_read_from_the_disk() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig { chunk_bytes: 2_000, ..LogConfig::default() }).unwrap();
     let entries: Vec<_> = (0..60).map(|index| entry(1, index)).collect();
     append(&mut store, entries.clone()).await.unwrap();

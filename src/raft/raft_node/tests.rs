@@ -165,17 +165,6 @@ async fn at_once<T>(
     }
 }
 
-/// Three nodes keep about 300 files open, and tests run in parallel. That exceeds the usual soft limit of 1,024.
-fn raise_file_limit() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    const ENOUGH: u64 = 16_384;
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current.is_some_and(|current| current < ENOUGH) {
-        limit.current = Some(limit.maximum.map_or(ENOUGH, |maximum| maximum.min(ENOUGH)));
-        setrlimit(Resource::Nofile, limit).expect("the soft limit can be raised up to the hard limit");
-    }
-}
-
 impl Cluster {
     async fn start(members: u64) -> Self {
         Self::start_with(members, u64::MAX).await
@@ -201,8 +190,7 @@ impl Cluster {
     }
 
     fn empty(timers: Timers) -> Self {
-        raise_file_limit();
-        let (network, dir) = (Network::new(), tempfile::tempdir().unwrap());
+        let (network, dir) = (Network::new(), crate::test_support::files::store_dir().unwrap());
         let (snapshot_log_bytes, catchup_bytes_per_second) = (u64::MAX, 50 * 1024 * 1024);
         Self { network, dir, timers, snapshot_log_bytes, catchup_bytes_per_second, members: BTreeMap::new() }
     }
@@ -295,7 +283,9 @@ impl Cluster {
             let leads = |id: &&u64| self.node(**id).leader() == Leader::Me && confirmed(**id);
             found = ids.iter().find(leads).copied();
             let known = found.map(NodeId::new);
-            found.is_some() && ids.iter().all(|id| self.node(*id).status().leader() == known)
+            // A heartbeat can name the leader before a new member has the membership with its address.
+            let follows = |node: RaftNode| node.status().leader() == known && node.leader() != Leader::None;
+            found.is_some() && ids.iter().all(|id| follows(self.node(*id)))
         })
         .await;
         found.unwrap()

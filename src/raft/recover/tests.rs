@@ -17,6 +17,7 @@ use crate::encryption::{self, Keyring};
 use crate::raft::{Fatal, LogConfig, OpenError, RaftConfig, RaftIdentity, RaftNode};
 use crate::state::Level;
 use crate::telemetry::Metrics;
+use crate::test_support::files::store_dir;
 use crate::transport::memory::Network;
 use crate::types::Key;
 
@@ -31,7 +32,7 @@ fn initial_member() -> InitialMember {
 }
 
 async fn stopped_member(left: StoppedMember) -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     leave(dir.path(), left).await;
     dir
 }
@@ -42,7 +43,7 @@ async fn survey_member(dir: &Path) -> Result<Survey, RecoverError> {
 
 /// Recovers the new cluster into a new directory.
 async fn recover_new(survey: &Survey, skipped: u64) -> (TempDir, Recovered) {
-    let into = tempfile::tempdir().unwrap();
+    let into = store_dir().unwrap();
     let recovered = recover(survey, &initial_member(), skipped, into.path(), LogConfig::default()).await.unwrap();
     (into, recovered)
 }
@@ -172,14 +173,14 @@ async fn history_is_compacted_only_if_revisions_are_skipped() {
         node.stop().await;
     }
     let most = crate::types::limits::JSON_INTEGER_MAX;
-    let into = tempfile::tempdir().unwrap();
+    let into = store_dir().unwrap();
     let refused = recover(&survey, &initial_member(), most, into.path(), LogConfig::default()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::Revision { skipped, .. } if skipped == most), "{refused}");
 }
 
 #[tokio::test]
 async fn a_cluster_is_recovered_from_a_snapshot_file_without_a_log() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let file = snapshot(dir.path(), OLD, 9, 3).path().to_owned();
     let surveyed = survey(DataSource::File(file.clone()), LogConfig::default()).await.unwrap();
     assert_eq!((surveyed.cluster, surveyed.last, surveyed.term), (OLD, log_id(9).into(), TERM));
@@ -191,7 +192,7 @@ async fn a_cluster_is_recovered_from_a_snapshot_file_without_a_log() {
     // A replaced or corrupt file is detected before anything is created.
     snapshot(dir.path(), OLD, 11, 3);
     fs::rename(dir.path().join("2-11.snapshot"), &file).unwrap();
-    let into = tempfile::tempdir().unwrap();
+    let into = store_dir().unwrap();
     let changed = recover(&surveyed, &initial_member(), 0, into.path(), LogConfig::default()).await.unwrap_err();
     assert!(matches!(changed, RecoverError::Changed), "{changed}");
     corrupt(&file);
@@ -295,7 +296,7 @@ async fn the_old_cluster_can_not_be_opened_with_the_new_data_or_the_other_way_ro
 async fn long_values_are_written_once_if_the_format_level_has_shared_snapshots() {
     let shared = Level::SHARED_SNAPSHOTS;
     for (level, is_encrypted, skipped) in [(shared, false, 0), (shared, true, 1_000), (Level::VALUE_FILES, false, 0)] {
-        let (dir, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (dir, into) = (store_dir().unwrap(), store_dir().unwrap());
         if is_encrypted {
             encryption::unlock(into.path(), Keyring::ephemeral());
         }
@@ -313,7 +314,7 @@ async fn long_values_are_written_once_if_the_format_level_has_shared_snapshots()
 
 #[tokio::test]
 async fn a_file_that_the_survey_has_skipped_is_verified_while_it_is_loaded() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let file = fixture::snapshot_of_long_values(dir.path(), Level::NEWEST, 20).path().to_owned();
     let whole = fs::read(&file).unwrap();
     let mut wrong_etcd_digest = whole.clone();
@@ -321,7 +322,7 @@ async fn a_file_that_the_survey_has_skipped_is_verified_while_it_is_loaded() {
     corrupt(&file);
     for bytes in [fs::read(&file).unwrap(), whole[..whole.len() - 1].to_vec(), wrong_etcd_digest] {
         fs::write(&file, bytes).unwrap();
-        let (source, into) = (DataSource::File(file.clone()), tempfile::tempdir().unwrap());
+        let (source, into) = (DataSource::File(file.clone()), store_dir().unwrap());
         let surveyed = survey_except(source, Some(file.clone()), LogConfig::default()).await.unwrap();
         let refused = recover(&surveyed, &initial_member(), 0, into.path(), LogConfig::default()).await.unwrap_err();
         assert!(matches!(refused, RecoverError::Snapshot { .. }) && refused.is_damage(), "{refused}");

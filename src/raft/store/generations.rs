@@ -518,7 +518,7 @@ mod tests {
     #[allow(deprecated, reason = "only these engines create the row layout")]
     fn a_store_in_the_row_layout_is_converted_once_with_its_rows_and_value_files() {
         for is_encrypted in [false, true] {
-            let dir = tempfile::tempdir().unwrap();
+            let dir = crate::test_support::files::store_dir().unwrap();
             let (path, config) = (Generations::first_in(dir.path()), SledConfig::default());
             let old: Box<dyn Engine> = if is_encrypted {
                 let keyring = encryption::unlock(dir.path(), encryption::Keyring::ephemeral());
@@ -553,7 +553,7 @@ mod tests {
     fn a_read_reports_a_truncated_or_missing_value_file_once_but_not_a_collected_one() {
         use futures::FutureExt as _;
         let report_after = |change: fn(&Generation, PathBuf)| {
-            let (dir, integrity) = (tempfile::tempdir().unwrap(), Integrity::default());
+            let (dir, integrity) = (crate::test_support::files::store_dir().unwrap(), Integrity::default());
             let generation = Generations::new(dir.path(), 1024 * 1024).open_newest().unwrap();
             generation.report_to(&integrity);
             let (at, mut seen) = (generation.append(&[([1; 12], "long".into())]).unwrap()[0], integrity.status());
@@ -573,7 +573,7 @@ mod tests {
 
     #[test]
     fn a_discarded_generation_is_removed_at_once() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let generations = Generations::new(dir.path(), 1024 * 1024);
         generations.open_fresh().unwrap().discard();
         assert!(generations.numbers().unwrap().is_empty());
@@ -581,7 +581,7 @@ mod tests {
 
     #[test]
     fn a_retired_generation_is_removed_after_its_last_user() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let generations = Generations::new(dir.path(), 1024 * 1024);
         let old = generations.open_newest().unwrap();
         old.commit(vec![Write::Put(Bytes::from("k"), Bytes::from("v"))]).unwrap();
@@ -601,7 +601,7 @@ mod tests {
 
     #[test]
     fn a_generation_marked_as_corrupt_is_not_opened_again() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let generations = Generations::new(dir.path(), 1024 * 1024);
         let full = storage::Error::Io { action: "write".into(), source: io::ErrorKind::StorageFull.into() };
         generations.open_newest().unwrap().mark_corrupt(&full);
@@ -627,7 +627,7 @@ mod tests {
         if let Some(path) = std::env::var_os(CHILD_STORE_VARIABLE) {
             exit_process(Path::new(&path), &storage::Error::Damaged("endless".into()));
         }
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let generations = Generations::new(dir.path(), 1024 * 1024);
         drop(generations.open_newest().unwrap());
         let own = "raft::store::generations::tests::a_stuck_call_marks_the_state_as_corrupt_and_exits_the_process";
@@ -645,7 +645,7 @@ mod tests {
 
     #[test]
     fn old_generations_are_removed_and_other_files_are_kept() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         for name in ["3", "7", "notes"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }

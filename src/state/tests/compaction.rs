@@ -254,7 +254,7 @@ fn a_value_with_many_parts_is_removed_in_several_batches() {
 fn compaction_continues_after_loading_a_snapshot_of_a_compacted_state() {
     let mut harness = history();
     compact_and_remove(&mut harness, 5);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = crate::test_support::files::store_dir().unwrap();
     let path = dir.path().join("file.snapshot");
     let pinned = harness.machine.pin();
     let meta = SnapshotMeta::of(ClusterId::new(7), pinned.applied(), WallTime::new(1));

@@ -127,7 +127,7 @@ fn reads_from_the_memory_engine_stay_correct_during_writes_and_checkpoints() {
 
 #[test]
 fn reads_from_sled_stay_correct_during_writes_and_checkpoints() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = crate::test_support::files::store_dir().unwrap();
     let engine = storage::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
     readers_stay_exact(Arc::from(engine), 1_500);
 }
@@ -350,7 +350,7 @@ fn long_values_stay_intact_in_memory_while_their_files_are_created_and_removed()
 
 #[test]
 fn long_values_stay_intact_on_sled_while_they_are_written_and_removed() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = crate::test_support::files::store_dir().unwrap();
     let engine = storage::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
     long_values_stay_intact(Arc::from(engine), 1_000);
 }

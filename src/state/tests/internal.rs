@@ -107,7 +107,7 @@ fn loaded(path: &std::path::Path) -> StateMachine {
 
 #[test]
 fn user_and_internal_records_round_trip_through_a_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = crate::test_support::files::store_dir().unwrap();
     let path = folder.path().join("file.snapshot");
     let harness = source();
     assert_eq!(snapshot_round_trip(&harness, &path).applied(), harness.machine.applied());
@@ -122,7 +122,7 @@ fn user_and_internal_records_round_trip_through_a_snapshot() {
 
 #[test]
 fn an_incrementally_built_snapshot_has_the_current_internal_records() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = crate::test_support::files::store_dir().unwrap();
     let (old, new) = (folder.path().join("old"), folder.path().join("new"));
     let mut harness = source();
     snapshot_round_trip(&harness, &old);

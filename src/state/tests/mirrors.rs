@@ -271,7 +271,7 @@ fn a_snapshot_of_a_state_with_mirrors_reads_back_as_it_was_written() {
     let harness = mirrored();
     let pinned = harness.machine.pin();
     let meta = snapshot::SnapshotMeta::of(ClusterId::new(7), pinned.applied(), WallTime::new(1));
-    let folder = tempfile::tempdir().unwrap();
+    let folder = crate::test_support::files::store_dir().unwrap();
     let (keys, records) = pinned.records_once().unwrap();
     let written = snapshot::write(&folder.path().join("state"), &meta, keys, records).unwrap();
     assert_eq!(written.keys, 2);

@@ -17,6 +17,7 @@ use super::harness::{Entry, Harness, command, operation, position, put, put_op, 
 use crate::encryption::Keyring;
 use crate::state::command::{Command, Operation};
 use crate::storage::{MemoryEngine, PagedEngine, SharedCache, SledConfig};
+use crate::test_support::files::store_dir;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{ClusterId, WallTime};
 
@@ -84,7 +85,7 @@ fn run(level: u8, seed: u64, snapshot: &Path) -> (usize, usize) {
 
 #[test]
 fn any_decodable_command_is_applied_or_rejected_at_every_level() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = store_dir().unwrap();
     let (snapshot, first) = (directory.path().join("snapshot"), setting("QUORATE_TEST_APPLY_FIRST_SEED", 0));
     let (mut applied, mut rejected) = (0, 0);
     for seed in first..first + setting("QUORATE_TEST_APPLY_SEEDS", SEEDS_DEFAULT) {
@@ -101,7 +102,7 @@ fn any_decodable_command_is_applied_or_rejected_at_every_level() {
 fn the_plain_and_encrypted_disk_engines_can_store_every_applied_command() {
     let (first, config) = (setting("QUORATE_TEST_APPLY_FIRST_SEED", 0), SledConfig::default());
     for seed in first..first + setting("QUORATE_TEST_APPLY_SEEDS", 2).min(DISK_SEEDS_MAX) {
-        let (directory, keyring) = (tempfile::tempdir().unwrap(), Arc::new(Keyring::ephemeral()));
+        let (directory, keyring) = (store_dir().unwrap(), Arc::new(Keyring::ephemeral()));
         let open = || {
             let path = directory.path().join("state");
             let keyring = (seed % 2 == 1).then(|| Arc::clone(&keyring));
@@ -140,7 +141,7 @@ fn an_idempotency_key_too_long_for_a_record_is_rejected() {
 
 #[test]
 fn the_longest_value_that_is_applied_fits_into_a_snapshot() {
-    let (mut harness, directory) = (at_level(1), tempfile::tempdir().unwrap());
+    let (mut harness, directory) = (at_level(1), store_dir().unwrap());
     let put = |bytes| command(Txn { success: vec![put_op([0xFF; KEY_BYTES_MAX], vec![0; bytes])], ..Txn::default() });
     assert!(matches!(harness.run(put(STORABLE_BYTES_MAX + 1)), Err(Rejection::Malformed(_))));
     harness.done(put(STORABLE_BYTES_MAX));

@@ -12,12 +12,14 @@ use super::*;
 use crate::storage::conformance::{self, Medium};
 use crate::storage::sled::DirectReader;
 use crate::storage::{Order, Write};
+use crate::test_support::files::{ran_in_child_process, store_dir};
+use crate::test_support::scale::short_or_long;
 
 struct Directory(TempDir, SledConfig, Option<Arc<Keyring>>);
 
 impl Directory {
     fn new() -> Self {
-        Self(TempDir::new().unwrap(), SledConfig::default(), None)
+        Self(store_dir().unwrap(), SledConfig::default(), None)
     }
 
     /// Hardly a page is cached, and every flush reopens sled.
@@ -99,7 +101,7 @@ fn random_writes_flushes_and_restarts_match_a_sorted_map() {
     for (seed, directory) in (0..).zip([Directory::new(), Directory::new().encrypted(), Directory::new().starved()]) {
         let (mut random, mut model) = (StdRng::seed_from_u64(seed), BTreeMap::new());
         let mut engine = directory.open().unwrap();
-        for step in 0..600 {
+        for step in 0..short_or_long(300, 600) {
             // The store grows and shrinks in turn. Writes are scattered or dense.
             let put_share = if step / 100 % 2 == 0 { 0.9 } else { 0.05 };
             let (first, (span, count)) =
@@ -281,6 +283,9 @@ fn a_long_journal_is_read_in_order_and_any_missing_piece_is_corruption() {
 
 #[test]
 fn a_commit_that_fails_halfway_is_never_flushed() {
+    if ran_in_child_process() {
+        return;
+    }
     let directory = Directory::new();
     let engine = directory.open().unwrap();
     fill(&engine, 0..100, "old");
@@ -312,6 +317,9 @@ fn reopening_is_announced_and_cached_rows_stay_readable_meanwhile() {
 
 #[test]
 fn direct_reads_need_no_call_to_sled() {
+    if ran_in_child_process() {
+        return;
+    }
     for directory in [Directory::new(), Directory::new().encrypted()] {
         let engine = directory.open().unwrap();
         fill(&engine, 0..2_000, "value");

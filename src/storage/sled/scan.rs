@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn leaves_loaded_by_short_scans_are_evicted() {
-        let (folder, config) = (tempfile::tempdir().unwrap(), SledConfig { cache_bytes: 1, ..SledConfig::default() });
+        let (folder, config) =
+            (crate::test_support::files::store_dir().unwrap(), SledConfig { cache_bytes: 1, ..SledConfig::default() });
         let open = || RowEngine::open(folder.path(), &config).unwrap();
         let put = |key: u32| Write::Put(Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
         let engine = open();

@@ -101,7 +101,7 @@ fn an_abandoned_lease_expires_although_apply_never_catches_up() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_their_ttl() {
-    let (host, dir) = (SimulatedHost::new(1), tempfile::tempdir().unwrap());
+    let (host, dir) = (SimulatedHost::new(1), crate::test_support::files::store_dir().unwrap());
     let _host = host.enter();
     let log = LogConfig { medium: LogMedium::Memory(MemoryLog::new()), ..LogConfig::default() };
     let config = NodeConfig {

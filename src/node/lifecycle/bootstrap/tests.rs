@@ -22,7 +22,7 @@ struct TestMember {
 
 impl TestMember {
     fn new(name: &'static str) -> Self {
-        Self { name, dir: tempfile::tempdir().unwrap() }
+        Self { name, dir: crate::test_support::files::store_dir().unwrap() }
     }
 
     fn start_with(&self, network: &Network, first: &FirstMembers) -> Arc<LocalIdentity> {

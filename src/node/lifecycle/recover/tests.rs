@@ -10,6 +10,7 @@ use crate::node::{Node, NodeConfig, StartError};
 use crate::raft::RaftConfig;
 use crate::raft::fixture::{OLD, StoppedMember, leave, lose_end, member, snapshot};
 use crate::telemetry::Metrics;
+use crate::test_support::files::store_dir;
 use crate::transport::memory::Network;
 
 /// How long anything may take before a test fails.
@@ -17,7 +18,7 @@ const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The directory of the stopped member `id`.
 async fn stopped(id: u64, left: StoppedMember) -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let directory = Directory::open(dir.path()).unwrap();
     let name = format!("n{id}");
     directory.write_identity(&Identity { cluster: OLD, id: NodeId::new(id), name, has_log: true }).unwrap();
@@ -161,7 +162,7 @@ async fn a_crash_while_the_new_data_is_built_leaves_the_old_member_unchanged() {
 
 #[tokio::test]
 async fn an_unsuitable_directory_is_refused_and_left_unchanged() {
-    let empty = tempfile::tempdir().unwrap();
+    let empty = store_dir().unwrap();
     let missing = empty.path().join("missing");
     for dir in [empty.path(), &missing] {
         let refused = Survivor::open(dir, LogConfig::default()).await.unwrap_err();
@@ -228,7 +229,7 @@ async fn a_log_that_is_corrupt_in_the_middle_is_refused_even_if_its_end_is_lost(
 
 #[tokio::test]
 async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
-    let (files, parent) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (files, parent) = (store_dir().unwrap(), store_dir().unwrap());
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
     let dir = parent.path().join("new");
     let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..options() };

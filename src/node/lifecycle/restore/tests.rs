@@ -37,7 +37,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let one = |entry: u8| EntrySpec::Commands(vec![(10, Txn { success: vec![put(entry, 7)], ..Txn::default() })]);
         let mut entries: Vec<EntrySpec> = (0..9).map(one).collect();
         entries.extend([EntrySpec::Membership, EntrySpec::Blank, one(9)]);

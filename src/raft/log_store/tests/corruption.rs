@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::raft::log_store::codec::RECORD_OVERHEAD_BYTES;
+use crate::test_support::files::store_dir;
 
 /// A cleanly closed log with `count` entries, in small chunks.
 async fn written(count: u64) -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     store.save_vote(&vote(2)).await.unwrap();
     for index in 0..count {
@@ -75,7 +76,7 @@ async fn a_log_torn_anywhere_in_its_last_record_is_repaired() {
     for cut in
         [last + 1, last + 3, last + 4, last + 28, last + 30, last + 38, last + 60, bytes.len() - 8, bytes.len() - 1]
     {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         std::fs::write(dir.path().join(newest(&whole).file_name().unwrap()), &bytes[..cut]).unwrap();
         let mut store = open(dir.path());
         assert_eq!(all(&mut store).await, (0..4).map(|index| entry(2, index)).collect::<Vec<_>>(), "cut at {cut}");
@@ -91,7 +92,7 @@ async fn a_zero_filled_log_tail_is_repaired() {
     let last = record_of(&bytes, 4);
     // The zeros start at the last record, in its header or in its body, and reach its end or beyond.
     for (from, to) in [(last, bytes.len()), (last + 30, bytes.len()), (last + 60, bytes.len()), (last + 60, 4_096)] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let mut zeroed = bytes[..from].to_vec();
         zeroed.resize(to, 0);
         std::fs::write(dir.path().join(newest(&whole).file_name().unwrap()), &zeroed).unwrap();
@@ -102,7 +103,7 @@ async fn a_zero_filled_log_tail_is_repaired() {
 /// Writes 60 entries into one chunk. Also returns the index and offset of the first entry from `index` on whose record
 /// starts inside a sector.
 async fn multi_sector_log(index: u64) -> (TempDir, u64, usize) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     store.save_vote(&vote(2)).await.unwrap();
     append(&mut store, (0..60).map(|index| entry(2, index))).await.unwrap();
@@ -184,7 +185,7 @@ async fn a_flipped_bit_before_valid_records_is_corruption() {
     let record = record_of(&bytes, 2);
     // Every byte of the record: type, log id, head, body, checksum. That includes lengths that point beyond the file.
     for at in record..record + record_bytes(2) {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let mut bad = bytes.clone();
         bad[at] ^= 0x80;
         std::fs::write(dir.path().join(newest(&whole).file_name().unwrap()), &bad).unwrap();
@@ -252,7 +253,7 @@ async fn a_newer_format_is_reported_with_its_version() {
 async fn log_records_inside_a_value_are_not_mistaken_for_real_ones() {
     let inner = written(3).await;
     let value = std::fs::read(newest(&inner)).unwrap();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let config = LogConfig::default();
     {
         let mut store = LogStore::open(dir.path(), config.clone()).unwrap();

@@ -94,7 +94,7 @@ fn read_output(child: &mut Child, promises: usize) -> (DurableWrites, Vec<String
 
 #[tokio::test]
 async fn acknowledged_writes_survive_a_kill() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = crate::test_support::files::store_dir().unwrap();
     let mut before = DurableWrites::default();
     for round in 0..KILLS {
         let promises = rand::rng().random_range(1..400);
@@ -118,7 +118,7 @@ async fn acknowledged_writes_survive_a_kill() {
 /// library.)
 #[tokio::test]
 async fn a_failed_write_is_reported_and_never_acknowledged() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = crate::test_support::files::store_dir().unwrap();
     // In blocks of 512 bytes: 8 KiB, below the size of a chunk.
     let (promised, others) = read_output(&mut child(dir.path(), "trap '' XFSZ; ulimit -f 16;"), usize::MAX);
     assert!(promised.entries > 0);

@@ -53,7 +53,7 @@ fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 #[tokio::test]
 async fn every_format_still_opens() {
     for fixture in [FIXTURE_V1, FIXTURE] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         for (name, bytes) in files(Path::new(fixture)) {
             std::fs::write(dir.path().join(name), bytes).unwrap();
         }
@@ -67,7 +67,7 @@ async fn every_format_still_opens() {
 
 #[tokio::test]
 async fn a_newly_written_log_matches_the_fixture_byte_for_byte() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = crate::test_support::files::store_dir().unwrap();
     write(dir.path()).await;
     let written = files(dir.path());
     assert!(written.len() > 1);

@@ -1,6 +1,7 @@
 //! Tests that the in-memory log follows openraft's contract, and that a crash loses only what files could lose.
 
 use super::*;
+use crate::test_support::files::store_dir;
 
 fn memory() -> LogConfig {
     with(&MemoryLog::new())
@@ -14,7 +15,7 @@ struct InMemory;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for InMemory {
     async fn build(&self) -> Result<(TempDir, LogStore, Machine), openraft::StorageError<TypeConfig>> {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let store = LogStore::open(dir.path(), memory()).unwrap();
         Ok((dir, store, Machine::default()))
     }
@@ -28,7 +29,7 @@ async fn openrafts_suite_passes_in_memory() {
 #[tokio::test]
 async fn a_power_cut_keeps_synced_records_and_any_prefix_of_the_rest() {
     for keep in 0..4 {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let log = MemoryLog::held();
         let mut store = LogStore::open(dir.path(), with(&log)).unwrap();
         assert!(store.created());
@@ -50,7 +51,7 @@ async fn a_power_cut_keeps_synced_records_and_any_prefix_of_the_rest() {
 
 #[tokio::test]
 async fn a_failed_sync_is_reported_and_later_writes_are_rejected() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let log = MemoryLog::held();
     let mut store = LogStore::open(dir.path(), with(&log)).unwrap();
     let (tx, rx) = TypeConfig::oneshot();
@@ -64,7 +65,7 @@ async fn a_failed_sync_is_reported_and_later_writes_are_rejected() {
 #[tokio::test]
 async fn the_memory_log_rejects_the_same_writes_as_the_disk_log() {
     for config in [small(), memory()] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let mut store = LogStore::open(dir.path(), config).unwrap();
         append(&mut store, (0..3).map(|index| entry(2, index))).await.unwrap();
         assert!(append(&mut store, [entry(2, 4)]).await.is_err(), "a gap");

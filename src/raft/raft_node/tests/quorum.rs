@@ -139,6 +139,9 @@ async fn a_single_voter_never_loses_its_quorum() {
 /// If the panic were not fatal, the process would keep running as neither leader nor follower.
 #[tokio::test]
 async fn a_panic_in_raft_is_fatal() {
+    if crate::test_support::files::ran_in_child_process() {
+        return;
+    }
     let cluster = Cluster::start(1).await;
     let node = cluster.node(cluster.leader().await);
     node.0.raft.external_request(|_state| panic!("as a broken assertion would")).await.unwrap();

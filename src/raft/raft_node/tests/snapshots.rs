@@ -114,6 +114,24 @@ async fn a_quarantined_replica_sends_no_snapshot_and_a_snapshot_of_a_suspect_rep
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_has_rejected_a_leader_of_another_history_accepts_no_snapshot() {
+    let (mut cluster, lagging, file) = one_behind(1).await;
+    // Not the current leader, whose appends would be rejected before it offers a snapshot.
+    let leader = Vote::new(crate::types::Term::new(1_000), NodeId::new(lagging)).leader_id;
+    let fork = serde_json::json!({"leader": leader, "entry": file.meta().position, "is_id_reused": false});
+    let path = cluster.config(lagging).data_dir.join("log/fork.json");
+    std::fs::write(&path, fork.to_string()).unwrap();
+    cluster.open(lagging).await;
+    until("the leader has repeated its offer", || cluster.gate(lagging).calls(Channel::Snapshot) >= 3).await;
+    assert!(incoming(&cluster, lagging).is_empty() && cluster.value(lagging, "fill-0").is_none());
+    cluster.stop(lagging).await;
+    std::fs::remove_file(path).unwrap();
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_transfer_resumes() {
     // Many small parts of a small file: without optimization, loading takes 0.15 s of CPU per MiB, at a low priority.
     const PART_BYTES: u64 = 64 * 1024;

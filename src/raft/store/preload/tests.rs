@@ -54,7 +54,11 @@ fn source() -> StateMachine {
 
 impl Fixture {
     fn new(is_encrypted: bool) -> Self {
-        let (dir, leader, source) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), source());
+        let (dir, leader, source) = (
+            crate::test_support::files::store_dir().unwrap(),
+            crate::test_support::files::store_dir().unwrap(),
+            source(),
+        );
         let file = SnapshotStore::open(leader.path(), ClusterId::new(7)).unwrap().write(&source.pin()).unwrap();
         if is_encrypted {
             encryption::unlock(dir.path(), Keyring::ephemeral());

@@ -29,6 +29,7 @@ use crate::state::command::{Command, Operation};
 use crate::state::{Batch, Principal, Txn, TxnOp};
 use crate::storage::{Order, Scan, Write};
 use crate::telemetry::Metrics;
+use crate::test_support::files::store_dir;
 use crate::transport::memory::Network;
 use crate::types::{ClusterId, Key, LeaseId, NodeId, Revision, Term, WallTime};
 
@@ -135,7 +136,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Keeps a copy of one of the directories, to put it back later.
 fn keep(dir: &Path, part: &str) -> TempDir {
-    let kept = tempfile::tempdir().unwrap();
+    let kept = store_dir().unwrap();
     copy(&dir.join(part), kept.path());
     kept
 }
@@ -167,7 +168,7 @@ struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateStore), openraft::StorageError<TypeConfig>> {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let Stores { log, state, .. } = Stores::open(dir.path()).await.unwrap();
         Ok((dir, log, state))
     }
@@ -182,7 +183,7 @@ async fn openrafts_suite_passes_with_the_real_stores() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_snapshot_that_failed_on_a_full_disk_is_retried() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;
     let temporary = dir.path().join("snapshots/1-19.snapshot.tmp");
@@ -195,7 +196,7 @@ async fn a_snapshot_that_failed_on_a_full_disk_is_retried() {
 
 #[tokio::test]
 async fn a_state_that_the_log_agrees_with_is_used_as_it_is() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 9).await;
     stores.state.checkpoint_now().await;
@@ -209,7 +210,7 @@ async fn a_state_that_the_log_agrees_with_is_used_as_it_is() {
 
 #[tokio::test]
 async fn a_state_that_is_opened_while_a_long_log_is_read_is_still_checked_against_it() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let (config, log_dir) = (RaftConfig::small(dir.path()), dir.path().join("log"));
     let generations = Generations::new(&dir.path().join("state"), config.engine_cache_bytes);
     let is_early = || UncheckedState::opens_early(&generations, &log_dir);
@@ -232,7 +233,7 @@ async fn a_state_that_is_opened_while_a_long_log_is_read_is_still_checked_agains
 
 #[tokio::test]
 async fn entries_after_the_checkpoint_are_replayed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 9).await;
     stores.state.checkpoint_now().await;
@@ -244,7 +245,7 @@ async fn entries_after_the_checkpoint_are_replayed() {
 
 #[tokio::test]
 async fn a_state_from_before_the_purge_is_rebuilt_from_the_snapshot() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..10), 9).await;
     stores.state.checkpoint_now().await;
@@ -267,7 +268,7 @@ async fn a_state_from_before_the_purge_is_rebuilt_from_the_snapshot() {
 
 #[tokio::test]
 async fn a_state_ahead_of_the_log_is_rebuilt_from_the_snapshot_and_the_log() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..100), 50).await;
     stores.snapshot().await;
@@ -292,7 +293,7 @@ async fn a_state_ahead_of_the_log_is_rebuilt_from_the_snapshot_and_the_log() {
 
 #[tokio::test]
 async fn a_state_whose_last_entry_conflicts_with_the_log_is_rebuilt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 9).await;
     stores.state.checkpoint_now().await;
@@ -314,7 +315,7 @@ async fn a_state_whose_last_entry_conflicts_with_the_log_is_rebuilt() {
 
 #[tokio::test]
 async fn the_log_is_reset_to_a_snapshot_that_is_ahead_of_it() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..100), 99).await;
     stores.log.save_committed(Some(id(1, 98))).await.unwrap();
@@ -335,7 +336,7 @@ async fn the_log_is_reset_to_a_snapshot_that_is_ahead_of_it() {
 /// snapshot and truncating the log has the same result.
 #[tokio::test]
 async fn an_old_leaders_tail_that_conflicts_with_the_snapshot_is_discarded() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..104), 99).await;
     stores.log.save_committed(Some(id(1, 99))).await.unwrap();
@@ -359,7 +360,7 @@ async fn an_old_leaders_tail_that_conflicts_with_the_snapshot_is_discarded() {
 
 #[tokio::test]
 async fn an_engine_that_does_not_open_is_rebuilt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;
     stores.snapshot().await;
@@ -377,7 +378,7 @@ async fn an_engine_that_does_not_open_is_rebuilt() {
 
 #[tokio::test]
 async fn a_state_in_the_format_of_an_older_program_is_rebuilt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;
     stores.snapshot().await;
@@ -401,7 +402,7 @@ async fn a_state_in_the_format_of_an_older_program_is_rebuilt() {
 
 #[tokio::test]
 async fn a_non_empty_state_store_without_an_applied_marker_is_rebuilt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;
     stores.snapshot().await;
@@ -423,7 +424,7 @@ async fn a_non_empty_state_store_without_an_applied_marker_is_rebuilt() {
 
 #[tokio::test]
 async fn corruption_found_at_runtime_causes_a_rebuild_at_the_next_start() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;
     stores.snapshot().await;
@@ -453,7 +454,7 @@ async fn corruption_found_at_runtime_causes_a_rebuild_at_the_next_start() {
 
 #[tokio::test]
 async fn an_older_snapshot_is_used_if_the_newest_is_corrupt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..50), 9).await;
     stores.snapshot().await;
@@ -469,7 +470,7 @@ async fn an_older_snapshot_is_used_if_the_newest_is_corrupt() {
 
 #[tokio::test]
 async fn a_corrupt_snapshot_ahead_of_an_intact_state_is_skipped() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..50), 19).await;
     stores.state.checkpoint_now().await;
@@ -487,7 +488,7 @@ async fn a_corrupt_snapshot_ahead_of_an_intact_state_is_skipped() {
 
 #[tokio::test]
 async fn a_purged_log_without_an_intact_snapshot_is_unrecoverable() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..50), 29).await;
     let only = stores.snapshot().await;
@@ -505,7 +506,7 @@ async fn a_purged_log_without_an_intact_snapshot_is_unrecoverable() {
 
 #[tokio::test]
 async fn an_intact_state_gets_a_new_snapshot_if_the_only_one_is_unreadable() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..50), 29).await;
     let only = stores.snapshot().await;
@@ -520,7 +521,7 @@ async fn an_intact_state_gets_a_new_snapshot_if_the_only_one_is_unreadable() {
 #[tokio::test]
 async fn a_corrupt_newest_snapshot_is_quarantined_before_openraft_can_install_it() {
     for engine_is_lost in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = store_dir().unwrap();
         let mut stores = Stores::open(dir.path()).await.unwrap();
         stores.write(entries(1, 0..3), 2).await;
         stores.snapshot().await;
@@ -546,7 +547,7 @@ async fn a_corrupt_newest_snapshot_is_quarantined_before_openraft_can_install_it
 /// The file may be intact, and unreadable only for this version or user. That is not a loss of data.
 #[tokio::test]
 async fn an_unreadable_snapshot_is_not_reported_as_data_loss() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..50), 29).await;
     let only = stores.snapshot().await;

@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     fn with(level: Level, open: fn(&Path) -> Arc<dyn Engine>) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let engine = open(dir.path());
         let mut machine = StateMachine::open(Arc::clone(&engine), StateConfig::default()).unwrap();
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::ZERO };

@@ -10,7 +10,7 @@ use crate::types::{KeyRange, Selector};
 fn a_range_delete_is_applied_on_a_blocking_thread_and_a_put_inline() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let mut stores = Stores::open(dir.path()).await.unwrap();
         let (release, released) = std::sync::mpsc::channel::<()>();
         let busy = host::blocking(move || released.recv());

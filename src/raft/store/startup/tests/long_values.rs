@@ -33,7 +33,7 @@ async fn a_corrupt_value_file_causes_a_rebuild_that_restores_all_values() {
     for corrupt in
         [corrupt as fn(&Path), |file| File::options().write(true).open(file).unwrap().set_len(9_000).unwrap()]
     {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let mut stores = Stores::open(dir.path()).await.unwrap();
         stores.write((0..20).map(long_entry), 19).await;
         stores.snapshot().await;
@@ -77,7 +77,7 @@ async fn open(dir: &Path) -> Stores {
 
 impl Fixture {
     async fn new(level: Level, seed: u64) -> Self {
-        let (dir, random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(seed));
+        let (dir, random) = (crate::test_support::files::store_dir().unwrap(), StdRng::seed_from_u64(seed));
         let mut fixture = Self { stores: open(dir.path()).await, dir, random, term: 1, newest: BTreeMap::new() };
         fixture.write(vec![vec![Operation::Raise(level)]]).await;
         fixture
@@ -204,8 +204,8 @@ async fn losing_the_unsynced_tail_of_a_linked_chunk_leaves_the_state_intact() {
 
 #[tokio::test]
 async fn every_value_survives_truncation_purging_compaction_and_restarts() {
-    let mut linked = 0;
-    for seed in 0..4 {
+    let (seeds, mut linked) = (crate::test_support::scale::short_or_long(1, 4), 0);
+    for seed in 0..seeds {
         let mut fixture = Fixture::new(Level::LINKED_VALUES, seed).await;
         fixture.put_each(0..20, 3_000).await;
         fixture.stores.state.settle();
@@ -217,7 +217,7 @@ async fn every_value_survives_truncation_purging_compaction_and_restarts() {
                 2 => fixture.purge().await,
                 3 => {
                     fixture.stores.state.settle();
-                    linked += usize::from(fixture.bytes()[1] > 0);
+                    linked += u64::from(fixture.bytes()[1] > 0);
                 }
                 4 => {
                     // Another leader has another value at the same index.
@@ -241,5 +241,5 @@ async fn every_value_survives_truncation_purging_compaction_and_restarts() {
         fixture.purge().await;
         fixture.restart().await;
     }
-    assert!(linked > 10, "{linked}");
+    assert!(2 * linked > 5 * seeds, "{linked}");
 }

@@ -911,6 +911,14 @@ fn only_one_package_has_binaries() {
     assert_eq!(found, ["Cargo.toml"]);
 }
 
+#[test]
+fn every_test_target_has_a_path_so_that_the_image_builds_without_tests() {
+    let manifest: toml::Table = include_str!("../Cargo.toml").parse().unwrap();
+    for target in manifest["test"].as_array().unwrap() {
+        assert!(target.get("path").is_some(), "{target:?}");
+    }
+}
+
 /// The rules on deliberate violations: each must find exactly the lines it should, and nothing in what is allowed.
 mod violations {
     use super::*;

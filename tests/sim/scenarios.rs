@@ -13,7 +13,6 @@ use std::time::Duration;
 use quorate::raft::Timers;
 use quorate::state::Level;
 
-use crate::scale::short_or_long;
 use crate::sim::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
 use crate::sim::geography::{Geography, RATE_MAX, TRUE_RATE};
 use crate::sim::machine::{DiskBehaviour, Settings};
@@ -420,7 +419,7 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
 /// The read lease is always valid at an RTT of 50 ms, lapses at times at 400 ms, and is never valid at 640 ms.
 #[apply(concurrent_test!)]
 fn read_leases_slow_down_no_read_and_no_write() {
-    for rtt in short_or_long(vec![50, 400], vec![50, 400, 640]) {
+    for rtt in [50, 400, 640] {
         let (with, without) = (latencies(rtt, true), latencies(rtt, false));
         println!("at {rtt} steps: {with:?} with leases, {without:?} without");
         // The two runs differ in how long a request waits for its batch.

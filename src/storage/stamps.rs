@@ -348,6 +348,14 @@ mod tests {
     }
 
     #[test]
+    fn a_store_that_is_being_removed_gets_no_new_stamps() {
+        let (_dir, store) = stamped(begin);
+        std::fs::remove_file(store.join(NAME)).unwrap();
+        begin(&store).and_then(|()| close(&store)).unwrap();
+        assert!(!store.join(NAME).exists());
+    }
+
+    #[test]
     fn every_file_of_a_synced_store_must_match_its_recorded_size_and_mtime() {
         let later = NOON + Duration::from_nanos(1);
         for (name, bytes, time) in [

@@ -1,11 +1,12 @@
 //! The harness of the integration suites. It schedules tests by their load; the default harness runs one per core.
 //!
 //! Each test runs in a process of its own, so it has its own limits and temporary directory, and its output appears
-//! only if it fails. With `--nocapture`, tests run in this process instead. Filters, `--list`, `--test-threads` and
-//! `RUST_TEST_THREADS` work as usual.
+//! only if it fails. With `--nocapture`, tests run in this process instead. It takes one filter. Besides the tests
+//! that `--test-threads` or `RUST_TEST_THREADS` allow, fewer than that many run at a low priority.
 
 use std::io::{Read as _, Seek as _};
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use std::{env, thread};
@@ -98,7 +99,8 @@ fn run_child(name: &str, niceness: u8) -> Result<(), Failed> {
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output.try_clone()?)
-        .status()?;
+        .status()
+        .map_err(|error| format!("can't run 'nice', which must be on PATH: {error}"))?;
     if env::var_os("QUORATE_TEST_TIMES").is_some() {
         eprintln!("{:.1} s: {name}", began.elapsed().as_secs_f64());
     }
@@ -120,36 +122,40 @@ pub(crate) fn run(load_of: fn(&str) -> Load) -> ExitCode {
     let mut arguments = Arguments::from_args();
     let from_environment = env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
     let threads = *arguments.test_threads.get_or_insert(from_environment.unwrap_or(2 * cores));
+    arguments.nocapture |= env::var_os("RUST_TEST_NOCAPTURE").is_some_and(|value| value != "0");
     let is_captured = !arguments.nocapture && !arguments.show_output;
     let runs_tests = !arguments.list && !arguments.bench;
 
     let mut tests: Vec<_> = inventory::iter::<Test>.into_iter().collect();
     tests.sort_by_key(|test| test.path);
-    let (mut trials, mut early) = (Vec::new(), Vec::new());
+    let (mut trials, mut early, is_computing) = (Vec::new(), Vec::new(), Arc::new(AtomicBool::new(false)));
     for test in tests {
         let name = test.path.split_once("::").map_or(test.path, |(_, name)| name);
         let (load, free_slots, result) = (load_of(name), free_slots.clone(), Arc::new(OnceLock::new()));
         let run_once = move |niceness| result.get_or_init(|| run_child(name, niceness)).clone();
-        let run_early = run_once.clone();
+        let (run_early, is_computing) = (run_once.clone(), is_computing.clone());
         let trial = Trial::test(name, move || {
             let _slots = futures::executor::block_on(free_slots.acquire_many(if load == Load::Waits { 1 } else { 2 }))?;
+            is_computing.fetch_or(load == Load::Computes, Ordering::Relaxed);
             if is_captured {
                 return run_once(0);
             }
             (test.body)();
             Ok(())
         });
-        if load == Load::Computes && runs_tests && is_captured && threads > 1 && !arguments.is_filtered_out(&trial) {
+        if load == Load::Computes && runs_tests && is_captured && !arguments.is_filtered_out(&trial) {
             early.push(run_early);
         }
         trials.push(trial);
     }
     trials.sort_by_cached_key(|trial| load_of(trial.name()));
     let early = parking_lot::Mutex::new(early);
+    // No core is idle once the computing tests have their turn, and a test at a low priority would hold up the end.
+    let next_early = || early.lock().pop().filter(|_| !is_computing.load(Ordering::Relaxed));
     thread::scope(|scope| {
-        for _ in 0..cores {
+        for _ in 0..cores.min(threads.saturating_sub(1)) {
             // Each trial reports its own result.
-            scope.spawn(|| std::iter::from_fn(|| early.lock().pop()).for_each(|run| drop(run(10))));
+            scope.spawn(|| std::iter::from_fn(next_early).for_each(|run| drop(run(10))));
         }
         libtest_mimic::run(&arguments, trials).exit_code()
     })

@@ -134,13 +134,16 @@ async fn signals_are_forwarded_and_the_lock_is_held_until_the_command_exits() {
     let http = Http::new(&node.url);
     let script =
         "for s in INT HUP QUIT USR1 USR2; do trap \"echo $s\" $s; done; echo $$; until read -r line; do :; done";
+    let signals = [
+        (Signal::INT, "INT"),
+        (Signal::HUP, "HUP"),
+        (Signal::QUIT, "QUIT"),
+        (Signal::USR1, "USR1"),
+        (Signal::USR2, "USR2"),
+    ];
+    // Under nohup or in the background, some signals are ignored. Children inherit that, unless there is a handler.
+    let _handlers = signals.map(|(signal, _)| tokio::signal::unix::signal(signal.as_raw().into()).unwrap());
     let (mut child, mut out, _) = lock_with_pid(&node.url, "30s", script);
-    let mut signals = vec![(Signal::INT, "INT"), (Signal::USR1, "USR1"), (Signal::USR2, "USR2")];
-    // Under nohup or in the background, SIGHUP or SIGQUIT is ignored, and child processes inherit that.
-    signals.extend([(Signal::HUP, "HUP"), (Signal::QUIT, "QUIT")].into_iter().filter(|(_, name)| {
-        let probe = format!("trap 'exit 0' {name}; kill -{name} $$; exit 1");
-        Command::new("sh").args(["-c", &probe]).status().unwrap().success()
-    }));
     for (signal, name) in signals {
         kill_process(Pid::from_child(&child), signal).unwrap();
         assert_eq!(next_line(&mut out), name);

@@ -164,6 +164,18 @@ fn a_crash_keeps_all_flushed_commits_and_a_prefix_of_the_unflushed_commits() {
 }
 
 #[apply(concurrent_test!)]
+fn the_size_of_the_in_memory_engine_is_that_of_its_durable_rows() {
+    let disk = MemoryEngine::new();
+    disk.commit(vec![put("a"), put("bb")]).unwrap();
+    disk.flush().unwrap();
+    disk.commit(vec![Write::Put("a".into(), "longer".into()), Write::Delete("bb".into())]).unwrap();
+    disk.commit(vec![put("lost")]).unwrap();
+    assert_eq!(disk.size_on_disk().unwrap(), 5);
+    disk.crash(1);
+    assert_eq!(disk.size_on_disk().unwrap(), 7);
+}
+
+#[apply(concurrent_test!)]
 fn a_failed_commit_applies_nothing_and_the_engine_keeps_failing_until_a_restart() {
     let disk = MemoryEngine::new();
     disk.fail(FaultPoint::Commit, 2);

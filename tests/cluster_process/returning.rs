@@ -13,6 +13,7 @@ use crate::cluster_process::load::{Load, Outcomes};
 use crate::cluster_process::membership::{admin_request, await_members, cluster_of, votes};
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, files, http};
 use crate::cluster_process::rebuilding::{chunk, flip};
+use crate::scale::short_or_long;
 
 /// The number of attempts to kill a node before its rejoin completes, which depends on timing.
 const TRIES: usize = 5;
@@ -133,7 +134,7 @@ async fn a_rejoin_that_is_killed_repeatedly_still_finishes() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
-    for at in [0, 1] {
+    for at in 0..short_or_long(1, 2) {
         let old = cluster.nodes[at].status().await.unwrap().id;
         cluster.nodes[at].kill();
         flip(&chunk(&cluster.nodes[at].dir));

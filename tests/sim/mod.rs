@@ -365,7 +365,11 @@ fn two_simulation_runs_with_the_same_seed_are_identical() {
 /// Runs seeds until a planted bug is detected. Returns the name of the violated invariant.
 fn found(planted: Planted, seeds: u64) -> &'static str {
     for seed in 0..seeds {
-        if let Err(failure) = run(&Plan::draw(seed, 8_000), Options { verbose: false, planted: Some(planted) }) {
+        let plan = Plan::draw(seed, 8_000);
+        if planted == Planted::LostObject && plan.settings.archive.is_none() {
+            continue;
+        }
+        if let Err(failure) = run(&plan, Options { verbose: false, planted: Some(planted) }) {
             println!("{planted:?} found by seed {seed} at step {}: {}", failure.step, failure.violation);
             return failure.violation.of;
         }

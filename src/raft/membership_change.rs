@@ -1,6 +1,6 @@
 //! Membership changes, on the leader's side. `node::membership` decides whether a change is safe.
 //!
-//! The caller gives the complete target: all members and all voters. If the voters are unchanged, openraft needs one
+//! The caller gives the complete target: all members and all voters. If the voters are unchanged, that takes one
 //! entry. Otherwise it uses joint consensus (Ongaro's thesis §4.3). A leader that fails between the two steps leaves a
 //! joint membership, and requesting the same target again completes it.
 //!
@@ -9,13 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 
 use tokio_util::task::TaskTracker;
 
+use super::membership_step::MembershipStep;
 use super::quorum::{data_members, is_voter};
 use super::read::grants::Grants;
 use super::store::state_store::StateStore;
@@ -94,28 +94,28 @@ pub(super) async fn change(
     let current = raft.server_metrics().borrow_watched().membership_config.clone();
     let witness = current.membership().nodes().find(|(id, member)| member.is_witness() && is_voter(&current, **id));
     members.extend(witness.map(|(id, member)| (*id, member.clone())));
-    let changes =
-        ChangeMembers::Batch(vec![ChangeMembers::ReplaceAllNodes(members), ChangeMembers::ReplaceAllVoters(voters)]);
-    let as_seen = Precondition::LastMembershipLogId { last_membership_log_id: seen.map(LogId::from) };
+    let step = MembershipStep { members, voters };
+    let after = |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
+    let begun = || ChangeError::Unknown("the change was started, and the next leader continues it".into());
     // In a separate task, because cancelling it between two steps would leave a joint membership.
     let (changing, grants) = (raft.clone(), grants.clone());
     let steps = tasks.spawn(async move {
         // Grants rest on the promises of the present voters.
         let _pause = grants.pause().await;
-        // A demoted voter stays as a learner, so that it learns of the change.
-        changing.change_membership_if(changes, true, [as_seen]).await
+        let first = changing.change_membership_if(step.clone(), true, after(seen.map(LogId::from))).await;
+        let first = first.map_err(to_change_error)?;
+        if first.membership.is_some_and(|membership| membership.get_joint_config().len() == 1) {
+            return Ok(first.log_id);
+        }
+        let second = changing.change_membership_if(step, true, after(Some(first.log_id))).await;
+        second.map(|second| second.log_id).map_err(|_| begun())
     });
     match tokio::time::timeout_at(deadline, steps).await {
-        Ok(Ok(Ok(response))) => Ok(Some(response.log_id.into())),
+        Ok(Ok(Ok(entry))) => Ok(Some(entry.into())),
         Ok(Ok(Err(error))) => {
-            // The error is that of the last step. An earlier step may have taken effect.
+            // A step that has failed may be in the log nevertheless.
             let now = roster(raft);
-            let begun = now.position != seen && (now.members, now.voters) == goal;
-            Err(if begun {
-                ChangeError::Unknown("the change was started, and the next leader continues it".into())
-            } else {
-                to_change_error(error)
-            })
+            Err(if now.position != seen && (now.members, now.voters) == goal { begun() } else { error })
         }
         Ok(Err(_)) => Err(ChangeError::Unknown("this node stopped during the change".into())),
         Err(_) => Err(ChangeError::Unknown("the change was not committed within the deadline".into())),

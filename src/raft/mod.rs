@@ -23,6 +23,7 @@ mod leadership;
 mod log_store;
 mod maintenance;
 mod membership_change;
+mod membership_step;
 mod metrics;
 mod proposer;
 mod quorum;

@@ -62,7 +62,13 @@ impl CommittedLog {
                 let what = format!("machine {place} considers {upto} committed, and nobody has entry {index}");
                 return Err(Violation::new(NAME, what));
             };
-            if let Payload::Membership(_) = entry.payload {
+            if let Payload::Membership(next) = &entry.payload {
+                let (before, after) =
+                    (self.membership_at(index).map(Membership::get_joint_config), next.get_joint_config());
+                if before.is_some_and(|before| !before.iter().any(|voters| after.contains(voters))) {
+                    let what = format!("entry {index} changes {before:?} to {after:?}");
+                    return Err(Violation::new("voters change by joint consensus", what));
+                }
                 self.memberships.push(self.entries.len());
             }
             self.entries.push(entry);

@@ -160,7 +160,7 @@ impl RaftConfig {
             election_timeout_max: ms(election_max),
             // A node that was cut off must not raise the term of a healthy group when it comes back.
             enable_pre_vote: Some(true),
-            // A restarted leader must win an election again. Otherwise its read index could be stale.
+            // A restarted leader would otherwise campaign at once, which slows down the failover.
             enable_leader_restore: Some(false),
             // Its fixed pauses would outlast a network cut. `replication::quorum_watch` withholds the heartbeats
             // instead.

@@ -5,6 +5,7 @@
 
 mod large_txns;
 mod local_reads;
+mod outcomes;
 mod stale_reads;
 mod witness;
 

@@ -18,8 +18,7 @@
 //!
 //! - **Linearizable reads** use ReadIndex. The leader responds only once the blank entry of its term is committed,
 //!   which follows all entries that earlier leaders committed. The reading node waits until it has applied that index.
-//!   A late mark makes it wait longer, never read older data. This needs `enable_leader_restore` off, so that a
-//!   restarted leader must win an election again.
+//!   A late mark makes it wait longer, never read older data. A restarted leader must win an election again.
 //! - **Bounded reads** prove their age with a read index that this process has fetched and applied. A new process has
 //!   none.
 //! - **Stale reads** have no ordering guarantee, not even on one node across restarts. A durable mark could not give

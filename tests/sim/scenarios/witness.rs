@@ -14,6 +14,9 @@ use crate::sim::run_through;
 use crate::sim::store::StoreBehaviour;
 use crate::sim::witness::{ADDED, ARMED, site, site_loss};
 
+/// By this step, each member has read the leader's vote. A member that reads it later also campaigns later.
+const VOTE_SEEN: u64 = ARMED + 2_000;
+
 /// By this step, the leader has engaged the witness after a fault at [`ARMED`].
 const ENGAGED: u64 = ARMED + 4_000;
 
@@ -168,28 +171,30 @@ fn a_deleted_series_gives_no_site_a_vote() {
 }
 
 /// Cuts the link, and deletes objects after the engagement.
-fn serving_after_deletion(voters: usize, numbers: Range<u64>, fault: (u64, Fault)) -> Vec<MachineIndex> {
+fn serving_after_deletion(voters: usize, numbers: Range<u64>, mut faults: Schedule) -> Vec<MachineIndex> {
     let end = ENGAGED + FAILOVER;
-    let faults = vec![cut(ARMED, end), (ENGAGED + 1_000, Fault::DeleteWitnessObjects(numbers)), fault];
+    faults.extend([cut(ARMED, end), (ENGAGED + 1_000, Fault::DeleteWitnessObjects(numbers))]);
     serving(&run(voters, end, faults), ENGAGED..end)
 }
 
 #[apply(concurrent_test!)]
 fn a_member_that_missed_the_engagement_does_not_take_a_gap_for_the_end() {
-    let unaware = (ARMED, Fault::StoreCut { place: 1, steps: 5_500 });
-    assert_eq!(serving_after_deletion(2, ENGAGEMENT..ENGAGEMENT + 1, unaware), [0]);
+    let unaware = (VOTE_SEEN, Fault::StoreCut { place: 1, steps: 3_500 });
+    assert_eq!(serving_after_deletion(2, ENGAGEMENT..ENGAGEMENT + 1, vec![unaware]), [0]);
 }
 
 #[apply(concurrent_test!)]
 fn a_restarted_member_remembers_that_the_series_was_longer() {
     let restart = (ENGAGED + 1_000, Fault::Kill { place: 1, back_after: 10 });
-    assert_eq!(serving_after_deletion(2, ENGAGEMENT..u64::MAX, restart), [0]);
+    assert_eq!(serving_after_deletion(2, ENGAGEMENT..u64::MAX, vec![restart]), [0]);
 }
 
 #[apply(concurrent_test!)]
 fn a_member_learns_from_another_that_the_series_was_longer() {
-    let unaware = (ARMED, Fault::StoreCut { place: 1, steps: 6_500 });
-    assert_eq!(serving_after_deletion(4, ENGAGEMENT..u64::MAX, unaware), [0]);
+    let unaware = (VOTE_SEEN, Fault::StoreCut { place: 1, steps: 4_500 });
+    // Machine 3 then knows only the number, and not the floor, for which it would deny its vote anyway.
+    let restart = (ENGAGED + 1_000, Fault::Kill { place: 3, back_after: 10 });
+    assert_eq!(serving_after_deletion(4, ENGAGEMENT..u64::MAX, vec![unaware, restart]), [0]);
 }
 
 #[apply(concurrent_test!)]

@@ -1,0 +1,36 @@
+//! Directed runs in which writes are in flight during a failure. The invariants reject a wrong outcome.
+
+use super::{READY, Scenario};
+use crate::sim::episodes::slow_disks;
+use crate::sim::plan::Fault;
+use crate::sim::run_through;
+
+/// Each commit needs machine 1. About every other failure of its disk hits the log.
+#[apply(concurrent_test!)]
+fn a_failed_fsync_acknowledges_no_write() {
+    let steps = 9_000;
+    let failures = (100..steps).step_by(1_500).map(|at| (READY + at, Fault::DiskFailure { place: 1, back_after: 1 }));
+    let cut = (READY, Fault::Partition { side: vec![2], steps });
+    // On a slow disk, an append is nearly always among the writes that fail.
+    let faults = failures.chain([cut]).chain(slow_disks(READY, [1], 30, steps)).collect();
+    let report = run_through(&Scenario::local(&[0], &[]).without_leases().plan(READY + steps, faults));
+    assert!(report.crashes > 0, "{report}");
+}
+
+/// The leader dies after it has replicated a forwarded write. Machine 1 campaigns, and so repeats the write, but gets
+/// no vote before the deadline. The next leader commits the first attempt.
+#[apply(concurrent_test!)]
+fn a_write_is_not_rejected_because_its_second_attempt_finds_no_leader() {
+    let (killed, steps) = (READY + 100, 2_000);
+    let faults = [
+        slow_disks(killed - 60, [1, 2], 80, 50),
+        slow_disks(killed, [2], steps, 1_200),
+        vec![
+            (killed, Fault::Kill { place: 0, back_after: steps }),
+            (killed, Fault::BlockCalls { from: 2, to: 1, steps }),
+        ],
+    ];
+    let measures = Scenario::local(&[1], &[]).without_leases().run(killed + steps, faults.concat());
+    assert_eq!(measures.elections_in(killed..killed + 1_500), 0);
+    assert!(measures.elections_in(killed..u64::MAX) > 0);
+}

@@ -15,7 +15,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let dir = crate::test_support::files::store_dir()?;
+//! # let dir = tempfile::tempdir()?;
 //! # let data_dir = dir.path().to_owned();
 //! // Port 0 picks a free port. The members of a larger cluster need fixed peer addresses.
 //! let clients = tokio::net::TcpListener::bind("127.0.0.1:0").await?;

@@ -65,8 +65,9 @@ pub(crate) fn store_dir() -> io::Result<TempDir> {
 pub(crate) fn ran_in_child_process() -> bool {
     const IN_CHILD: &str = "QUORATE_TEST_IN_CHILD";
     let Some(name) = test_name().filter(|_| env::var_os(IN_CHILD).is_none()) else { return false };
-    let output =
-        Command::new(env::current_exe().unwrap()).args(["--exact", &name]).env(IN_CHILD, "1").output().unwrap();
+    let output = env::current_exe()
+        .and_then(|program| Command::new(program).args(["--exact", &name]).env(IN_CHILD, "1").output())
+        .expect("the test program can start itself");
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && stdout.contains(" 1 passed;"), "{stdout}{stderr}");
     true

@@ -222,6 +222,10 @@ impl Drop for Member {
         if std::thread::panicking() {
             let logs = self.logs();
             let lines: Vec<_> = logs.lines().collect();
+            // A backtrace would push the message of a panic out of the last lines.
+            if let Some(first) = lines.iter().position(|line| line.contains("panicked at")) {
+                eprintln!("--- panic of {}:\n{}", self.name, lines[first..lines.len().min(first + 4)].join("\n"));
+            }
             eprintln!("--- end of the log of {}:\n{}", self.name, lines[lines.len().saturating_sub(30)..].join("\n"));
         }
     }

@@ -16,7 +16,7 @@ use super::messages::{Request, Response};
 use super::server::PeerServer;
 use super::wire::AppendResponse;
 use crate::raft::log_store::READ_BYTES_MAX;
-use crate::raft::types::{Entry, LogId, Payload};
+use crate::raft::types::{Entry, LeaderId, LogId, Payload};
 use crate::types::{LogIndex, LogPosition};
 
 fn rejection(entry: LogPosition) -> io::Error {
@@ -27,6 +27,14 @@ fn rejection(entry: LogPosition) -> io::Error {
 fn has_same_content(own: &Entry, sent: &Entry) -> bool {
     matches!((&own.payload, &sent.payload), (Payload::Membership(_), Payload::Membership(_)))
         || own.payload == sent.payload
+}
+
+/// Whether a commit may reach openraft, which does not check that its log has the entry.
+///
+/// A new leader repeats the last commit that it heard of, even from a leader that it then rejected. And openraft takes
+/// the commit from a deposed leader's append, although it rejects that append.
+fn is_trusted(commit: LogId, sender: LeaderId, own_vote: LeaderId) -> bool {
+    commit.leader_id == sender && sender >= own_vote
 }
 
 impl PeerServer {
@@ -42,7 +50,12 @@ impl PeerServer {
     }
 
     /// Fails for an append or a snapshot of another history. Returns a response if Raft must not get the request.
-    pub(super) async fn check_history(&self, request: &Request) -> io::Result<Option<Response>> {
+    /// Removes a commit that may be of another history.
+    pub(super) async fn check_history(&self, request: &mut Request) -> io::Result<Option<Response>> {
+        if let Request::Append(rpc) = request {
+            let (sender, own_vote) = (rpc.vote.leader_id, self.leadership.vote().leader_id);
+            rpc.leader_commit.take_if(|commit| !is_trusted(*commit, sender, own_vote));
+        }
         let mut known = *self.forked_leader.fork.lock();
         let has_won = |fork: &mut Fork| self.last_applied().is_some_and(|applied| applied.leader_id > fork.leader);
         if known.take_if(has_won).is_some() {
@@ -112,6 +125,23 @@ impl PeerServer {
         self.leadership.set_forked(fork.is_some());
         if let Err(error) = self.forked_leader.save().await {
             tracing::error!(file = FILE, %error, "can't record whether the leader's history differs from this node's");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{NodeId, Term};
+
+    #[test]
+    fn only_a_leader_that_is_not_deposed_commits_and_only_with_its_own_entry() {
+        let [old, new] = [2, 3].map(|term| LeaderId { term: Term::new(term), node_id: NodeId::new(1) });
+        for (leader_id, sender, own_vote, expected) in
+            [(new, new, new, true), (new, new, old, true), (old, new, new, false), (old, old, new, false)]
+        {
+            let commit = LogId { leader_id, index: 7 };
+            assert_eq!(is_trusted(commit, sender, own_vote), expected, "{commit}, {sender}, {own_vote}");
         }
     }
 }

@@ -93,7 +93,7 @@ impl PeerServer {
                     self.refusals.note_foreign_cluster(*found, error);
                 }
             });
-            let (envelope, decoded) = decoded.map_err(io::Error::other)?;
+            let (envelope, mut decoded) = decoded.map_err(io::Error::other)?;
             let identity_mismatch = caller.and_then(|caller| {
                 // While there is no leader, the next one may be the newest member, which this node need not know yet.
                 let allows_new_sender = !matches!(
@@ -119,7 +119,7 @@ impl PeerServer {
                 return Err(io::Error::other(identity_mismatch));
             }
             if decoded.forwarded_commands().is_none() {
-                if let Some(response) = self.check_history(&decoded).await? {
+                if let Some(response) = self.check_history(&mut decoded).await? {
                     return Ok((response, None));
                 }
                 return Ok((self.answer(envelope.from, channel, decoded).await?, None));

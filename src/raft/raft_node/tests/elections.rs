@@ -1,6 +1,11 @@
 //! Tests that a member cannot disrupt a healthy cluster with elections.
 
+use openraft::raft::AppendEntriesRequest;
+
 use super::*;
+use crate::raft::replication::messages::{Request, Response};
+use crate::raft::replication::wire::AppendResponse;
+use crate::raft::types::{Entry, LogId, Payload, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_cut_off_comes_back_without_an_election() {
@@ -83,5 +88,33 @@ async fn a_follower_is_notified_of_an_election_but_not_of_appends() {
     cluster.isolate(leader);
     tokio::time::timeout(TIMEOUT, changes.changed()).await.unwrap();
     drop(node);
+    cluster.stop_all().await;
+}
+
+/// The new leader has heard of that commit from a leader whose disk was rolled back, and which it then rejected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_ignores_a_commit_of_another_history_that_a_new_leader_repeats() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.write(3, "shared").await;
+    cluster.barrier(3).await;
+    cluster.isolate(3);
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    cluster.network.heal_all();
+    let (follower, peers) = (cluster.node(3), cluster.peers(1));
+    let committed = async || follower.0.raft.with_raft_state(|state| state.local_committed().copied()).await.unwrap();
+    let shared = committed().await.unwrap();
+    let rejected = Vote::new_committed(follower.term().next(), NodeId::new(2)).leader_id;
+    let vote = Vote::new_committed(rejected.term.next(), NodeId::new(1));
+    let foreign = LogId { leader_id: rejected, index: shared.index + 5 };
+    let first = LogId { leader_id: vote.leader_id, index: shared.index + 1 };
+    for (commit, expected) in [(foreign, shared), (first, first)] {
+        let entries = vec![Entry { log_id: first, payload: Payload::Blank }];
+        let append = AppendEntriesRequest { vote, prev_log_id: Some(shared), entries, leader_commit: Some(commit) };
+        let response = peers.call(NodeId::new(3), &member(3), Channel::Append, &Request::Append(append), TIMEOUT).await;
+        assert!(matches!(response, Ok(Response::Append(AppendResponse::Success))), "{response:?}");
+        assert_eq!(committed().await, Some(expected));
+    }
+    drop(follower);
     cluster.stop_all().await;
 }

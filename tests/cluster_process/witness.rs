@@ -24,6 +24,11 @@ pub(crate) async fn until(node: &Member, line: &str, words: &str) {
     }
 }
 
+pub(crate) async fn transfer(node: &Member, to: &str) {
+    // An error names the target too.
+    until(node, &format!("leader transfer {to}"), "the leader in term").await;
+}
+
 fn folder(cluster: &Cluster, name: &str) -> PathBuf {
     let path = cluster.dir.path().join(name);
     fs::create_dir_all(&path).unwrap();
@@ -145,12 +150,25 @@ async fn floor_is_current(cluster: &Cluster) {
     }
 }
 
+/// Waits until the floor in the witness's record is after this log index.
+async fn floor_passes(cluster: &Cluster, index: Option<u64>) {
+    let deadline = Instant::now() + PATIENCE;
+    let floor = |path: &PathBuf| {
+        let record = fs::read_to_string(path).ok()?;
+        record.split_once("\"index\":")?.1.split([',', '}']).next()?.parse::<u64>().ok()
+    };
+    while files(&folder(cluster, "witness")).iter().filter_map(floor).max() <= index {
+        assert!(Instant::now() < deadline, "no floor is after {index:?}");
+        sleep(POLL).await;
+    }
+}
+
 #[apply(concurrent_test!)]
 async fn a_member_that_was_rolled_back_past_an_election_waits_for_the_other_site() {
     let mut cluster = with_witness().await;
-    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    transfer(&cluster.nodes[0], "n2").await;
     let copy = snapshot_disk(&mut cluster.nodes[0]);
-    until(&cluster.nodes[0], "leader transfer n1", "n1").await;
+    transfer(&cluster.nodes[0], "n1").await;
     until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
     floor_is_current(&cluster).await;
     roll_back(&mut cluster, copy);
@@ -163,7 +181,7 @@ async fn a_member_that_was_rolled_back_past_an_election_waits_for_the_other_site
 #[apply(concurrent_test!)]
 async fn two_sites_that_both_lack_the_writes_of_an_engagement_elect_no_leader() {
     let mut cluster = with_witness().await;
-    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    transfer(&cluster.nodes[0], "n2").await;
     let copy = snapshot_disk(&mut cluster.nodes[0]);
     cluster.nodes[1].kill();
     until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
@@ -183,7 +201,7 @@ async fn two_sites_that_both_lack_the_writes_of_an_engagement_elect_no_leader() 
 #[apply(concurrent_test!)]
 async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_lacks() {
     let mut cluster = with_witness().await;
-    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    transfer(&cluster.nodes[0], "n2").await;
     let copy = snapshot_disk(&mut cluster.nodes[0]);
     // This makes n2 win the election, so that n1 does not reuse the log ids that it has lost.
     until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
@@ -222,9 +240,11 @@ async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes
     let mut cluster = with_witness().await;
     until(&cluster.nodes[0], "put kept yes --output json", "\"mod_revision\"").await;
     let copy = snapshot_disk(&mut cluster.nodes[0]);
+    let copied = cluster.nodes[0].status().await.unwrap().last_log_index;
     cluster.nodes[1].kill();
+    until(&cluster.nodes[0], "put lost yes --output json", "\"mod_revision\"").await;
+    floor_passes(&cluster, copied).await;
     let node = &mut cluster.nodes[0];
-    until(node, "put lost yes --output json", "\"mod_revision\"").await;
     node.kill();
     node.dir = copy;
     node.start();
@@ -244,7 +264,7 @@ async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes
 #[apply(concurrent_test!)]
 async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record_does_not_show() {
     let mut cluster = with_witness().await;
-    until(&cluster.nodes[0], "leader transfer n2", "n2").await;
+    transfer(&cluster.nodes[0], "n2").await;
     floor_is_current(&cluster).await;
     let copy = snapshot_disk(&mut cluster.nodes[0]);
     // The second write flushes the commit of the first.

@@ -20,13 +20,19 @@ pub(super) fn load(node: &Failover) {
 }
 
 pub(super) async fn record(node: &Failover, entry: LogPosition) {
-    let witness = &node.peers.witness;
-    if witness.ignores(entry) || witness.lost_floor.lock().replace(entry) == Some(entry) {
+    let witness = node.peers.witness.clone();
+    if witness.ignores(entry) || *witness.lost_floor.lock() == Some(entry) {
         return;
     }
     tracing::error!(%entry, "this leader lacks an entry that the witness requires; acknowledged writes may be missing");
     let dir = node.state.snapshots.dir().to_owned();
-    if let Ok(Err(error)) = host::blocking(move || host::replace_file(&dir, FILE, &serde_json::to_vec(&entry)?)).await {
+    let save = move || {
+        // Before the alarm, so that a restart does not end an alarm that the operator has seen.
+        let saved = host::replace_file(&dir, FILE, &serde_json::to_vec(&entry)?);
+        *witness.lost_floor.lock() = Some(entry);
+        saved
+    };
+    if let Ok(Err(error)) = host::blocking(save).await {
         tracing::error!(file = FILE, %error, "can't record the missing entry; its alarm ends at the next restart");
     }
 }

@@ -2,19 +2,31 @@
 
 use std::path::PathBuf;
 
+use tokio::time::{Instant, sleep};
+
 use crate::cluster_process::alarms::{await_alarm_output, await_no_alarms};
 use crate::cluster_process::operator::quorate;
-use crate::cluster_process::process::{Cluster, Member, Settings};
-use crate::cluster_process::witness::{snapshot_disk, until};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings};
+use crate::cluster_process::witness::{snapshot_disk, transfer, until};
 
 async fn put(node: &Member, key: &str) {
     until(node, &format!("put {key} yes --output json"), "\"mod_revision\"").await;
 }
 
 /// Leaves `kept` only on n1 and on the returned directory of n3. n2 and n3 then serve without it.
-async fn fork(reuses_log_ids: bool) -> (Cluster, PathBuf) {
+async fn fork(reuses_log_ids: bool, other_writes: usize) -> (Cluster, PathBuf) {
+    for _ in 0..5 {
+        if let Some(forked) = try_fork(reuses_log_ids, other_writes).await {
+            return forked;
+        }
+    }
+    panic!("every attempt had an unexpected election");
+}
+
+/// `None` if an unexpected election has given the two histories other terms than the test needs.
+async fn try_fork(reuses_log_ids: bool, other_writes: usize) -> Option<(Cluster, PathBuf)> {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    until(&cluster.nodes[0], "leader transfer n1", "n1").await;
+    transfer(&cluster.nodes[0], "n1").await;
     cluster.converged().await;
     let [n1, n2, n3] = &mut cluster.nodes[..] else { unreachable!() };
     n2.kill();
@@ -22,28 +34,57 @@ async fn fork(reuses_log_ids: bool) -> (Cluster, PathBuf) {
     put(n1, "shared").await;
     let copy = snapshot_disk(n3);
     if reuses_log_ids {
-        until(n1, "leader transfer n3", "n3").await;
+        transfer(n1, "n3").await;
     }
     // Each write flushes the commit of the one before.
     for key in ["kept", "later", "last"] {
         put(n1, key).await;
     }
+    let kept = n1.status().await.unwrap();
     n1.kill();
     n3.kill();
     let newer = std::mem::replace(&mut n3.dir, copy);
     n2.start();
     n3.start();
-    for number in 0..8 {
+    for number in 0..other_writes {
         put(n3, &format!("other{number}")).await;
+    }
+    let other = n3.status().await.unwrap();
+    if other.term < kept.term || (other.term == kept.term) != reuses_log_ids {
+        return None;
     }
     n1.start();
     await_alarm_output(n1, &["was elected although it lacks committed entry"]).await;
-    (cluster, newer)
+    // The member rejects the leader, and raises the alarm, before the file is written.
+    let deadline = Instant::now() + PATIENCE;
+    while !n1.dir.join("log/fork.json").exists() {
+        assert!(Instant::now() < deadline, "the fork was not recorded");
+        sleep(POLL).await;
+    }
+    Some((cluster, newer))
+}
+
+/// n1 has the longest log. As the leader, it would be outvoted by the state hashes of the others, and refilled.
+#[apply(concurrent_test!)]
+async fn a_member_whose_log_ids_the_majority_has_reused_is_not_elected() {
+    let (mut cluster, _) = fork(true, 1).await;
+    let [n1, n2, n3] = &mut cluster.nodes[..] else { unreachable!() };
+    n3.kill();
+    n1.kill();
+    let logged = n1.logs().len();
+    n1.start();
+    await_alarm_output(n1, &["lacks committed entry"]).await;
+    assert!(quorate(n2, "", "get other0 --timeout 6s").is_err(), "n1 and n2 are no quorum");
+    n3.start();
+    put(n2, "more").await;
+    assert!(!n1.logs()[logged..].contains("this node is now the leader"));
+    await_alarm_output(n1, &["lacks committed entry"]).await;
+    assert!(!n1.dir.join("diverged").exists());
 }
 
 #[apply(concurrent_test!)]
 async fn a_member_keeps_its_writes_across_a_restart_although_the_majority_has_reused_their_log_ids() {
-    let (mut cluster, _) = fork(true).await;
+    let (mut cluster, _) = fork(true, 8).await;
     cluster.nodes.iter_mut().for_each(Member::kill);
     cluster.nodes[0].start();
     await_alarm_output(&cluster.nodes[0], &["lacks committed entry"]).await;
@@ -61,7 +102,7 @@ async fn a_member_keeps_its_writes_across_a_restart_although_the_majority_has_re
 
 #[apply(concurrent_test!)]
 async fn a_member_that_rejects_a_leader_serves_again_once_the_newer_disk_is_back() {
-    let (mut cluster, newer) = fork(false).await;
+    let (mut cluster, newer) = fork(false, 8).await;
     let [n1, n2, n3] = &mut cluster.nodes[..] else { unreachable!() };
     await_alarm_output(n1, &["this member keeps its data"]).await;
     n2.kill();

@@ -275,7 +275,7 @@ impl Failover {
     ) -> bool {
         let (me, membership) = (self.peers.me, self.leadership.membership());
         let request = VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), self.last_log_id());
-        if witness.is_none() && self.peers.witness.bars_vote(&request, &membership) {
+        if self.votes.has_reused_ids() || (witness.is_none() && self.peers.witness.bars_vote(&request, &membership)) {
             return false;
         }
         let request = Request::PreVote(request);

@@ -142,6 +142,7 @@ impl RaftNode {
         let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
         let counters = metrics.register(LatencyMetrics::register);
         let votes = VoteGate::new(log.voted_in().is_some());
+        votes.set_reused_ids(forked_leader.is_id_reused());
         let lease = ReadLease::new(counters.lease_reads.clone(), timers);
         let network = network(config, identity, &state, (&holds, &transfers), (&votes, &lease), metrics);
         let (peers, refusals) = (network.peers.clone(), network.refusals.clone());

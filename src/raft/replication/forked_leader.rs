@@ -53,6 +53,10 @@ impl ForkedLeader {
         self.fork.lock().map(|fork| (fork.leader.node_id, fork.entry))
     }
 
+    pub(in crate::raft) fn is_id_reused(&self) -> bool {
+        self.fork.lock().is_some_and(|fork| fork.is_id_reused)
+    }
+
     pub(in crate::raft) fn matches(&self) -> u64 {
         self.matches.load(Ordering::Relaxed)
     }

@@ -57,8 +57,8 @@ impl PeerServer {
             rpc.leader_commit.take_if(|commit| !is_trusted(*commit, sender, own_vote));
         }
         let mut known = *self.forked_leader.fork.lock();
-        let has_won = |fork: &mut Fork| self.last_applied().is_some_and(|applied| applied.leader_id > fork.leader);
-        if known.take_if(has_won).is_some() {
+        let has_won = |fork: &Fork| self.last_applied().is_some_and(|applied| applied.leader_id > fork.leader);
+        if known.take_if(|fork| !fork.is_id_reused && has_won(fork)).is_some() {
             self.set_fork(None).await;
         }
         let (leader, prev, entries) = match request {
@@ -123,6 +123,7 @@ impl PeerServer {
     async fn set_fork(&self, fork: Option<Fork>) {
         *self.forked_leader.fork.lock() = fork;
         self.leadership.set_forked(fork.is_some());
+        self.votes.set_reused_ids(self.forked_leader.is_id_reused());
         if let Err(error) = self.forked_leader.save().await {
             tracing::error!(file = FILE, %error, "can't record whether the leader's history differs from this node's");
         }

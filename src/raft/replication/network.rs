@@ -422,11 +422,19 @@ impl PeerClient {
             self.votes.promise_ended().await;
         }
         if let Some(witness) = self.witness() {
+            self.check_log_ids()?;
             return witness.vote(&rpc).await.ok_or_else(adapter::unreachable);
         }
         let response = self.ask_for_vote(Request::Vote(rpc), option).await?;
         self.voter_logs.record(self.target, &rpc, &response);
         Ok(response)
+    }
+
+    fn check_log_ids(&self) -> Result<(), PeerError> {
+        if self.votes.has_reused_ids() {
+            return Err(PeerError::Refused("not sent: another history has reused this log's ids".into()));
+        }
+        Ok(())
     }
 
     async fn ask_for_vote(
@@ -439,6 +447,7 @@ impl PeerClient {
         {
             return Err(PeerError::Refused("not sent: this log ends below the witness's floor".into()).into());
         }
+        self.check_log_ids()?;
         match self.call(Channel::Control, &request, option.hard_ttl()).await? {
             Response::Vote(response) => Ok(response),
             other => Err(unexpected(&other).into()),

@@ -2,7 +2,7 @@
 //! periodic work.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use quorate::host::SimulatedHost;
@@ -136,6 +136,84 @@ async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
     }
 }
 
+/// What a member does once it has its identity.
+#[derive(Clone, Copy)]
+enum Fault {
+    Silent,
+    /// Reports no level, which delays the first raise until the test has stopped the cluster.
+    HidesLevel,
+}
+
+struct FaultyAfterBootstrap {
+    handler: Arc<dyn PeerHandler>,
+    fault: Fault,
+    has_identity: AtomicBool,
+}
+
+impl PeerHandler for FaultyAfterBootstrap {
+    fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        let assigns_identity = request.starts_with(&[0xF0, 2, 1]);
+        let has_identity = self.has_identity.fetch_or(assigns_identity, Ordering::Relaxed);
+        match self.fault {
+            Fault::Silent if has_identity => Box::pin(std::future::ready(None)),
+            Fault::HidesLevel if has_identity && request[0] == ECHO => Box::pin(std::future::ready(Some(request))),
+            Fault::Silent | Fault::HidesLevel => self.handler.handle(channel, request),
+        }
+    }
+}
+
+async fn start_faulty(config: NodeConfig, listener: TcpListener, fault: Fault) -> Result<TestNode, StartError> {
+    let wrap = |handler| {
+        Arc::new(FaultyAfterBootstrap { handler, fault, has_identity: AtomicBool::new(false) }) as Arc<dyn PeerHandler>
+    };
+    Box::pin(start_wrapped(config, listener, wrap)).await
+}
+
+async fn stop_at_newest_level(nodes: Vec<TestNode>) {
+    until("the level rises", || nodes.iter().all(|node| node.node.format_levels().level == Level::NEWEST)).await;
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_new_cluster_reaches_the_newest_level_without_a_member_that_died_during_the_first_start() {
+    raise_file_limit();
+    let dir = tempfile::tempdir().unwrap();
+    let (mut sockets, first) = listeners(&["n1", "n2", "n3"]).await;
+    let (n1, n2, n3) = tokio::join!(
+        start(config(dir.path(), "n1", &first), sockets.remove(0)),
+        start(config(dir.path(), "n2", &first), sockets.remove(0)),
+        start_faulty(config(dir.path(), "n3", &first), sockets.remove(0), Fault::Silent),
+    );
+    n3.unwrap().stop().await;
+    stop_at_newest_level(vec![n1.unwrap(), n2.unwrap()]).await;
+    let identity = std::fs::read(dir.path().join("n3/identity")).unwrap();
+    assert_eq!(identity[4], Level::NEWEST.get(), "older versions must refuse the dead member's directory");
+}
+
+#[apply(concurrent_test!)]
+async fn restarted_members_of_a_new_cluster_reach_the_newest_level_without_the_first_leader() {
+    raise_file_limit();
+    let dir = tempfile::tempdir().unwrap();
+    let (mut sockets, first) = listeners(&["n1", "n2", "n3"]).await;
+    let (n1, n2, n3) = tokio::join!(
+        start(config(dir.path(), "n1", &first), sockets.remove(0)),
+        start_faulty(config(dir.path(), "n2", &first), sockets.remove(0), Fault::HidesLevel),
+        start_faulty(config(dir.path(), "n3", &first), sockets.remove(0), Fault::HidesLevel),
+    );
+    let nodes = [n1, n2, n3].map(Result::unwrap);
+    for node in &nodes {
+        put(&node.node, "k", "1").await.unwrap();
+    }
+    for node in nodes {
+        node.stop().await;
+    }
+    let configs = vec![config(dir.path(), "n2", &first), config(dir.path(), "n3", &first)];
+    let sockets = vec![rebind(&first["n2"]).await, rebind(&first["n3"]).await];
+    stop_at_newest_level(start_all(configs, sockets).await).await;
+}
+
 /// The messages of an exchange of events that a member has received.
 #[derive(Default)]
 struct EventMessages {
@@ -171,7 +249,8 @@ async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
     );
     let (n1, n2) = (n1.unwrap(), n2.unwrap());
     // The first election is an event. n2 must not lead: it only pretends to be older, and would raise the level.
-    let has_tried = || received.queries.load(Ordering::Relaxed) + received.probes.load(Ordering::Relaxed) > 0;
+    // One probe belongs to the bootstrap.
+    let has_tried = || received.queries.load(Ordering::Relaxed) + received.probes.load(Ordering::Relaxed) > 1;
     until("n1 tries to pass on its events", has_tried).await;
     // This takes further round trips to n2, so a query that followed the probe has arrived.
     assert!(refusal(&n1).await.contains("n2 runs a version"));

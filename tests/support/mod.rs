@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use quorate::api::{ApiConfig, JwtKeys, SetupSecret};
 use quorate::config::DECLARE;
-use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
+use quorate::node::{ArchiveConfig, Directory, Identity, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use quorate::server::{AuditConfig, EtcdConfig, MemberConfig, Server};
 use quorate::state::{Grant, Level, Permission, StateConfig};
-use quorate::types::Member;
+use quorate::types::{ClusterId, Member, NodeId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -146,31 +146,20 @@ async fn start_single(front_end: FrontEnd) -> TestNode {
     node
 }
 
-/// A node that stays at format level 1 until a request needs more. A new cluster raises its level soon after bootstrap,
-/// but not after a restart.
+/// A node that stays at format level 1 until a request needs more. It continues a bootstrap that the first release
+/// began.
 pub(crate) async fn single_node_at_first_level() -> TestNode {
     single_node_at_first_level_with_etcd(EtcdConfig::default()).await
 }
 
 pub(crate) async fn single_node_at_first_level_with_etcd(etcd: EtcdConfig) -> TestNode {
-    let deadline = quorate::clock::now() + PATIENCE;
-    loop {
-        let dir = tempfile::tempdir().unwrap();
-        let (clients, peers) = (bind(), bind());
-        let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
-        let start = || {
-            let (clients, peers) = (clients.try_clone().unwrap(), peers.try_clone().unwrap());
-            run("n1", dir.path(), &first, Timers::default(), FrontEnd { etcd, ..FrontEnd::default() }, clients, peers)
-        };
-        ready(&mut start()).await;
-        let mut node = start();
-        ready(&mut node).await;
-        if node.node.format_levels().level == Level::FIRST {
-            node._dir = Some(dir);
-            return node;
-        }
-        assert!(quorate::clock::now() < deadline, "the level was always raised before the restart");
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
+    Directory::open(dir.path()).unwrap().write_identity(&identity).unwrap();
+    let mut node = single_node_with_etcd_in(dir.path(), bind(), etcd).await;
+    assert_eq!(node.node.format_levels().level, Level::FIRST);
+    node._dir = Some(dir);
+    node
 }
 
 /// A node that was restarted on its data after `before` had used it.

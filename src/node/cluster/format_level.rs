@@ -2,13 +2,14 @@
 //!
 //! Members report their newest level in probe replies ([`super::probes`]); a member that reports none supports only the
 //! first. The level is raised on request, by a feature that needs it, or by the leader once all members have supported
-//! it for [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. A new cluster whose members all support the
-//! level is raised at once. After a raise, each member marks its data directory, so that older versions refuse it.
+//! it for [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. After a raise, each member marks its data
+//! directory, so that older versions refuse it.
 //!
-//! The level is never raised while a member does not support it or does not respond.
+//! The level is never raised while a member does not support it or does not respond, with one exception. If all initial
+//! members support the newest level, the bootstrap marks their directories in advance. The leader raises the level to
+//! that mark at once, and needs no response from an initial member.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::probes::Prober;
@@ -23,6 +24,7 @@ use crate::raft::RaftNode;
 use crate::state::command::Operation;
 use crate::state::{Level, Rejection};
 use crate::types::NodeId;
+use crate::types::limits::FIRST_IDS;
 
 /// The leader raises the level automatically once all members have supported the new one for this long.
 const AUTO_RAISE_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -54,37 +56,41 @@ impl FormatLevels {
         };
         self.held_back_by.iter().map(reason).collect()
     }
+
+    fn has_older_member(&self) -> bool {
+        self.held_back_by.iter().any(|(_, supported)| supported.is_some())
+    }
 }
 
 /// Reports and raises the format level of the cluster.
 pub(in crate::node) struct FormatLevel {
     context: Arc<Context>,
     prober: Arc<Prober>,
-    /// Whether this process took part in the bootstrap, and no member is known to lack the newest format level.
-    is_new: AtomicBool,
 }
 
 impl FormatLevel {
     pub(in crate::node) fn new(context: Arc<Context>, prober: Arc<Prober>) -> Self {
-        // An identity without a log may have been left by an older version, so only a node without identity counts as
-        // new.
-        let is_new = AtomicBool::new(context.local.identity().is_none());
-        Self { context, prober, is_new }
+        Self { context, prober }
     }
 
     /// Whether the format level may be raised at once, because the cluster was just bootstrapped.
     pub(in crate::node) fn is_new_cluster(&self) -> bool {
-        self.is_new.load(Ordering::Relaxed)
+        let levels = self.recent_levels(self.marked_level());
+        levels.level < levels.newest && !levels.has_older_member()
     }
 
-    /// From now on the format level is raised only on request, or after the usual waiting time.
-    pub(in crate::node) fn mark_established(&self) {
-        self.is_new.store(false, Ordering::Relaxed);
+    /// The level that this node's directory is marked with. All initial members have reported that they support it.
+    fn marked_level(&self) -> Level {
+        self.context.local.directory().level()
     }
 
     /// The current level, and the members that block a raise according to their latest probe replies.
     pub(in crate::node) fn status(&self) -> FormatLevels {
-        self.levels_by(Level::NEWEST, |id| self.prober.recent_reply(id).map(|reply| reply.level))
+        self.recent_levels(Level::NEWEST)
+    }
+
+    fn recent_levels(&self, newest: Level) -> FormatLevels {
+        self.levels_by(newest, |id| self.prober.recent_reply(id).map(|reply| reply.level))
     }
 
     /// Fails unless this node has applied a raise to `needed` or higher.
@@ -96,7 +102,9 @@ impl FormatLevel {
     fn levels_by(&self, newest: Level, supported_by: impl Fn(NodeId) -> Option<Level>) -> FormatLevels {
         let Some(raft) = self.context.started() else { return FormatLevels { newest, ..FormatLevels::default() } };
         let others = raft.roster().members.into_iter().filter(|(id, _)| *id != raft.id());
-        let known = others.map(|(id, member)| (member.name, supported_by(id)));
+        let is_marked = self.marked_level() >= newest;
+        let agreed_by = |id: NodeId| (is_marked && id.get() <= FIRST_IDS).then_some(newest);
+        let known = others.map(|(id, member)| (member.name, supported_by(id).or_else(|| agreed_by(id))));
         let known = known.chain([(self.context.member.name.clone(), Some(Level::NEWEST))]);
         let level = raft.reader().applied().level;
         let held_back_by = known.filter(|(_, supported)| level < newest && *supported < Some(newest)).collect();
@@ -132,22 +140,11 @@ impl FormatLevel {
             return Ok(levels.level);
         }
         if !levels.held_back_by.is_empty() {
-            self.note_older(&levels);
             return Err(WriteError::LevelHeldBack { newest: levels.newest, why: levels.reasons().join(", ") });
         }
         submitter.command(Operation::Raise(to), deadline).await?;
         tracing::info!(format_level = to.get(), "the format level was raised");
         Ok(to)
-    }
-
-    /// Returns whether a member runs an older version. If so, the cluster no longer counts as new, so that it can still
-    /// be downgraded.
-    fn note_older(&self, levels: &FormatLevels) -> bool {
-        let is_any_older = levels.held_back_by.iter().any(|(_, supported)| supported.is_some());
-        if is_any_older {
-            self.mark_established();
-        }
-        is_any_older
     }
 
     /// On the leader, raises the level once all members have supported it for long enough.
@@ -161,17 +158,17 @@ impl FormatLevel {
         if !raft.roster().members.contains_key(&raft.id()) {
             return;
         }
-        let levels = self.status();
+        let is_new = self.is_new_cluster();
+        let levels = self.recent_levels(if is_new { self.marked_level() } else { Level::NEWEST });
         let FormatLevels { level, newest, held_back_by } = &levels;
         let (level, newest) = (*level, *newest);
-        if level >= newest || self.note_older(&levels) {
-            self.mark_established();
+        if level >= newest || levels.has_older_member() {
             *supported_since = None;
             return;
         }
         // A member that is unreachable for a while does not restart the wait, but all must respond for the raise.
         if held_back_by.is_empty()
-            && (supported_since.get_or_insert_with(clock::now).elapsed() >= AUTO_RAISE_DELAY || self.is_new_cluster())
+            && (is_new || supported_since.get_or_insert_with(clock::now).elapsed() >= AUTO_RAISE_DELAY)
             && raft.leads()
             && let Err(error) = self.raise(submitter, newest, clock::now() + TIMEOUT).await
         {

@@ -66,7 +66,9 @@ pub struct Identity {
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
-    /// The format level recorded in the identity file. Held while that file is written.
+    /// Held while the identity file is written.
+    writing: Mutex<()>,
+    /// The format level recorded in the identity file.
     level: Mutex<Level>,
     lineage: Mutex<Lineage>,
     _lock: File,
@@ -105,9 +107,13 @@ impl Directory {
         let backoff = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_RETRIES);
         let held = |error: &fs::TryLockError| matches!(error, fs::TryLockError::WouldBlock);
         match (|| lock.try_lock()).retry(backoff).sleep(std::thread::sleep).when(held).call() {
-            Ok(()) => {
-                Ok(Self { path: path.to_owned(), level: Mutex::default(), lineage: Mutex::default(), _lock: lock })
-            }
+            Ok(()) => Ok(Self {
+                path: path.to_owned(),
+                writing: Mutex::default(),
+                level: Mutex::default(),
+                lineage: Mutex::default(),
+                _lock: lock,
+            }),
             Err(fs::TryLockError::WouldBlock) => Err(DirectoryError::InUse(path.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(io("lock")(source)),
         }
@@ -116,7 +122,13 @@ impl Directory {
     /// Opens an existing directory without locking it, only to read its identity.
     pub(super) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
         let handle = File::open(path).map_err(files::failed("read", path))?;
-        Ok(Self { path: path.to_owned(), level: Mutex::default(), lineage: Mutex::default(), _lock: handle })
+        Ok(Self {
+            path: path.to_owned(),
+            writing: Mutex::default(),
+            level: Mutex::default(),
+            lineage: Mutex::default(),
+            _lock: handle,
+        })
     }
 
     /// The path of the directory.
@@ -212,21 +224,28 @@ impl Directory {
     /// # Errors
     /// [`DirectoryError::Io`].
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
-        let level = self.level.lock();
-        write_identity(&self.path, identity, *level, self.lineage())?;
+        let _writing = self.writing.lock();
+        write_identity(&self.path, identity, self.level(), self.lineage())?;
         // Sync the parent again: an earlier process may have been killed right after creating the directory.
         let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
         sync_parent(&self.path).map_err(failed)
     }
 
-    /// Writes the identity of a new member, which replaces the lineage of any earlier one.
+    /// Writes the identity of a new member, which replaces the format level and the lineage of any earlier one.
     pub(in crate::node) fn write_new_identity(
         &self,
         identity: &Identity,
+        level: Level,
         lineage: Lineage,
     ) -> Result<(), DirectoryError> {
+        *self.level.lock() = level;
         *self.lineage.lock() = lineage;
         self.write_identity(identity)
+    }
+
+    /// The format level in the identity file. Never waits for the disk.
+    pub(in crate::node) fn level(&self) -> Level {
+        *self.level.lock()
     }
 
     /// The lineage in the identity file. Never waits for the disk.
@@ -236,9 +255,9 @@ impl Directory {
 
     /// Replaces the lineage in the identity file; on return it is on disk.
     pub(in crate::node) fn save_lineage(&self, lineage: Lineage) -> Result<(), DirectoryError> {
-        let level = self.level.lock();
+        let _writing = self.writing.lock();
         let (identity, ..) = self.read_identity_file()?.ok_or_else(|| DirectoryError::NoIdentity(self.path.clone()))?;
-        write_identity(&self.path, &identity, *level, lineage)?;
+        write_identity(&self.path, &identity, self.level(), lineage)?;
         *self.lineage.lock() = lineage;
         Ok(())
     }
@@ -249,10 +268,20 @@ impl Directory {
     /// # Errors
     /// [`DirectoryError::Io`].
     pub(in crate::node) fn mark_level(&self, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
-        let mut marked = self.level.lock();
-        if *marked < level {
+        self.replace_level(identity, |marked| marked.max(level))
+    }
+
+    /// Lowers the recorded format level to at most `level`. The log must never have had an entry.
+    pub(in crate::node) fn lower_level(&self, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
+        self.replace_level(identity, |marked| marked.min(level))
+    }
+
+    fn replace_level(&self, identity: &Identity, change: impl FnOnce(Level) -> Level) -> Result<(), DirectoryError> {
+        let _writing = self.writing.lock();
+        let level = change(self.level());
+        if level != self.level() {
             write_identity(&self.path, identity, level, self.lineage())?;
-            *marked = level;
+            *self.level.lock() = level;
         }
         Ok(())
     }

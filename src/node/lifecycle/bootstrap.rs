@@ -14,6 +14,8 @@
 //! Members can start in any order. After a crash, bootstrap continues at the next start. `membership` sends the same
 //! messages to nodes that join later.
 
+mod initial_level;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +61,7 @@ pub type FirstMembers = BTreeMap<String, String>;
 pub(in crate::node) enum Request {
     /// Asks a node for its identity.
     Probe,
-    /// Assigns an identity to a node.
+    /// Assigns an identity to a node. The [`initial_level`] may follow.
     Adopt(Identity),
     /// Asks a node which etcd member its data was migrated from (`takeover`).
     EtcdOrigin,
@@ -260,6 +262,13 @@ impl LocalIdentity {
 
     /// Stores an identity if the node has none yet. Idempotent.
     pub(in crate::node) fn adopt(&self, offered: Identity) -> Result<(), String> {
+        self.adopt_at(offered, Level::FIRST)
+    }
+
+    /// As [`Self::adopt`], with the [`initial_level`]. A repeated bootstrap can lower that level, because a member may
+    /// have been replaced by an older version.
+    fn adopt_at(&self, offered: Identity, level: Level) -> Result<(), String> {
+        let level = level.clamp(Level::FIRST, Level::NEWEST);
         if offered.name != self.member.name {
             return Err(format!("this is {}, not {}", self.member.name, offered.name));
         }
@@ -271,7 +280,12 @@ impl LocalIdentity {
         }
         let mut identity = self.identity.lock();
         match &*identity {
-            Some(mine) if (mine.cluster, mine.id) == (offered.cluster, offered.id) => return Ok(()),
+            Some(mine) if (mine.cluster, mine.id) == (offered.cluster, offered.id) => {
+                if mine.id.get() <= FIRST_IDS && *self.initialized.borrow() == Some(false) {
+                    self.directory.lower_level(mine, level).map_err(|error| error.to_string())?;
+                }
+                return Ok(());
+            }
             Some(mine) => return Err(format!("{} already belongs to cluster {}", mine.name, mine.cluster)),
             None => {}
         }
@@ -286,7 +300,7 @@ impl LocalIdentity {
         } else {
             Lineage::default()
         };
-        self.directory.write_new_identity(&offered, lineage).map_err(|error| error.to_string())?;
+        self.directory.write_new_identity(&offered, level, lineage).map_err(|error| error.to_string())?;
         *self.rejoining.lock() = None;
         *identity = Some(offered);
         self.identified.send_replace(true);
@@ -351,7 +365,7 @@ impl LocalIdentity {
                 ),
                 Err(error) => Response::Refused(error.to_string()),
             },
-            Ok(((), Request::Adopt(identity))) => match self.adopt(identity) {
+            Ok(((), Request::Adopt(identity))) => match self.adopt_at(identity, initial_level::read(request)) {
                 Ok(()) => self.probe_response(),
                 Err(reason) => Response::Refused(reason),
             },
@@ -467,7 +481,10 @@ async fn attempt_once(
         let coordinator = first_members.keys().next().map_or("the coordinator", String::as_str);
         return Ok(Attempt::Waiting(format!("{coordinator} to assign member ids")));
     }
-    assign_identities(local, transport, first_members, cluster, members).await
+    match initial_level::determine(&**transport, &others).await {
+        Ok(level) => assign_identities(local, transport, first_members, cluster, members, level).await,
+        Err(reason) => Ok(Attempt::Waiting(reason)),
+    }
 }
 
 /// Asks the other initial members, given by name and address. Fails if this node must not bootstrap with them.
@@ -501,19 +518,20 @@ async fn assign_identities(
     first_members: &FirstMembers,
     cluster: Option<ClusterId>,
     members: BTreeMap<String, Member>,
+    level: Level,
 ) -> Result<Attempt, BootstrapError> {
     let cluster = cluster.unwrap_or_else(random_cluster_id);
     let ids: BTreeMap<&String, NodeId> = first_members.keys().zip((1..).map(NodeId::new)).collect();
     let identity = |name: &String| Identity { cluster, id: ids[name], name: name.clone(), has_log: false };
     let me = &local.member.name;
     for (name, address) in first_members.iter().filter(|(name, _)| *name != me) {
-        match ask(&**transport, address, &Request::Adopt(identity(name))).await {
+        match initial_level::assign(&**transport, address, identity(name), level).await {
             Ok(Response::Identified { identity: theirs, .. }) if theirs.cluster == cluster => {}
             Ok(other) => return Ok(Attempt::Waiting(format!("{name} at {address}: {other:?}"))),
             Err(reason) => return Ok(Attempt::Waiting(format!("{name} at {address}: {reason}"))),
         }
     }
-    if let Err(reason) = local.adopt(identity(me)) {
+    if let Err(reason) = local.adopt_at(identity(me), level) {
         return Ok(Attempt::Waiting(reason));
     }
     let Some(mine) = local.identity() else { return Ok(Attempt::Waiting("this node's own identity".into())) };

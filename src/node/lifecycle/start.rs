@@ -134,9 +134,6 @@ impl Node {
         let belongs = if has_joined_later { is_member || context.local.was_member() } else { initialized };
         context.local.set_initialized(belongs);
         let running = self.open_parts(config, raft, metrics);
-        if has_joined_later || initialized {
-            self.0.level.mark_established();
-        }
         if has_joined_later && !is_member {
             startup.continue_joining(&identity, raft);
         } else if !has_joined_later && !initialized {

@@ -138,6 +138,24 @@ async fn every_start_order_bootstraps_one_cluster() {
 }
 
 #[tokio::test]
+async fn a_repeated_bootstrap_with_an_older_member_lowers_the_initial_level() {
+    let network = Network::new();
+    let nodes = NAMES.map(TestMember::new);
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
+    locals[1].adopt_at(identity.clone(), Level::NEWEST).unwrap();
+    assert_eq!(locals[1].directory().level(), Level::NEWEST);
+    // `Handler` reports no level, like the first release.
+    run(&locals[0], &network).await.unwrap();
+    assert!(locals.iter().all(|local| local.directory().level() == Level::FIRST));
+
+    locals[1].set_initialized(true);
+    locals[1].mark_level(Level::NEWEST).unwrap();
+    locals[1].adopt(identity).unwrap();
+    assert_eq!(locals[1].directory().level(), Level::NEWEST, "a late request must not lower the level of a log");
+}
+
+#[tokio::test]
 async fn a_coordinator_that_crashes_half_way_resumes_with_the_same_cluster() {
     let network = Network::new();
     let nodes = NAMES.map(TestMember::new);

@@ -1,0 +1,49 @@
+//! The format level that a new cluster starts at.
+//!
+//! The coordinator determines it while all initial members are up, and appends it to each identity that it assigns.
+//! Each member marks its directory with it. Any leader can then raise the level, even if a member has died since.
+
+use futures::future::try_join_all;
+
+use super::{CALL_TIMEOUT, Request, Response, describe_decode_error};
+use crate::clock;
+use crate::node::datadir::directory::Identity;
+use crate::node::peer_call::{MessageType, PeerRequest};
+use crate::state::Level;
+use crate::transport::{Channel, Transport};
+
+/// The newest level if all other members support it. Otherwise the first, so that every member can be downgraded.
+pub(super) async fn determine(transport: &dyn Transport, others: &[(&String, &String)]) -> Result<Level, String> {
+    let mut calls = Vec::new();
+    for (name, address) in others {
+        calls.push(supported_level(transport, name, address));
+    }
+    let is_supported = try_join_all(calls).await?.into_iter().all(|level| level >= Level::NEWEST);
+    Ok(if is_supported { Level::NEWEST } else { Level::FIRST })
+}
+
+/// Sends the probe of `cluster::probes`, which every release answers before it has an identity.
+async fn supported_level(transport: &dyn Transport, name: &str, address: &str) -> Result<Level, String> {
+    let probe = MessageType::Probe.encode(&[0_u8; 8]);
+    let reply = transport.ask_anybody(address, Channel::Control, probe, clock::now() + CALL_TIMEOUT).await;
+    let reply = reply.map_err(|error| format!("{name} at {address}: {error}"))?;
+    Ok(MessageType::Probe.decode::<([u8; 8], Level)>(&reply).map_or(Level::FIRST, |((_, level), _)| level))
+}
+
+/// Assigns an identity and the initial level to the node at `address`.
+pub(super) async fn assign(
+    transport: &dyn Transport,
+    address: &str,
+    identity: Identity,
+    level: Level,
+) -> Result<Response, String> {
+    let request = Request::Adopt(identity);
+    let message = if level == Level::FIRST { request.encode(()) } else { Request::TYPE.encode(&(&request, level)) };
+    let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + CALL_TIMEOUT).await;
+    Request::decode_response(&reply.map_err(|error| error.to_string())?).map_err(describe_decode_error)
+}
+
+/// The level after a [`Request::Adopt`]. Earlier releases send none.
+pub(super) fn read(message: &[u8]) -> Level {
+    Request::TYPE.decode::<(Request, Level)>(message).map_or(Level::FIRST, |((_, level), _)| level)
+}

@@ -154,6 +154,14 @@ impl MessageReader {
                 None if has_begun => return Err(self.malformed("unexpected EOF")),
                 None => return Ok(None),
             }
+            if !has_begun
+                && self.protocol == Protocol::Grpc
+                && !self.is_open_to_all
+                && let Some(message) = take_whole_message(&mut self.unread, self.bytes_max)
+            {
+                self.reserve(message.len())?;
+                return Ok(Some(message));
+            }
         }
     }
 
@@ -188,11 +196,7 @@ impl MessageReader {
         }
         if size > partial.bytes.capacity() {
             let capacity = if is_complete { size } else { (2 * size).min(size_max) };
-            match &mut self.permit {
-                _ if self.is_open_to_all => {}
-                Some(permit) => permit.grow(capacity.saturating_sub(permit.size()))?,
-                None => self.permit = Some(self.service.admission().bytes.enter(capacity)?),
-            }
+            self.reserve(capacity)?;
             partial.bytes.reserve_exact(capacity - partial.bytes.len());
         }
         partial.bytes.extend_from_slice(&self.unread[..count]);
@@ -201,6 +205,16 @@ impl MessageReader {
             self.unread = Bytes::new();
         }
         Ok(is_complete)
+    }
+
+    /// Grows the memory reservation for the current message to `capacity`.
+    fn reserve(&mut self, capacity: usize) -> Result<(), Error> {
+        match &mut self.permit {
+            _ if self.is_open_to_all => {}
+            Some(permit) => permit.grow(capacity.saturating_sub(permit.size()))?,
+            None => self.permit = Some(self.service.admission().bytes.enter(capacity)?),
+        }
+        Ok(())
     }
 
     fn declared_size(&self, [compression, size @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Error> {
@@ -220,6 +234,68 @@ impl MessageReader {
     }
 }
 
+/// Takes an uncompressed gRPC message without a copy, if the frame's allocation holds nothing else. That is usual for a
+/// frame that the listener has buffered. Otherwise the frame keeps its contents.
+fn take_whole_message(frame: &mut Bytes, bytes_max: usize) -> Option<Bytes> {
+    let [compression, size @ ..] = *frame.first_chunk::<PREFIX_BYTES>()?;
+    let size = u32::from_be_bytes(size) as usize;
+    let is_one_message = compression == 0 && (1..=bytes_max).contains(&size) && size == frame.len() - PREFIX_BYTES;
+    if !is_one_message || !frame.is_unique() {
+        return None;
+    }
+    // Only a vector reveals the size of the allocation. Both conversions keep that allocation.
+    let allocation = Vec::<u8>::from(std::mem::take(frame));
+    let is_exact = allocation.capacity() == allocation.len();
+    *frame = allocation.into();
+    if !is_exact {
+        return None;
+    }
+    frame.advance(PREFIX_BYTES);
+    Some(std::mem::take(frame))
+}
+
 fn body_error(error: axum::Error) -> Error {
     error.into_inner().downcast::<OverloadReason>().map_or(INTERRUPTED, |reason| (*reason).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FRAME: &[u8] = b"\0\0\0\0\x03abc";
+
+    fn assert_not_taken(mut frame: Bytes, bytes_max: usize) {
+        let contents = frame.to_vec();
+        assert!(take_whole_message(&mut frame, bytes_max).is_none(), "{contents:?}");
+        assert_eq!(frame, contents);
+    }
+
+    #[test]
+    fn a_message_that_fills_its_allocation_is_not_copied() {
+        let mut frame = Bytes::copy_from_slice(FRAME);
+        let start = frame[PREFIX_BYTES..].as_ptr();
+        let message = take_whole_message(&mut frame, 3).unwrap();
+        assert_eq!(message, "abc");
+        assert_eq!(message.as_ptr(), start);
+        assert!(frame.is_empty());
+    }
+
+    #[test]
+    fn a_message_never_keeps_a_larger_buffer_in_memory() {
+        for start in [0, FRAME.len()] {
+            let buffer = Bytes::from(FRAME.repeat(2));
+            let frame = buffer.slice(start..start + FRAME.len());
+            assert_not_taken(frame.clone(), 3);
+            drop(buffer);
+            assert_not_taken(frame, 3);
+        }
+    }
+
+    #[test]
+    fn partial_joined_compressed_and_oversized_messages_are_not_taken_whole() {
+        for frame in [FRAME[..4].to_vec(), FRAME[..7].to_vec(), FRAME.repeat(2), b"\x01\0\0\0\x03abc".to_vec()] {
+            assert_not_taken(frame.into(), 100);
+        }
+        assert_not_taken(Bytes::copy_from_slice(FRAME), 2);
+    }
 }

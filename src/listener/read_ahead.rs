@@ -182,7 +182,8 @@ impl Buffer {
         if data.is_empty() || self.end.is_some() {
             return Ok(());
         }
-        // Chunks double, so that many requests with a few unread bytes take little.
+        // Chunks double, so that many requests with a few unread bytes take little. The first has no spare capacity, so
+        // `etcd::reader` can use it as a message without another copy.
         let capacity = data.len().max(self.bytes.min(CHUNK_BYTES));
         let bytes_max = self.shared.as_ref().map_or(REQUEST_BYTES_MAX, |shared| shared.request_bytes_max);
         let permit = match self.own.enter(capacity) {

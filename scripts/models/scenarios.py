@@ -38,7 +38,8 @@ SCENARIOS = [
         goals="witness_commit failover two_leaders_in_a_term late_engagement release_by_successor crash_loses_entries",
         mutants="""unconditional_write objects_deleted empty_series_votes ignores_later_vote compares_terms
             read_settles_write retries_abandoned_write counts_before_response inherits_engagement acks_before_own_flush
-            votes_outside_r vote_clears_r reuses_witness_vote counts_while_releasing releases_at_old_entry""",
+            votes_outside_r vote_clears_r reuses_witness_vote counts_while_releasing releases_at_old_entry
+            pre_vote_suffices earlier_ballot_suffices""",
     ),
     Scenario(
         "witness", "1+1-leases", witness("01W", ballots=3, writes=1, leases=1, r_any=1),
@@ -63,12 +64,13 @@ SCENARIOS = [
     Scenario("witness", "1+1-remove-witness", witness("01W", "01", ballots=2, writes=1, leases=1)),
     Scenario(
         "witness", "2+2", witness("0123W", ballots=2, writes=1, twins="23"),
-        goals="witness_commit failover change_of_r",
-        mutants="engages_before_flush counts_while_changing_r acks_without_all_of_r confirms_without_r",
+        goals="witness_commit failover change_of_r elected_outside_r",
+        mutants="""engages_before_flush counts_while_changing_r acks_without_all_of_r confirms_without_r
+            any_voter_suffices earlier_r_suffices""",
     ),
     Scenario(
         "witness", "2+2-leases", witness("0123W", ballots=2, writes=0, leases=1, twins="23"),
-        mutants="promises_without_r changes_r_during_promise",
+        mutants="promises_without_r changes_r_during_promise promiser_suffices",
     ),
     Scenario("witness", "2+2-replace", witness("0123W", "0124W", ballots=2, writes=0, r_site=1)),
     Scenario("witness", "2+2-replace-any-r", witness("0123W", "0124W", ballots=1, writes=1)),
@@ -89,7 +91,7 @@ SCENARIOS = [
         goals="floor_raised_while_engaged",
         mutants="floor_beyond_r",
     ),
-    Scenario("witness", "2+2-floors", witness("0123W", ballots=2, writes=1, twins="23", r_site=1, floors=1)),
+    Scenario("witness", "2+2-floors", witness("0123W", ballots=2, writes=1, twins="3", r_site=1, floors=1)),
     Scenario("witness", "1+1-replace-floors", witness("01W", "02W", ballots=2, writes=0, floors=1)),
     Scenario(
         "local_reads", "3", reads("012", ballots=2, writes=1, readers="2"),

@@ -20,13 +20,14 @@ mtype = {
     engages_before_flush, counts_while_changing_r, acks_without_all_of_r, acks_before_own_flush,
     confirms_without_r, promises_without_r, votes_outside_r, vote_clears_r, reuses_witness_vote,
     rejoined_member_in_r, asks_during_promise, no_floor, counts_while_releasing, releases_at_old_entry,
-    releases_during_promise, changes_r_during_promise, fence_keeps_vote, fence_only_votes, floor_beyond_r
+    releases_during_promise, changes_r_during_promise, fence_keeps_vote, fence_only_votes, floor_beyond_r,
+    any_voter_suffices, pre_vote_suffices, earlier_ballot_suffices, earlier_r_suffices, promiser_suffices
 };
 /* Goals. */
 mtype = {
     witness_commit, failover, two_leaders_in_a_term, late_engagement, release_by_successor, change_of_r,
     replacement, release_after_replacement, crash_loses_entries, witness_lease, early_vote,
-    commit_before_fence_is_read, fence_deposes_leader, floor_raised_while_engaged
+    commit_before_fence_is_read, fence_deposes_leader, floor_raised_while_engaged, elected_outside_r
 };
 
 typedef Record { int floor_log; byte ballot; byte r };  /* r is 0 if the witness is not engaged */
@@ -44,6 +45,9 @@ byte pending_kind;
 /* For a ballot whose vote was sent before its campaign: its member as a bit set, and the record once it is stored. */
 byte ahead_by[BALLOTS + 1];
 Record ahead[BALLOTS + 1];
+
+/* W7. For a candidate that has the witness's response: it counts the response once one of these members votes for it. */
+byte awaited[BALLOTS + 1];
 
 /* The memory of each leader's network adapter. */
 byte counted_r[BALLOTS + 1];   /* the R for which it answers as the witness */
@@ -66,6 +70,7 @@ int committed_at_fence;
 /* Only mutants use these. */
 int abandoned_floor;
 byte once_granted;
+byte stale_candidate, stale_voters;  /* a member, and the members that granted its pre-vote or an earlier ballot */
 
 hidden int b_, n_;
 hidden byte stale_read, fence_broken, false_rollback;
@@ -78,12 +83,35 @@ hidden byte stale_read, fence_broken, false_rollback;
 #define CAN_SEND(b) (!pending_kind && \
     (newest.ballot <= b || MUTATED(ignores_later_vote) || (MUTATED(compares_terms) && b > 1)))
 
-/* W7. One mutant takes the new member for the member that it replaces. */
-#define WITNESS_ACCEPTS(n, entries) (entries >= newest.floor_log && (!newest.r || HAS(newest.r, n) \
-    || MUTATED(votes_outside_r) || (MUTATED(rejoined_member_in_r) && n == MEMBERS - 1 && (newest.r & OLD & ~NEW))))
+/*
+ * W7. `voters` have voted for candidate n, and include n. So its own vote suffices if it is in R, or if R is empty.
+ * One mutant takes the new member for the member that it replaces.
+ */
+#define AWAITED(record) (record.r -> record.r : DATA)
+#define WITNESS_COUNTS(n, voters, members) (((voters) & (members)) || MUTATED(votes_outside_r) \
+    || (MUTATED(any_voter_suffices) && (voters) != BIT(n)) \
+    || (MUTATED(promiser_suffices) && SUBSET(committed, disk[n]) && (promisers & (members))) \
+    || (n == stale_candidate && (stale_voters & (members))) \
+    || (MUTATED(earlier_r_suffices) && !HAS(previous.r, n) && ((voters) & previous.r)) \
+    || (MUTATED(rejoined_member_in_r) && HAS(voters, MEMBERS - 1) && ((members) & OLD & ~NEW)))
 
 #define VALID_R(b, r) (R_ANY || (QUORUM(r | BIT(WITNESS), B(b).entries) \
     && SUBSET(BIT(B(b).owner) & VOTERS(B(b).entries), r)))
+
+/* W7 */
+inline count_witness_vote(b) {
+    if
+    :: awaited[b] && vote[B(b).owner] == b && WITNESS_COUNTS(B(b).owner, B(b).votes, awaited[b]) ->
+        printf("ballot %d counts the witness's vote\n", b);
+        /* For the goal, `set` becomes the only other voter, if its log is shorter and the witness decides the election. */
+        MEMBERS_WHERE(set, GOAL && B(b).votes == (BIT(B(b).owner) | BIT(i)) && disk[i] < B(b).entries &&
+            !QUORUM(B(b).votes, B(b).entries) && QUORUM(B(b).votes | BIT(WITNESS), B(b).entries));
+        REACH(elected_outside_r, set && !HAS(awaited[b], B(b).owner));
+        B(b).votes = B(b).votes | BIT(WITNESS);
+        awaited[b] = 0
+    :: else
+    fi
+}
 
 /* W5 */
 inline acknowledge_as_witness(b) {
@@ -118,7 +146,10 @@ inline check_next_election(n) {
     :: (lease_ballot || !SUBSET(committed, disk[n])) && HAS(VOTERS(disk[n]), n) &&
         (!HAS(promisers, n) || MUTATED(asks_during_promise)) ->
         MEMBERS_WHERE(set, disk[n] >= disk[i] && !HAS(promisers, i));
-        set = set | BIT(n) | (WITNESS_ACCEPTS(n, disk[n]) || HAS(once_granted, n) -> BIT(WITNESS) : 0);
+        /* W7. A member of R may vote here even if the candidate's membership lacks it. */
+        set = set | BIT(n);
+        set = set | ((disk[n] >= newest.floor_log && WITNESS_COUNTS(n, set, AWAITED(newest))) || HAS(once_granted, n)
+            -> BIT(WITNESS) : 0);
         if
         :: QUORUM(set, disk[n]) ->
             printf("member %d can win with the set %d\n", n, set);
@@ -152,7 +183,9 @@ inline check_floor(n) {
 /* Ends each step: the leaders act on the responses, and the properties are checked. */
 inline settle() {
     for (b_ : 1 .. BALLOTS) {
+        count_witness_vote(b_);
         count_votes(b_);
+        awaited[b_] = (B(b_).status == CANDIDATE -> awaited[b_] : 0);
         if
         :: LEADS(b_) -> acknowledge_as_witness(b_)
         :: else -> counted_r[b_] = 0; stopped_at[b_] = 0
@@ -257,14 +290,14 @@ inline create_object(responds) {
     REACH(change_of_r, pending_kind == ENGAGE && newest.ballot == pending.ballot && newest.r && newest.r != pending.r);
     REACH(release_by_successor, pending_kind == RELEASE && newest.ballot < pending.ballot);
     if
-    :: MUTATED(unconditional_write) || MUTATED(objects_deleted) -> COPY(previous, newest)
+    :: MUTATED(unconditional_write) || MUTATED(objects_deleted) || MUTATED(earlier_r_suffices) -> COPY(previous, newest)
     :: else
     fi;
     COPY(newest, pending);
     if
     :: responds && pending_kind == VOTE && B(pending.ballot).status == CANDIDATE ->
-        B(pending.ballot).votes = B(pending.ballot).votes | BIT(WITNESS);
-        once_granted = (MUTATED(reuses_witness_vote) -> BIT(B(pending.ballot).owner) : 0)
+        awaited[pending.ballot] = AWAITED(pending);
+        once_granted = (MUTATED(reuses_witness_vote) -> BIT(B(pending.ballot).owner) & AWAITED(pending) : 0)
     :: responds && pending_kind == VOTE_AHEAD && B(pending.ballot).status == UNUSED -> COPY(ahead[pending.ballot], pending)
     :: responds && pending_kind == ENGAGE -> counted_r[pending.ballot] = pending.r  /* W3 */
     :: pending_kind == RELEASE && MUTATED(retries_abandoned_write) && !responds -> abandoned_floor = pending.floor_log
@@ -284,21 +317,34 @@ proctype member(byte b, n) {
             campaign(b, n);
             if
             :: ahead[b].ballot && disk[n] >= ahead[b].floor_log ->
-                B(b).votes = B(b).votes | BIT(WITNESS);
-                REACH(early_vote, ahead[b].r && committed > 1)
+                awaited[b] = AWAITED(ahead[b]);
+                REACH(early_vote, HAS(ahead[b].r, n) && committed > 1)
             :: else
             fi;
             ahead_by[b] = 0; ahead[b].floor_log = 0; ahead[b].ballot = 0; ahead[b].r = 0
         }
         :: d_step {  /* W7 */
             EARLY_VOTE && CAN_CAMPAIGN(b, n) && !ahead_by[b] && CAN_SEND(b) && HAS(VOTERS(disk[n]), WITNESS) &&
-            WITNESS_ACCEPTS(n, disk[n]) ->
+            disk[n] >= newest.floor_log ->
             printf("member %d sends a vote for ballot %d before it campaigns\n", n, b);
             ahead_by[b] = BIT(n);
             send(b, VOTE_AHEAD)
         }
-        :: d_step { !IS_GONE(n) && CAN_VOTE(b, n) && !HAS(promisers, n) -> grant_vote(b, n) }
+        :: d_step {
+            !IS_GONE(n) && CAN_VOTE(b, n) && !HAS(promisers, n) ->
+            grant_vote(b, n);
+            if
+            :: MUTATED(earlier_ballot_suffices) -> stale_candidate = B(b).owner; stale_voters = BIT(n)
+            :: else
+            fi
+        }
         :: d_step { !IS_GONE(n) && CAN_REPLICATE(b, n) -> replicate(b, n) }
+        :: d_step {
+            MUTATED(pre_vote_suffices) && CAN_CAMPAIGN(b, n) && !stale_voters ->
+            stale_candidate = n;
+            MEMBERS_WHERE(stale_voters, i != n && vote[i] < b && disk[n] >= disk[i] && !HAS(promisers, i));
+            printf("member %d has pre-votes from the set %d\n", n, stale_voters)
+        }
         fi;
         d_step { settle() }
     }
@@ -314,7 +360,7 @@ proctype leader(byte b) {
         :: d_step { CAN_CHANGE(b) && lease_ballot != b -> append_membership(b) }
         :: d_step {  /* W7 */
             B(b).status == CANDIDATE && CAN_SEND(b) && HAS(VOTERS(B(b).entries) & ~B(b).votes, WITNESS) &&
-            WITNESS_ACCEPTS(B(b).owner, B(b).entries) ->
+            !awaited[b] && B(b).entries >= newest.floor_log ->
             printf("ballot %d sends a request for the witness's vote\n", b);
             send(b, VOTE);
             pending.r = (MUTATED(vote_clears_r) -> 0 : pending.r)

@@ -24,14 +24,14 @@ def find_etcd(named: str | None) -> Path:
     raise Failure("there is no etcd: apt-get install etcd-server, or name one with --etcd PATH")
 
 
-def build_load(named: Path | None, package: str = "etcd-load") -> Path:
-    """The given load generator, or else a release build of it."""
+def build_load(named: Path | None, package: str = "etcd-load", example: str | None = None) -> Path:
+    """The given program, or else a release build of the package's load generator or of another of its examples."""
     if named:
         return named
     target = ROOT / "target" / package
-    arguments = ["--example", package, "--manifest-path", f"scripts/{package}/Cargo.toml", "--target-dir", target]
+    arguments = ["--example", example or package, "--manifest-path", f"scripts/{package}/Cargo.toml", "--target-dir", target]
     run(["cargo", "build", "--release", "--locked", *arguments])
-    return target / "release" / "examples" / package
+    return target / "release" / "examples" / (example or package)
 
 
 class Etcd:

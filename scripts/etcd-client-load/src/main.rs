@@ -1,9 +1,10 @@
-//! Closed-loop load through the `etcd-client` crate, which costs a server what an ordinary application does.
+//! Load through the `etcd-client` crate, which costs a server what an ordinary application does.
 //!
 //! Prints the line "started" once it is connected, and its results as one line of JSON. A request that is rejected for
 //! overload, or that times out, is sent again, and its latency includes all attempts. Any other error, and any wrong
 //! response, ends the program with exit code 1. It has no TLS or authentication.
 
+mod arrivals;
 mod objects;
 mod tally;
 mod watch;
@@ -24,7 +25,7 @@ use tokio::task::{JoinSet, LocalSet};
 use watch::Watchers;
 use worker::Worker;
 
-/// Closed-loop load through the etcd-client crate.
+/// Load through the etcd-client crate.
 #[derive(Parser)]
 struct Options {
     /// The kind of load.
@@ -69,6 +70,10 @@ struct Options {
     /// Requests per second of all clients together; unlimited by default.
     #[arg(long)]
     rate: Option<NonZeroU32>,
+    /// Open loop: requests per second that arrive at random (Poisson) times. Latency counts from the intended arrival.
+    /// Replaces the clients. For `put`, `get` and `mixed`.
+    #[arg(long, conflicts_with = "rate")]
+    arrivals: Option<NonZeroU32>,
     /// Watchers of the `watch` load, each with its own stream.
     #[arg(long, default_value = "1000")]
     watchers: NonZeroUsize,
@@ -125,7 +130,7 @@ async fn control(load: Rc<Load>) -> Result<()> {
         let (sender, mut lines) = tokio::sync::mpsc::unbounded_channel();
         std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| sender.send(line)));
         while lines.recv().await.transpose()?.is_some() {
-            println!("{}", load.tally.replace(Tally::new()?).to_json());
+            println!("{}", load.tally.replace(Tally::new(load.options.endpoint.len())?).to_json());
         }
     }
     load.is_stopped.set(true);
@@ -146,6 +151,8 @@ async fn compact(load: Rc<Load>, mut client: Client, interval: Duration) -> Resu
 
 async fn run(options: Options) -> Result<()> {
     ensure!(options.kind != Kind::Cas || options.keys >= options.clients, "cas needs at least one key per client");
+    let is_stateless = matches!(options.kind, Kind::Put | Kind::Get | Kind::Mixed);
+    ensure!(options.arrivals.is_none() || is_stateless, "--arrivals needs the load put, get or mixed");
     let connections = connect(&options).await?;
     let mut streams = Vec::new();
     if options.kind == Kind::Watch {
@@ -156,7 +163,7 @@ async fn run(options: Options) -> Result<()> {
     let load = Rc::new(Load {
         revisions: Revisions::read(options.revisions.as_deref(), options.keys.get())?,
         watchers: Watchers::new(streams.len(), options.clients.get()),
-        tally: RefCell::new(Tally::new()?),
+        tally: RefCell::new(Tally::new(options.endpoint.len())?),
         next_to_fill: Cell::new(0),
         is_stopped: Cell::new(false),
         options,
@@ -170,8 +177,12 @@ async fn run(options: Options) -> Result<()> {
         background.spawn_local(compact(Rc::clone(&load), connections[0].clone(), interval));
     }
     background.spawn_local(control(Rc::clone(&load)));
-    for (number, connection) in connections.iter().cycle().take(load.options.clients.get()).enumerate() {
-        workers.spawn_local(Worker::new(Rc::clone(&load), number, connection).run());
+    if let Some(rate) = load.options.arrivals {
+        workers.spawn_local(arrivals::run(Rc::clone(&load), connections, rate));
+    } else {
+        for (number, connection) in connections.iter().cycle().take(load.options.clients.get()).enumerate() {
+            workers.spawn_local(Worker::new(Rc::clone(&load), number, connection).run());
+        }
     }
     println!("started");
     while !workers.is_empty() {

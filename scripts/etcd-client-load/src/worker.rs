@@ -75,21 +75,33 @@ impl Worker {
                 tokio::time::sleep_until(due.into()).await;
                 due += pause;
             }
-            let started = Instant::now();
-            let items = loop {
-                match self.request(object).await {
-                    Err(error) if is_transient(&error) && started.elapsed() < RETRY_TIME_MAX => {
-                        load.tally.borrow_mut().retries += 1;
-                        tokio::time::sleep(RETRY_PAUSE).await;
-                    }
-                    result => break result?,
-                }
-            };
-            load.tally.borrow_mut().record(started.elapsed(), items);
+            self.complete(object, Instant::now()).await?;
             if load.options.once && self.cursor.is_none() {
                 break;
             }
         }
+        Ok(())
+    }
+
+    /// Sends the one request that arrived at `due`.
+    pub(crate) async fn run_once(mut self, due: Instant) -> Result<()> {
+        let object = self.next_object().context("the load has no object left")?;
+        self.complete(object, due).await
+    }
+
+    /// Sends a request until it succeeds, and records the time since `started`.
+    async fn complete(&mut self, object: usize, started: Instant) -> Result<()> {
+        let items = loop {
+            match self.request(object).await {
+                Err(error) if is_transient(&error) && started.elapsed() < RETRY_TIME_MAX => {
+                    self.load.tally.borrow_mut().retries += 1;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                result => break result?,
+            }
+        };
+        let endpoint = self.number % self.load.options.connections % self.load.options.endpoint.len();
+        self.load.tally.borrow_mut().record(endpoint, started.elapsed(), items);
         Ok(())
     }
 

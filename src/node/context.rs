@@ -198,6 +198,9 @@ impl Context {
         if let Some(reason) = self.fatal.reason() {
             return Err(reason);
         }
+        if raft.is_disk_hanging() {
+            return Err("an fsync of the log has stalled; check this node's disk and the kernel log".into());
+        }
         raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))?;
         // The barrier proves only that this node reaches the leader. A rolling restart also needs the other direction.
         if raft.is_reached_by_leader(deadline).await {

@@ -126,8 +126,6 @@ impl Arrivals {
 /// Decides how long the rounds of one task wait for more requests.
 pub(super) struct BatchFiller {
     arrivals: Arc<Arrivals>,
-    /// On a high-latency network, timers start the rounds, and many are in flight.
-    is_far: bool,
     /// When the last round ended. `None` once the next one has waited long enough.
     last_ended: Option<Instant>,
     /// When the next round starts, even if it is not full.
@@ -135,15 +133,16 @@ pub(super) struct BatchFiller {
 }
 
 impl BatchFiller {
-    pub(super) const fn new(arrivals: Arc<Arrivals>, is_far: bool) -> Self {
-        Self { arrivals, is_far, last_ended: None, deadline: None }
+    pub(super) const fn new(arrivals: Arc<Arrivals>) -> Self {
+        Self { arrivals, last_ended: None, deadline: None }
     }
 
-    /// The size that the next round should wait for; 0 if it should not wait.
-    pub(super) fn expected(&self) -> usize {
+    /// The size that the next round should wait for; 0 if it should not wait. With a `depth` of several rounds in
+    /// flight, the pause between them fills them instead (`pacing`).
+    pub(super) fn expected(&self, depth: usize) -> usize {
         let peak = self.arrivals.counts.lock().peak;
         let is_busy = peak >= OUTSTANDING_MIN && self.last_ended.is_some_and(|ended| ended.elapsed() < IDLE_TIME);
-        if is_busy && !self.is_far { (peak * EXPECTED_PERCENT / 100).min(EXPECTED_MAX) } else { 0 }
+        if is_busy && depth == 1 { (peak * EXPECTED_PERCENT / 100).min(EXPECTED_MAX) } else { 0 }
     }
 
     /// Waits until `size` requests are `queued`, without a time limit. It may return earlier. Cancel-safe.
@@ -194,13 +193,13 @@ mod tests {
     }
 
     fn filler(serving: Option<Handle>) -> BatchFiller {
-        BatchFiller::new(Arrivals::new(ServingRuntime::new(serving)), false)
+        BatchFiller::new(Arrivals::new(ServingRuntime::new(serving)))
     }
 
     /// How long the round of one request waits.
     async fn delay(filler: &mut BatchFiller) -> Duration {
         let started = clock::now();
-        filler.fill(filler.expected(), || 1).await;
+        filler.fill(filler.expected(1), || 1).await;
         run_round(filler, 1);
         started.elapsed()
     }
@@ -211,14 +210,13 @@ mod tests {
         run_round(&mut filler, OUTSTANDING_MIN - 1);
         assert_eq!(delay(&mut filler).await, Duration::ZERO);
         run_round(&mut filler, 1_000);
-        assert_eq!(filler.expected(), EXPECTED_MAX);
+        assert_eq!(filler.expected(1), EXPECTED_MAX);
         assert_eq!([delay(&mut filler).await, delay(&mut filler).await], [TIME_MAX, Duration::ZERO]);
         run_round(&mut filler, 1_000);
         tokio::time::advance(IDLE_TIME).await;
         assert_eq!(delay(&mut filler).await, Duration::ZERO);
-        filler.is_far = true;
         run_round(&mut filler, 1_000);
-        assert_eq!(delay(&mut filler).await, Duration::ZERO);
+        assert_eq!(filler.expected(2), 0);
     }
 
     #[test]
@@ -248,7 +246,7 @@ mod tests {
             run_round(&mut filler, 64);
             let started = clock::now();
             let arriving = async { (0..64).for_each(|_| drop(arrivals.record(1, Arrival::Local))) };
-            futures::join!(filler.fill(filler.expected(), || 1), arriving);
+            futures::join!(filler.fill(filler.expected(1), || 1), arriving);
             assert_eq!((started.elapsed(), delay(&mut filler).await), (TIME_MAX, Duration::ZERO));
 
             let mut waiting = pin!(filler.arrivals(1, || 0));

@@ -10,11 +10,13 @@ use super::log_store::LogConfig;
 use super::store::generations::Engines;
 use crate::state::StateConfig;
 
-/// Up to this round-trip time, the network counts as local.
+/// The shortest round-trip time for which timers are derived.
 const LAN_RTT: Duration = Duration::from_millis(10);
 
-/// The heartbeat interval on a local network. openraft also uses it as a heartbeat's timeout, so it must cover a slow
-/// fsync.
+/// The default timers tolerate this round-trip time, because the timeouts of calls follow the measured one.
+const TOLERATED_RTT: Duration = Duration::from_millis(100);
+
+/// The heartbeat interval on a local network.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
 /// The shortest election timeout on a local network.
@@ -60,10 +62,46 @@ const CUT_OFF_ELECTIONS: u32 = 4;
 /// count.
 pub(super) const SILENCE_STEPS: u32 = 14;
 
+/// The interval at which a member checks its health and the witness.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
+const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(250);
+
+/// The time that a member is given for its requests to the witness's store.
+const STORE_TIME: Duration = Duration::from_secs(2);
+
 impl Timers {
+    pub(super) fn probe_interval(&self) -> Duration {
+        (self.failover_silence() / 3).min(PROBE_INTERVAL_MAX)
+    }
+
+    /// How long a leader is unfit before it yields. The others' reports are renewed meanwhile. A failover that needs
+    /// the witness takes seconds, so a short stall is not worth one.
+    pub(super) fn yield_after(&self, needs_witness: bool) -> Duration {
+        self.probe_interval() + self.election_min / 2 + self.election_max * u32::from(needs_witness)
+    }
+
+    /// How long the other site is silent before a leader engages the witness. A site that is failing should not get to
+    /// it.
+    pub(super) fn engage_after(&self) -> Duration {
+        Duration::from_secs(2) + self.election_max
+    }
+
+    /// How long a voter has no leader before it asks the witness. A leader that is only cut off engages it first.
+    pub(super) fn ask_after(&self) -> Duration {
+        self.engage_after() + STORE_TIME
+    }
+
+    /// How long a leader goes without a quorum before it rejects requests.
+    pub(super) fn quorum_lost_after(&self, has_witness: bool) -> Duration {
+        if has_witness { self.engage_after() + STORE_TIME } else { self.election_max }
+    }
+
     /// How long a member goes without a leader that has a quorum, and without an election, before it counts as cut off.
-    pub(super) fn cut_off_after(&self) -> Duration {
-        self.election_max * CUT_OFF_ELECTIONS
+    /// That is later than the slowest failover.
+    pub(super) fn cut_off_after(&self, has_witness: bool) -> Duration {
+        let with_witness = if has_witness { self.ask_after() + STORE_TIME } else { Duration::ZERO };
+        with_witness.max(self.election_max * CUT_OFF_ELECTIONS)
     }
 
     /// How long a leader may be silent before a voter suspects that it has failed.
@@ -86,11 +124,10 @@ impl Timers {
     /// include the members' processing time.
     #[must_use]
     pub fn rtt_max(&self) -> Duration {
-        self.election_min / ELECTION_PER_RTT * 5 / 4
+        (self.election_min / ELECTION_PER_RTT).max(TOLERATED_RTT) * 5 / 4
     }
 
-    /// Whether network latency dominates processing time. If so, requests are pipelined, which only adds overhead on a
-    /// local network.
+    /// Whether the timers were derived from a round-trip time above 10 ms. The protocol does not depend on that.
     #[must_use]
     pub fn far(&self) -> bool {
         self.rtt > LAN_RTT

@@ -7,7 +7,7 @@
 use super::config::Timers;
 use super::leadership::Leadership;
 use super::replication::messages::Request;
-use super::replication::network::{PeerError, Peers};
+use super::replication::peers::{PeerError, Peers};
 use crate::clock;
 use crate::transport::{CallError, Channel};
 use crate::types::{Member, NodeId};

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::Timers;
 use super::election::detector::FailureDetector;
 use super::membership_change::Roster;
+use super::quorum::witness_of;
 use super::types::{LeaderId, StoredMembership, TypeConfig, Vote};
 use crate::clock::{self, Instant};
 use crate::latest_value;
@@ -193,7 +194,7 @@ impl Leadership {
     }
 
     /// Checks periodically whether this node leads without a quorum or is cut off, until `shutdown`. A quorum is lost
-    /// when none has confirmed the leadership for the longest election timeout.
+    /// when none has confirmed the leadership for [`Timers::quorum_lost_after`].
     pub(super) async fn watch_quorum(
         self,
         raft: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
@@ -221,17 +222,20 @@ impl Leadership {
                     known.flatten()
                 }
             };
-            let overdue = !is_transferring && age.is_some_and(|age| age > lease);
+            let has_witness = witness_of(&self.membership()).is_some();
+            let lost_after = timers.quorum_lost_after(has_witness);
+            let overdue = !is_transferring && age.is_some_and(|age| age > lost_after);
             failed_checks = if overdue { failed_checks + checks } else { 0 };
             let lost = failed_checks >= QUORUM_LOSS_CHECKS;
             let seen = (self.contacts.load(Ordering::SeqCst), self.term());
             // Counted in checks, so that time in which this process was suspended does not count.
             without_leader = match std::mem::replace(&mut last_seen, seen) == seen {
-                true if lost => without_leader.max(lease) + pause * checks,
+                true if lost => without_leader.max(lost_after) + pause * checks,
                 true if self.leader() != Leader::Me => without_leader + pause * checks,
                 _ => Duration::ZERO,
             };
-            self.publish(Outage { lost_quorum: lost, cut_off: without_leader >= timers.cut_off_after() }, seen.0);
+            let cut_off = without_leader >= timers.cut_off_after(has_witness);
+            self.publish(Outage { lost_quorum: lost, cut_off }, seen.0);
         }
     }
 

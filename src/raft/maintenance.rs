@@ -27,7 +27,7 @@ use super::fatal::Fatal;
 use super::leadership::Leadership;
 use super::log_store::LogStore;
 use super::read::barrier::ReadBarrier;
-use super::replication::network::Peers;
+use super::replication::peers::Peers;
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
 use super::store::retention::{self, Follower, LogActivity, LogView, Pressure};
 use super::store::snapshot_store::{SnapshotHandle, SnapshotSizes};

@@ -16,6 +16,11 @@ pub(super) fn voters(membership: &StoredMembership) -> Vec<(NodeId, &Member)> {
     members.filter(|(id, _)| is_voter(membership, **id)).map(|(id, member)| (*id, member)).collect()
 }
 
+pub(super) fn witness_of(membership: &StoredMembership) -> Option<NodeId> {
+    let mut nodes = membership.membership().nodes();
+    nodes.find(|(id, member)| member.is_witness() && is_voter(membership, **id)).map(|(id, _)| *id)
+}
+
 pub(super) fn is_voter(membership: &StoredMembership, id: NodeId) -> bool {
     membership.membership().get_joint_config().iter().any(|config| config.contains(&id))
 }

@@ -330,7 +330,7 @@ impl RaftNode {
 
     /// The number of the oldest flush of the log that is in progress.
     pub(crate) fn pending_flush(&self) -> Option<u64> {
-        self.0.log.progress().pending_flush()
+        self.0.log.progress().pending_flushes().next()
     }
 
     /// The free disk space of this node, and what it reserves.

@@ -40,6 +40,9 @@ use crate::tls::NodeTls;
 /// The most connections to one peer for one channel, in use or idle. Further calls wait for a free one.
 pub const CONNECTIONS_PER_CHANNEL_MAX: usize = 8;
 
+/// The limit for [`Channel::Forward`] instead. Each of its calls lasts two round trips, and a write must not wait for one.
+pub(crate) const FORWARD_CONNECTIONS_MAX: usize = 32;
+
 /// The most peers whose connections and metrics are kept. Beyond that, the one that was silent longest is dropped.
 pub const PEERS_MAX: usize = 256;
 
@@ -402,7 +405,9 @@ impl ExchangeError {
 
 impl Peer {
     fn new(address: &str, metrics: &TransportMetrics, reserved_thread: Option<ThreadId>) -> Self {
-        let pool = |channel| ChannelPool::new(channel, CONNECTIONS_PER_CHANNEL_MAX, metrics.pool(address, channel));
+        let limit =
+            |channel| if channel == Channel::Forward { FORWARD_CONNECTIONS_MAX } else { CONNECTIONS_PER_CHANNEL_MAX };
+        let pool = |channel| ChannelPool::new(channel, limit(channel), metrics.pool(address, channel));
         Self {
             pools: [Channel::ALL.map(pool), Channel::ALL.map(pool)],
             reserved_thread,

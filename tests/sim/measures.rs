@@ -82,10 +82,18 @@ impl Measures {
 
     /// The longest time within these steps in which no write was acknowledged.
     pub(crate) fn longest_outage(&self, steps: Range<u64>) -> u64 {
-        let acknowledged = self.writes.iter().map(|write| write.answered).filter(|at| steps.contains(at));
-        let moments: Vec<u64> = [steps.start].into_iter().chain(acknowledged).chain([steps.end]).collect();
-        moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        longest_gap(self.writes.iter(), steps)
     }
+
+    pub(crate) fn longest_outage_at(&self, place: MachineIndex, steps: Range<u64>) -> u64 {
+        longest_gap(self.writes.iter().filter(|write| write.place == place), steps)
+    }
+}
+
+fn longest_gap<'a>(writes: impl Iterator<Item = &'a Sample>, steps: Range<u64>) -> u64 {
+    let acknowledged = writes.map(|write| write.answered).filter(|at| steps.contains(at));
+    let moments: Vec<u64> = [steps.start].into_iter().chain(acknowledged).chain([steps.end]).collect();
+    moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 /// A percentile of the latencies at a machine, of the requests sent within these steps. Panics if fewer than five

@@ -288,7 +288,7 @@ impl Plan {
     pub(crate) fn draw(seed: u64, steps: u64) -> Self {
         let mut random = random_for(seed, 1);
         let ms = Duration::from_millis;
-        // Default timers, short timers, or links so long that appends are pipelined.
+        // Default timers, short timers, or long links.
         let (timers, near) = match random.random_range(0..3) {
             0 => (Timers::default(), 1),
             1 => (Timers { rtt: ms(10), heartbeat: ms(50), election_min: ms(200), election_max: ms(400) }, 1),

@@ -3,7 +3,9 @@
 //! The invariants check their safety. The assertions here check their speed, and that each run has reached the state
 //! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
 
+mod distance;
 mod large_txns;
+mod liveness;
 mod local_reads;
 mod outcomes;
 mod stale_reads;

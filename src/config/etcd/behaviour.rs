@@ -62,12 +62,9 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
 
 fn timers(flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {
     let mut set = |key: &'static str, duration: Duration| table.set(key, Span(duration).to_string());
-    // The election timeout is ten round trips. Only a raised one says something about the network.
-    let election = flags.get("election-timeout").map(positive).transpose()?.flatten();
-    if let Some(millis) = election.filter(|millis| *millis > ELECTION_TIMEOUT_MILLIS) {
-        flags.take("election-timeout");
-        set("rtt", Duration::from_millis(millis / 10).min(RTT_MAX));
-    }
+    // The election timeout is ten round trips.
+    let election = positive(&flags.take_or("election-timeout", "0"))?.unwrap_or(ELECTION_TIMEOUT_MILLIS);
+    set("rtt", Duration::from_millis(election.div_ceil(10)).min(RTT_MAX));
     let progress = duration(&flags.take_or("watch-progress-notify-interval", "0"))?.unwrap_or(PROGRESS_INTERVAL);
     set("etcd_progress_interval", progress.clamp(PROGRESS_INTERVAL_MIN, ETCD_DURATION_MAX));
     if let Some(threshold) = duration(&flags.take_or("warning-unary-request-duration", "0"))? {

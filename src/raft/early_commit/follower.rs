@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use openraft::raft::AppendEntriesRequest;
 
-use super::EarlyCommit;
 use super::notifier::Announcement;
 use super::outcomes::{EarlyOutcomes, Ticket};
+use super::{EarlyCommit, RTT_MIN};
 use crate::raft::quorum::{data_members, is_joint, is_quorum, voters};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
@@ -69,7 +69,7 @@ impl EarlyCommit {
     pub(in crate::raft) fn ticket(&self, commands: &[&Command]) -> Option<Ticket> {
         // After an admin command is acknowledged, the leader's own state is expected to show it.
         let are_txns = || commands.iter().all(|command| matches!(command.operation, Operation::Txn(_)));
-        (self.0.timers.far() && self.is_level_reached() && are_txns())
+        (self.0.contacts.distances().leader >= RTT_MIN && self.is_level_reached() && are_txns())
             .then(|| self.0.state.outcomes.ticket(commands.len()))
     }
 
@@ -103,7 +103,10 @@ impl EarlyCommit {
     pub(super) async fn announce_as_reader(&self) {
         self.0.local.enabled().await;
         let mut progress = self.0.raft.watch_log_progress();
-        while self.0.timers.far() && progress.changed().await.is_ok() {
+        while progress.changed().await.is_ok() {
+            if self.0.contacts.distances().farthest < RTT_MIN {
+                continue;
+            }
             let Some(point) = progress.get().filter(|point| Some(point.vote) == self.0.local.grantor()) else {
                 continue;
             };

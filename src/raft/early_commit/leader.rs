@@ -4,8 +4,8 @@ use std::convert::Infallible;
 
 use parking_lot::Mutex;
 
-use super::EarlyCommit;
 use super::notifier::Announcement;
+use super::{EarlyCommit, RTT_MIN};
 use crate::clock::Instant;
 use crate::latest_value;
 use crate::raft::log_store::AppendWatch;
@@ -57,12 +57,12 @@ impl EarlyCommit {
         let zones = [zone(self.0.leadership.me()), zone(follower)];
         let near = voters(&membership).into_iter().filter(|(_, member)| zones.contains(&Some(&member.zone)));
         let is_stable = !is_joint(&membership) && is_voter(&membership, follower);
-        self.0.timers.far() && is_stable && is_quorum(&membership, &near.map(|(id, _)| id).collect())
+        is_stable && is_quorum(&membership, &near.map(|(id, _)| id).collect())
     }
 
     /// Whether every entry gets a flush notice, because local reads wait for its commit.
     pub(in crate::raft) fn has_distant_readers(&self) -> bool {
-        self.0.timers.far() && !self.0.grants.readers().is_empty()
+        self.0.notifier.longest_rtt(&self.0.grants.readers()) >= RTT_MIN
     }
 
     /// Offers an entry for early commit once it is appended. Never returns: drop it when the entry is committed.
@@ -80,7 +80,7 @@ impl EarlyCommit {
             shared.offers.newest.send_modify(|newest| *newest = (*newest).max(Some(entry)));
         }
         loop {
-            tokio::time::sleep(shared.timers.heartbeat).await;
+            tokio::time::sleep(shared.contacts.commit_timeout()).await;
             shared.offers.suspend();
         }
     }

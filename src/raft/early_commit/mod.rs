@@ -10,7 +10,7 @@
 //! With local reads (ADR 28), every entry gets a notice. Each reader sends its own to all followers, and step 4 also
 //! waits for those.
 //!
-//! Notices may be lost, repeated or reordered. Only members with timers for a high-latency network use them.
+//! Notices may be lost, repeated or reordered. They are used from a measured round trip of [`RTT_MIN`] on.
 
 mod follower;
 mod leader;
@@ -18,6 +18,7 @@ mod notifier;
 pub(super) mod outcomes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -30,11 +31,15 @@ use super::config::Timers;
 use super::leadership::Leadership;
 use super::read::grants::Grants;
 use super::read::local::LocalReads;
-use super::replication::network::Peers;
+use super::replication::contacts::Contacts;
+use super::replication::peers::Peers;
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::{LogId, TypeConfig};
 use crate::latest_value;
 use crate::state::Level;
+
+/// Over a shorter round trip, the notices cost more time than they save.
+const RTT_MIN: Duration = Duration::from_micros(1_500);
 
 /// A node's part in early commit, as leader and as follower. Clones share their state.
 #[derive(Clone)]
@@ -43,7 +48,7 @@ pub(super) struct EarlyCommit(Arc<EarlyCommitState>);
 struct EarlyCommitState {
     raft: openraft::Raft<TypeConfig, StateStore>,
     leadership: Leadership,
-    timers: Timers,
+    contacts: Contacts,
     state: StateAccess,
     grants: Grants,
     local: LocalReads,
@@ -66,11 +71,11 @@ impl EarlyCommit {
         commands: Counter,
     ) -> Self {
         let (offers, read_floor, received) = Default::default();
-        let notifier = Notifier::new(peers, timers);
+        let (contacts, notifier) = (peers.contacts.clone(), Notifier::new(peers, timers));
         Self(Arc::new(EarlyCommitState {
             raft,
             leadership,
-            timers,
+            contacts,
             state,
             grants,
             local,

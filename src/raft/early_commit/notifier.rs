@@ -13,7 +13,7 @@ use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::config::Timers;
 use crate::raft::replication::messages::{FlushNotice, Placement, Request};
-use crate::raft::replication::network::{PeerError, Peers};
+use crate::raft::replication::peers::{PeerError, Peers};
 use crate::raft::types::{LogId, Vote};
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::transport::{Channel, Pipe};
@@ -57,10 +57,9 @@ impl Notifier {
         placements.push_back((follower, placement, clock::now()));
     }
 
-    /// The longest measured round trip to these members, up to `--rtt`.
+    /// The longest measured round trip to these members.
     pub(super) fn longest_rtt(&self, members: &[NodeId]) -> Duration {
-        let measured = members.iter().filter_map(|id| self.peers.transport.rtt(&self.peers.book.address(*id)?));
-        measured.max().unwrap_or(Duration::MAX).min(self.timers.rtt)
+        members.iter().filter_map(|id| self.peers.contacts.rtt(*id)).max().unwrap_or_default()
     }
 
     pub(super) fn announce(&self, announcement: Announcement) {

@@ -29,12 +29,12 @@ impl FailureDetector {
         self.0.contacts.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(super) fn contacts(&self) -> u64 {
+    pub(in crate::raft) fn contacts(&self) -> u64 {
         self.0.contacts.load(Ordering::SeqCst)
     }
 
     /// Suspects the leader of failure, unless the count of its messages has grown beyond `contacts`.
-    pub(super) fn suspect(&self, leader: Vote, contacts: u64) {
+    pub(in crate::raft) fn suspect(&self, leader: Vote, contacts: u64) {
         self.0.suspicion.send_replace(Some((leader, contacts)));
     }
 

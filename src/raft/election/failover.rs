@@ -26,7 +26,7 @@ use crate::raft::log_store::LogStore;
 use crate::raft::quorum::{is_quorum, is_voter, voters};
 use crate::raft::read::lease::ReadLease;
 use crate::raft::replication::messages::{LeadershipStatus, Request, Response};
-use crate::raft::replication::network::{PeerError, Peers};
+use crate::raft::replication::peers::{PeerError, Peers};
 use crate::raft::replication::wire::VoteRequest;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
@@ -38,6 +38,8 @@ const RESPONSES_PER_SILENCE: u32 = 3;
 
 /// How often the connections that a failover needs are used, so that they stay in the transport's pool.
 const WARM_INTERVAL: Duration = Duration::from_secs(20);
+
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 
 /// The result of probing the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +128,7 @@ impl Failover {
     /// Keeps a call open at the leader, and suspects the leader if it has failed or can't reach its followers.
     async fn probe_leader(&self, vote: Vote, leader: &Member) {
         let hold = self.timers.failover_silence() / RESPONSES_PER_SILENCE;
-        let (mut backoff, mut is_unreachable) = (self.timers.rtt, false);
+        let (mut backoff, mut is_unreachable) = (self.retry_pause(), false);
         loop {
             let began = clock::now();
             let probe = tokio::select! {
@@ -139,7 +141,7 @@ impl Failover {
             let contacts = self.detector().contacts();
             let is_heard = || self.leadership.leader_heard(self.timers.failover_silence()) != Leader::None;
             let next = match probe {
-                Probe::NoQuorum if is_heard() => began + self.timers.rtt,
+                Probe::NoQuorum if is_heard() => began + self.retry_pause(),
                 Probe::Failed | Probe::NoQuorum => {
                     self.detector().suspect(vote, contacts);
                     let pause = backoff;
@@ -148,7 +150,7 @@ impl Failover {
                 }
                 Probe::Leads => {
                     self.detector().contact();
-                    backoff = self.timers.rtt;
+                    backoff = self.retry_pause();
                     began + hold
                 }
                 Probe::Silent | Probe::Inconclusive => began + hold,
@@ -184,11 +186,11 @@ impl Failover {
 
     /// After `delay`, pings the leader until it responds. The open call may stay stuck after a network cut has healed.
     async fn ping_leader(&self, vote: Vote, leader: &Member, delay: Duration) -> Probe {
-        let (mut next, timeout) = (clock::now() + delay, self.timers.heartbeat);
+        let mut next = clock::now() + delay;
         loop {
             tokio::time::sleep_until(next).await;
-            next = clock::now() + timeout;
-            if let Ok(status) = self.peers.ping(vote.leader_id.node_id, leader, Channel::Heartbeat, timeout).await {
+            next = clock::now() + self.timers.heartbeat;
+            if let Ok(status) = self.peers.ping(vote.leader_id.node_id, leader).await {
                 return Probe::of(vote, &status);
             }
         }
@@ -229,7 +231,7 @@ impl Failover {
             }
             // Slow down if pre-votes keep failing: the other voters still hear the leader, so this node's link is
             // faulty.
-            tokio::time::sleep_until(now + if is_recent(first) { self.timers.rtt } else { self.timers.heartbeat })
+            tokio::time::sleep_until(now + if is_recent(first) { self.retry_pause() } else { self.timers.heartbeat })
                 .await;
         }
     }
@@ -261,17 +263,27 @@ impl Failover {
         self.log.last().max(self.state.applied().borrow().position).map(LogId::from)
     }
 
+    /// The pause before a probe or a pre-vote is repeated.
+    fn retry_pause(&self) -> Duration {
+        self.peers.contacts.distances().quorum.max(RETRY_PAUSE_MIN).min(self.timers.heartbeat)
+    }
+
+    /// An unfit voter leaves its campaign to openraft's timer.
     fn is_eligible(&self) -> bool {
+        self.may_lead() && !self.peers.contacts.own_health().is_unfit
+    }
+
+    pub(in crate::raft) fn may_lead(&self) -> bool {
         self.may_campaign.load(Ordering::Relaxed) && !self.state.integrity.is_fenced()
     }
 
-    /// Whether a quorum would vote for this node, if `witness` does. A voter with a longer log refuses, and campaigns
-    /// itself.
+    /// Whether a quorum would vote for this node. A voter with a longer log refuses, and campaigns itself. `witness`
+    /// counts as a vote, but then one of the given members must vote too.
     pub(in crate::raft) async fn wins_pre_vote(
         &self,
         vote: Vote,
         suspect: Option<NodeId>,
-        witness: Option<NodeId>,
+        witness: Option<(NodeId, &BTreeSet<NodeId>)>,
     ) -> bool {
         let (me, membership) = (self.peers.me, self.leadership.membership());
         let request = VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), self.last_log_id());
@@ -282,14 +294,15 @@ impl Failover {
         let mut responses = FuturesUnordered::new();
         for (id, member) in voters(&membership) {
             if id != me && Some(id) != suspect {
-                let call = self.peers.call_located(id, member, Channel::Control, &request, self.timers.heartbeat);
+                let timeout = self.peers.contacts.call_timeout(id);
+                let call = self.peers.call_located(id, member, Channel::Control, &request, timeout);
                 responses.push(async move {
                     matches!(call.await, Ok(Response::Vote(response)) if response.vote_granted).then_some(id)
                 });
             }
         }
-        let mut granted: BTreeSet<NodeId> = witness.into_iter().chain([me]).collect();
-        while !is_quorum(&membership, &granted) {
+        let mut granted: BTreeSet<NodeId> = witness.map(|(id, _)| id).into_iter().chain([me]).collect();
+        while !is_quorum(&membership, &granted) || witness.is_some_and(|(_, trusted)| trusted.is_disjoint(&granted)) {
             let Some(voter) = responses.next().await else { return false };
             granted.extend(voter);
         }
@@ -298,7 +311,7 @@ impl Failover {
 
     /// Followers have no other reason to call each other on these channels, and a new connection takes two round trips.
     async fn keep_connections_warm(&self) {
-        while self.timers.far() {
+        loop {
             let (membership, leader) = (self.leadership.membership(), self.leadership.leader().id());
             let (request, timeout) = (Request::LeadershipStatus, self.timers.election_max);
             let mut calls = Vec::new();

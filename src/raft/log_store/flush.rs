@@ -111,6 +111,7 @@ impl FlushCallback {
                     let waited = clock::now().saturating_duration_since(self.started);
                     self.context.metrics.flush_seconds.observe(waited.as_secs_f64());
                     self.context.metrics.flush_time.note(waited);
+                    self.context.progress.fastest_flush.lock().record(waited);
                     if let Some(index) = self.last_index {
                         self.context.progress.flushed.reach(index);
                     }

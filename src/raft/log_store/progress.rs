@@ -3,12 +3,14 @@
 //! Each batch adds one timestamp to each of three short lists.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 use super::append_watch::AppendWatches;
 use crate::clock::{self, Instant};
+use crate::raft::pacing::RecentMin;
 use crate::telemetry::stages::{Stage, StageTimes};
 
 /// The length of each list. Far more than the rounds that can be in flight.
@@ -42,16 +44,17 @@ pub(in crate::raft) struct LogProgress {
     pub(super) flushed: Milestones,
     pub(super) committed: Milestones,
     pub(in crate::raft) appends: AppendWatches,
+    /// The time from an append to its fsync.
+    pub(in crate::raft) fastest_flush: Mutex<RecentMin>,
     /// How many flushes have started, and how many have ended.
     pub(super) flushes_started: AtomicU64,
     pub(super) flushes_ended: AtomicU64,
 }
 
 impl LogProgress {
-    /// The number of the oldest flush in progress.
-    pub(in crate::raft) fn pending_flush(&self) -> Option<u64> {
-        let ended = self.flushes_ended.load(Ordering::Relaxed);
-        (self.flushes_started.load(Ordering::Relaxed) > ended).then_some(ended)
+    /// The numbers of the flushes in progress.
+    pub(in crate::raft) fn pending_flushes(&self) -> Range<u64> {
+        self.flushes_ended.load(Ordering::Relaxed)..self.flushes_started.load(Ordering::Relaxed)
     }
 
     /// Divides the time since an entry was proposed into fsync, replication and apply. The last stage that it reached

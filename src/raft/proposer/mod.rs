@@ -183,7 +183,7 @@ pub(super) struct Proposer {
 }
 
 impl Proposer {
-    /// A proposer and the loop that drives it. The timers and the log's flush time decide how often rounds start.
+    /// A proposer and the loop that drives it. Measured round trips and flush times decide how often rounds start.
     pub(super) fn new(
         source: &ReadIndexSource,
         log: &LogStore,
@@ -197,7 +197,7 @@ impl Proposer {
         let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
         let (timing, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
         let arrivals = Arrivals::new(serving.clone());
-        let filler = BatchFiller::new(Arc::clone(&arrivals), timers.far());
+        let filler = BatchFiller::new(Arc::clone(&arrivals));
         let sender = RoundSender {
             raft,
             peers,

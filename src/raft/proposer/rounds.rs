@@ -5,8 +5,7 @@
 //! puts are 25 % faster than with one round at a time. Without the minimum size, a load of 9 reads per put is 20 %
 //! slower; with it, there is no loss.
 //!
-//! On a high-latency network, a further round also starts a fraction of a round trip after the last one, whatever its
-//! size ([`RoundLimits`]).
+//! At a distance, a further round also starts a short pause after the last one, whatever its size (`pacing`).
 //!
 //! Commands whose caller has stopped waiting are not proposed.
 
@@ -27,18 +26,20 @@ use crate::raft::batching::BatchFiller;
 use crate::raft::config::Timers;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::FlushTime;
-use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
+use crate::raft::pacing::{PAUSE_MIN, RoundSpacing, RoundStarts, pause_end};
+use crate::raft::replication::contacts::Distances;
+use crate::transport::tcp::FORWARD_CONNECTIONS_MAX;
 use crate::transport::{BoxFuture, OLD_FRAME_BYTES_MAX};
 use crate::types::NodeId;
 
-/// The most rounds in flight into this node's own log. Measured with 64 and 256 clients: two gave up to 15 % more than
-/// one, three no more than two.
+/// The most rounds in flight into this node's own log on loopback. With 64 and 256 clients, two gave up to 15 % more
+/// than one, three no more than two.
 pub(in crate::raft) const OWN_ROUNDS_MAX: usize = 2;
 
 /// The minimum number of commands for an additional concurrent round into this node's own log.
 pub(in crate::raft) const OWN_FURTHER_MIN: usize = 16;
 
-/// The most forwarded rounds in flight. At the leader, a forwarded round first waits for the current round to end. With
+/// The most forwarded rounds in flight on loopback. At the leader, each first waits for the current round to end. With
 /// one in flight, a command therefore waits for up to four rounds. Two or three gave 15 to 25 % more throughput than
 /// one.
 const FORWARDED_ROUNDS_MAX: usize = 3;
@@ -46,25 +47,12 @@ const FORWARDED_ROUNDS_MAX: usize = 3;
 /// The minimum number of commands for an additional concurrent round to the leader, which merges it with others.
 const FORWARDED_FURTHER_MIN: usize = 4;
 
-/// Rounds that start per round trip on a high-latency network. A command waits 1/32 of a round trip on average. At
-/// 80 ms, a leader handles at most 200 rounds per second.
-const FAR_ROUNDS: u32 = 16;
+/// The most rounds in flight into this node's own log, at any distance.
+const OWN_DEPTH_MAX: usize = 64;
 
-/// The most rounds in flight into this node's own log on a high-latency network. A slow member processes rounds
-/// sequentially, so beyond this number, fewer and fuller rounds are faster.
-const FAR_ROUNDS_MAX: usize = 24;
-
-/// A further round that is not full waits for this multiple of the local flush time, so that members with similar disks
-/// are not kept busy with small rounds.
-const FAR_FLUSHES: u32 = 2;
-
-/// On a high-latency network, how many forwarded rounds start per two round trips, which is how long one takes. Each
-/// needs its own connection.
-const FAR_FORWARDED_ROUNDS: u32 = CONNECTIONS_PER_CHANNEL_MAX as u32;
-
-/// The most orphaned rounds, which are still in flight to a former leader, on a local network. With more, no new round
-/// starts until one of them ends.
-const ORPHANED_ROUNDS_MAX: usize = 4;
+/// The most orphaned rounds, which are still in flight to a former leader. With more, no new round starts until one of
+/// them ends. It allows all rounds to two former leaders.
+const ORPHANED_ROUNDS_MAX: usize = 2 * OWN_DEPTH_MAX;
 
 /// The most commands in one entry.
 const ENTRY_COMMANDS_MAX: usize = 1_024;
@@ -96,103 +84,79 @@ impl Destination {
     }
 }
 
-/// How many rounds may be in flight, and the pause after which a further one may start without being full.
-#[derive(Debug, Clone, Copy)]
-struct RoundLimits {
-    rounds_max: usize,
-    pause: Option<Duration>,
-}
-
-/// The limits for local rounds and for forwarded rounds.
-#[derive(Debug, Clone, Copy)]
-struct LimitTable {
-    own: RoundLimits,
-    forwarded: RoundLimits,
-    /// The most rounds in flight to former leaders.
-    orphaned_max: usize,
-}
-
-impl LimitTable {
-    /// The limits for the round-trip time of `timers`.
-    fn of(timers: Timers) -> Self {
-        if !timers.far() {
-            let near = |rounds_max| RoundLimits { rounds_max, pause: None };
-            let (own, forwarded) = (near(OWN_ROUNDS_MAX), near(FORWARDED_ROUNDS_MAX));
-            return Self { own, forwarded, orphaned_max: ORPHANED_ROUNDS_MAX };
-        }
-        let own = RoundLimits { rounds_max: FAR_ROUNDS_MAX, pause: Some(timers.rtt / FAR_ROUNDS) };
-        let pause = Some(timers.rtt * 2 / FAR_FORWARDED_ROUNDS);
-        let forwarded = RoundLimits { rounds_max: FAR_FORWARDED_ROUNDS as usize, pause };
-        // Allows all rounds to two former leaders. This limit protects memory, which the queue's byte limit also
-        // bounds.
-        Self { own, forwarded, orphaned_max: 2 * own.rounds_max }
-    }
+/// The measurements that rounds are spaced by.
+#[derive(Debug, Clone, Copy, Default)]
+struct Latencies {
+    distances: Distances,
+    /// The local flush time, which stands in for that of the other members.
+    mean_flush: Duration,
+    fastest_flush: Duration,
 }
 
 /// A round in flight. Returns the epoch in which it started, and the groups that were certainly not proposed.
 type Round = BoxFuture<'static, (u64, Vec<ProposalGroup>)>;
 
 /// The rounds in flight.
+#[derive(Default)]
 struct InFlight {
-    limit_table: LimitTable,
-    flush: FlushTime,
+    latencies: Latencies,
     rounds: FuturesUnordered<Round>,
     /// The destination of new rounds.
     to: Option<Destination>,
     /// Incremented whenever the destination changes.
     epoch: u64,
-    /// The number of rounds in flight that started in this epoch. The others are orphaned.
-    current: usize,
+    /// The rounds in flight that started in this epoch. The others are orphaned.
+    current: RoundStarts,
     /// How many commands went into the last round.
     last: usize,
-    /// When the last round started.
-    last_began: Instant,
 }
 
 impl InFlight {
-    fn new(timers: Timers, flush: FlushTime) -> Self {
-        let (rounds, last_began) = (FuturesUnordered::new(), clock::now());
-        Self { limit_table: LimitTable::of(timers), flush, rounds, to: None, epoch: 0, current: 0, last: 0, last_began }
-    }
-
     /// Sets the destination of new rounds. A change orphans the rounds in flight.
     fn set_destination(&mut self, to: Destination) {
         if self.to != Some(to) {
-            (self.to, self.current) = (Some(to), 0);
+            (self.to, self.current) = (Some(to), RoundStarts::default());
             self.epoch += 1;
         }
     }
 
-    /// The limits for the current destination, and the minimum number of commands for an additional round.
-    fn limits(&self) -> (RoundLimits, usize) {
+    /// The spacing of rounds that are not full.
+    fn spacing(&self) -> RoundSpacing {
+        let Latencies { distances, mean_flush, fastest_flush } = self.latencies;
+        if self.to == Some(Destination::Own) {
+            // An earlier entry would only wait for the disk.
+            let pause_min = mean_flush.max(PAUSE_MIN);
+            return RoundSpacing { latency: distances.quorum, pause_min, rounds_max: OWN_DEPTH_MAX };
+        }
+        // Each forwarded round takes a connection until the leader responds.
+        let latency = distances.leader + distances.quorum + fastest_flush;
+        RoundSpacing { latency, pause_min: PAUSE_MIN, rounds_max: FORWARD_CONNECTIONS_MAX }
+    }
+
+    /// The full rounds that may be in flight at no distance, and the minimum number of commands for a further one.
+    fn full_rounds(&self) -> (usize, usize) {
         match self.to {
-            Some(Destination::Own) => {
-                let pause = self.limit_table.own.pause.map(|pause| pause.max(self.flush.get() * FAR_FLUSHES));
-                (RoundLimits { pause, ..self.limit_table.own }, OWN_FURTHER_MIN)
-            }
-            Some(Destination::Other(_)) => (self.limit_table.forwarded, FORWARDED_FURTHER_MIN),
-            None => (RoundLimits { rounds_max: 1, pause: None }, 1),
+            Some(Destination::Own) => (OWN_ROUNDS_MAX, OWN_FURTHER_MIN),
+            Some(Destination::Other(_)) | None => (FORWARDED_ROUNDS_MAX, FORWARDED_FURTHER_MIN),
         }
     }
 
     /// The commands that a round needs to start without a pause.
     fn size_min(&self) -> usize {
-        if self.current == 0 { 0 } else { self.last.max(self.limits().1) }
+        if self.current.count() == 0 { 0 } else { self.last.max(self.full_rounds().1) }
     }
 
     /// Whether another round may start with `waiting` commands.
     fn has_capacity(&self, waiting: usize) -> bool {
-        let limits = self.limits().0;
-        let orphaned = self.rounds.len() - self.current;
-        let full = waiting >= self.size_min();
-        let pause_is_over = || limits.pause.is_some_and(|pause| clock::now() >= self.last_began + pause);
-        self.current < limits.rounds_max && orphaned <= self.limit_table.orphaned_max && (full || pause_is_over())
+        let (spacing, current) = (self.spacing(), self.current.count());
+        let has_slot =
+            current < spacing.depth().max(self.full_rounds().0) && self.rounds.len() - current <= ORPHANED_ROUNDS_MAX;
+        has_slot && (waiting >= self.size_min() || self.current.next_at(spacing).is_some_and(|at| at <= clock::now()))
     }
 
     /// When another round may begin although it is not full; `None` if not before one ends.
     fn paused_until(&self) -> Option<Instant> {
-        let pause = self.limits().0.pause.filter(|_| self.awaits_more())?;
-        Some(self.last_began + pause)
+        self.current.next_at(self.spacing()).filter(|_| self.current.count() > 0 && self.awaits_more())
     }
 
     /// Whether a round could start if more commands waited.
@@ -203,8 +167,8 @@ impl InFlight {
     /// Starts a round.
     fn begin(&mut self, size: usize, round: impl Future<Output = Vec<ProposalGroup>> + Send + 'static) {
         let epoch = self.epoch;
-        (self.last, self.last_began) = (size, clock::now());
-        self.current += 1;
+        self.last = size;
+        self.current.begin();
         self.rounds.push(Box::pin(async move { (epoch, round.await) }));
     }
 
@@ -212,7 +176,9 @@ impl InFlight {
     /// flight.
     async fn end(&mut self) -> Vec<ProposalGroup> {
         let Some((epoch, unproposed)) = self.rounds.next().await else { return std::future::pending().await };
-        self.current -= usize::from(epoch == self.epoch);
+        if epoch == self.epoch {
+            self.current.end();
+        }
         unproposed
     }
 }
@@ -315,6 +281,7 @@ pub(in crate::raft) struct ProposerLoop {
     silence: Duration,
     queue: Queue,
     in_flight: InFlight,
+    flush: FlushTime,
     filler: BatchFiller,
     /// No round starts before this time, unless the leadership changes.
     pause: Option<Instant>,
@@ -325,14 +292,13 @@ impl ProposerLoop {
     pub(super) fn new(
         sender: RoundSender,
         leadership: Leadership,
-        in_flight: (Timers, FlushTime),
+        (timers, flush): (Timers, FlushTime),
         queue: Queue,
         filler: BatchFiller,
         shutdown: CancellationToken,
     ) -> Self {
-        let silence = in_flight.0.leader_silence();
-        let in_flight = InFlight::new(in_flight.0, in_flight.1);
-        Self { sender: Arc::new(sender), leadership, silence, queue, in_flight, filler, pause: None, shutdown }
+        let (silence, in_flight) = (timers.leader_silence(), InFlight::default());
+        Self { sender: Arc::new(sender), leadership, silence, queue, in_flight, flush, filler, pause: None, shutdown }
     }
 
     pub(in crate::raft) async fn run(mut self) {
@@ -362,11 +328,13 @@ impl ProposerLoop {
                 heard => Destination::of(heard),
             };
             destination.into_iter().for_each(|to| self.in_flight.set_destination(to));
+            self.in_flight.latencies = self.latencies();
             let may_begin = self.pause.is_none() && self.in_flight.awaits_more();
             if may_begin {
                 self.queue.receive();
             }
-            let (weight, expected) = (self.queue.weight(), if is_rejecting { 0 } else { self.filler.expected() });
+            let weight = self.queue.weight();
+            let expected = if is_rejecting { 0 } else { self.filler.expected(self.in_flight.spacing().depth()) };
             if may_begin && weight >= expected && self.in_flight.has_capacity(weight) {
                 let groups = self.queue.take();
                 if !groups.is_empty() {
@@ -400,6 +368,11 @@ impl ProposerLoop {
         }
     }
 
+    fn latencies(&self) -> Latencies {
+        let fastest_flush = self.sender.log.fastest_flush.lock().get().unwrap_or_default();
+        Latencies { distances: self.sender.peers.contacts.distances(), mean_flush: self.flush.get(), fastest_flush }
+    }
+
     /// Begins a round with these groups.
     fn begin(&mut self, leader: Leader, groups: Vec<ProposalGroup>) {
         let sender = self.sender.clone();
@@ -430,14 +403,6 @@ impl ProposerLoop {
     }
 }
 
-/// Waits for the end of a pause. Never returns if there is none.
-async fn pause_end(until: Option<Instant>) {
-    match until {
-        Some(until) => tokio::time::sleep_until(until).await,
-        None => std::future::pending().await,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -445,7 +410,7 @@ mod tests {
     const LEADER: Destination = Destination::Other(NodeId::new(7));
 
     fn near() -> InFlight {
-        InFlight::new(Timers::default(), FlushTime::default())
+        InFlight::default()
     }
 
     fn begin(rounds: &mut InFlight, groups: usize) {
@@ -474,31 +439,29 @@ mod tests {
         assert!(!rounds.has_capacity(FORWARDED_FURTHER_MIN - 1) && rounds.has_capacity(FORWARDED_FURTHER_MIN));
     }
 
-    #[test]
-    fn on_a_high_latency_network_a_further_round_waits_only_a_fraction_of_a_round_trip() {
-        let flush = FlushTime::default();
-        let mut rounds = InFlight::new(Timers::for_rtt(Duration::from_millis(80)), flush.clone());
-        for (to, pause, limit) in [(Destination::Own, 5_000, 24), (LEADER, 20_000, 8)] {
-            let pause = Duration::from_micros(pause);
+    #[tokio::test(start_paused = true)]
+    async fn at_a_distance_a_further_round_waits_only_a_fraction_of_a_round_trip() {
+        let (mut rounds, rtt) = (near(), Duration::from_millis(128));
+        rounds.latencies.distances = Distances { leader: rtt, quorum: rtt, farthest: rtt };
+        for (to, pause, limit) in [(Destination::Own, 2, 64), (LEADER, 8, 32)] {
+            let pause = Duration::from_millis(pause);
             rounds.set_destination(to);
             for count in 0..limit {
                 if count > 0 {
-                    rounds.last_began = clock::now() + pause;
                     assert!(!rounds.has_capacity(1), "{count} rounds to {to:?}");
-                    assert_eq!(rounds.paused_until(), Some(rounds.last_began + pause));
+                    assert_eq!(rounds.paused_until(), Some(clock::now() + pause));
                 }
-                // As if the last round had started earlier.
-                rounds.last_began = clock::now() - pause;
+                tokio::time::advance(pause).await;
                 begin(&mut rounds, 1);
             }
-            rounds.last_began = clock::now() - pause;
+            tokio::time::advance(pause).await;
             assert!(!rounds.has_capacity(1_000) && rounds.paused_until().is_none(), "{to:?}");
         }
         // A slow disk lengthens the pause.
-        flush.note(Duration::from_millis(30));
+        rounds.latencies.mean_flush = Duration::from_millis(30);
         rounds.set_destination(Destination::Own);
         begin(&mut rounds, 1);
-        assert_eq!(rounds.paused_until(), Some(rounds.last_began + Duration::from_millis(60)));
+        assert_eq!(rounds.paused_until(), Some(clock::now() + Duration::from_millis(30)));
     }
 
     #[tokio::test]
@@ -531,6 +494,6 @@ mod tests {
         drop(ends);
         rounds.end().await;
         assert!(rounds.has_capacity(1));
-        assert_eq!((rounds.current, rounds.rounds.len()), (0, ORPHANED_ROUNDS_MAX));
+        assert_eq!((rounds.current.count(), rounds.rounds.len()), (0, ORPHANED_ROUNDS_MAX));
     }
 }

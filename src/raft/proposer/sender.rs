@@ -17,7 +17,7 @@ use crate::raft::leader_probe::LeaderProbe;
 use crate::raft::log_store::LogProgress;
 use crate::raft::metrics::ProposerMetrics;
 use crate::raft::replication::messages::{ForwardRefusal, LeaderTimes, Request, Response};
-use crate::raft::replication::network::{Peers, unexpected};
+use crate::raft::replication::peers::{Peers, unexpected};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::TypeConfig;
 use crate::state::command::Command;

@@ -21,6 +21,7 @@ use crate::raft::early_commit::EarlyCommit;
 use crate::raft::election::failover::Failover;
 use crate::raft::election::votes::VoteGate;
 use crate::raft::fatal::Fatal;
+use crate::raft::health;
 use crate::raft::idle;
 use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
 use crate::raft::leadership::Leadership;
@@ -29,7 +30,6 @@ use crate::raft::maintenance::{Maintenance, watch_leadership};
 use crate::raft::metrics::{LatencyMetrics, ProposerMetrics, StateMetrics};
 use crate::raft::proposer::Proposer;
 use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
-use crate::raft::read::confirmation::LastFailure;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::read::local::LocalReads;
 use crate::raft::replication::address_book::AddressBook;
@@ -37,7 +37,8 @@ use crate::raft::replication::compression::{CompressionMetrics, MessageCompresso
 use crate::raft::replication::contacts::Contacts;
 use crate::raft::replication::forked_leader::ForkedLeader;
 use crate::raft::replication::lost_entries::AckTracker;
-use crate::raft::replication::network::{NetworkFactory, Peers};
+use crate::raft::replication::network::NetworkFactory;
+use crate::raft::replication::peers::Peers;
 use crate::raft::replication::quorum_watch::QuorumWatch;
 use crate::raft::replication::server::PeerServer;
 use crate::raft::replication::snapshot_transfer::{
@@ -287,7 +288,6 @@ fn network(
     let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
     let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
-    let pipelined = config.timers.far() && transport.has_pipes();
     let (notices, contacts) = (Default::default(), Contacts::new(config.timers));
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
     let peers = Peers {
@@ -304,8 +304,8 @@ fn network(
     };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
-    let (refusals, voter_logs) = (Arc::default(), VoterLogs::new(config.timers));
-    NetworkFactory { peers, outgoing, pipelined, refusals, acknowledged, votes, lease, voter_logs }
+    let (refusals, voter_logs) = (Arc::default(), VoterLogs::default());
+    NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs }
 }
 
 async fn start_openraft(
@@ -358,20 +358,11 @@ fn read_index_source(
     let readers = (lease.grants.clone(), local.clone());
     let early_commit =
         EarlyCommit::new(raft.clone(), peers.clone(), leadership.clone(), timers, state.clone(), readers, commands);
-    ReadIndexSource {
-        raft,
-        peers,
-        leadership,
-        timers,
-        early_commit,
-        lease,
-        local,
-        last_failure: LastFailure::default(),
-    }
+    ReadIndexSource { raft, peers, leadership, timers, early_commit, lease, local }
 }
 
 /// Starts the notices of leadership changes, the quorum watch, early commit, the renewal of read leases and grants,
-/// fast failover and the witness. Returns the flag that allows fast failover to campaign.
+/// the health checks, fast failover and the witness. Returns the flag that allows fast failover to campaign.
 fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
@@ -387,8 +378,10 @@ fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<At
         elections: counters.fast_elections.clone(),
     };
     let ReadIndexSource { raft, peers, leadership, lease, timers, .. } = source.clone();
-    let tasks: [BoxFuture<'static, ()>; 7] = [
+    let tasks: [BoxFuture<'static, ()>; 9] = [
         Box::pin(leadership.clone().announce_changes()),
+        Box::pin(health::probes::run(peers.clone(), leadership.clone())),
+        Box::pin(health::monitor::run(failover.clone())),
         Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),
         Box::pin(source.clone().renew_lease(server.votes.clone())),

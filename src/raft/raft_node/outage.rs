@@ -20,6 +20,11 @@ impl RaftNode {
         self.0.leadership.rejects_data()
     }
 
+    /// Whether an fsync of the log has been waiting for several election timeouts.
+    pub(crate) fn is_disk_hanging(&self) -> bool {
+        self.0.server.read_index.peers.contacts.own_health().is_disk_hanging
+    }
+
     /// Returns once [`Self::is_cut_off`] holds.
     pub(crate) async fn cut_off(&self) {
         self.0.leadership.cut_off().await;

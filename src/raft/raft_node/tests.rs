@@ -29,7 +29,7 @@ use crate::raft::log_store::LogConfig;
 use crate::raft::proposer::ProposeError;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::MessageCompressor;
-use crate::raft::replication::network::Peers;
+use crate::raft::replication::peers::Peers;
 use crate::state::command::{Command, Operation};
 use crate::state::{Outcome, Principal, Txn, TxnOp};
 use crate::telemetry::Metrics;

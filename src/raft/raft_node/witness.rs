@@ -10,7 +10,7 @@ use super::RaftNode;
 use crate::clock;
 use crate::raft::membership_change::Roster;
 use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::network::{Peers, unexpected};
+use crate::raft::replication::peers::{Peers, unexpected};
 use crate::raft::types::LogId;
 use crate::raft::witness::objects::WitnessStores;
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};

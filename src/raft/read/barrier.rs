@@ -4,8 +4,7 @@
 //! quorum. The reader then waits until it has applied that index.
 //!
 //! Reads share barriers. A read that arrives during a round waits for the next one, so its round always starts after
-//! the read did. On a high-latency network, the next round starts a fraction of a round trip later, before the last has
-//! ended.
+//! the read did. At a distance, the next round starts before the last has ended (`pacing`).
 //!
 //! A follower gets the index from the leader and reads locally. It collects the confirmation itself in the same round
 //! trip (`confirmation`), or leaves that to the leader. A leader with a read lease (`lease`) sends no request, and nor
@@ -20,12 +19,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::LinearizerOption;
-use openraft::error::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::confirmation::{LastFailure, Selection};
+use super::confirmation::Selection;
 use super::lease::ReadLease;
 use super::local::LocalReads;
 use crate::clock::{self, Instant};
@@ -34,8 +31,10 @@ use crate::raft::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
 use crate::raft::config::Timers;
 use crate::raft::early_commit::EarlyCommit;
 use crate::raft::leadership::{Leader, Leadership};
+use crate::raft::pacing::{PAUSE_MIN, RoundSpacing, RoundStarts, pause_end};
+use crate::raft::replication::contacts::Contacts;
 use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
-use crate::raft::replication::network::{PeerError, Peers};
+use crate::raft::replication::peers::{PeerError, Peers};
 use crate::raft::store::state_store::{AppliedTo, StateStore};
 use crate::raft::types::TypeConfig;
 use crate::transport::Channel;
@@ -47,9 +46,9 @@ const WAITING_MAX: usize = 65_536;
 /// The pause before retrying a failed round.
 pub(in crate::raft) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// On a high-latency network, the rounds that start per round trip, and the most in flight. A read waits 1/12 of a
-/// round trip on average, and two connections per member remain for other calls.
-const FAR_ROUNDS: u32 = 6;
+/// The most rounds in flight. At a distance, a read then waits 1/12 of a round trip on average, and two connections
+/// per member remain for other calls.
+const ROUNDS_MAX: usize = 6;
 
 /// Why a read barrier failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -121,7 +120,7 @@ pub(in crate::raft) struct ReadBarrier {
     applied: latest_value::Receiver<AppliedTo>,
     leadership: Leadership,
     freshness: Freshness,
-    timers: Timers,
+    contacts: Contacts,
 }
 
 impl ReadBarrier {
@@ -133,10 +132,10 @@ impl ReadBarrier {
         shutdown: CancellationToken,
     ) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        let (leadership, timers) = (source.leadership.clone(), source.timers);
+        let (leadership, contacts) = (source.leadership.clone(), source.peers.contacts.clone());
         let arrivals = Arrivals::new(serving.clone());
         let driver = BarrierLoop { source, waiting, arrivals: Arc::clone(&arrivals), serving, shutdown };
-        (Self { queue, arrivals, applied, leadership, freshness: Freshness::new(), timers }, driver)
+        (Self { queue, arrivals, applied, leadership, freshness: Freshness::new(), contacts }, driver)
     }
 
     pub(in crate::raft) fn freshness(&self) -> &Freshness {
@@ -167,7 +166,7 @@ impl ReadBarrier {
                     // leader's log may be shorter, and stay so until the next write.
                     let leader_replaced = self.leadership.replaced(leader);
                     // If commits are slow, the leader's read index is applied much sooner than the end of the log.
-                    let local_wait = self.timers.heartbeat.min((deadline - barrier.sent_at) / 2);
+                    let local_wait = self.contacts.commit_timeout().min((deadline - barrier.sent_at) / 2);
                     let until = if barrier.is_local { barrier.sent_at + local_wait } else { deadline };
                     tokio::select! {
                         biased;
@@ -198,7 +197,7 @@ impl ReadBarrier {
     /// The error for a first round that timed out. If there is a leader, no quorum has confirmed it.
     fn timeout_error(&self) -> BarrierError {
         let has_leader = self.leadership.leader() == Leader::Me
-            || self.leadership.leader_heard(self.timers.election_min) != Leader::None;
+            || self.leadership.leader_heard(self.contacts.timers().election_min) != Leader::None;
         if has_leader { BarrierError::NoQuorum } else { BarrierError::NoLeader }
     }
 
@@ -233,12 +232,10 @@ pub(in crate::raft) struct ReadIndexSource {
     pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) leadership: Leadership,
-    /// The timers determine the timeout of a round, and how many rounds run concurrently.
     pub(in crate::raft) timers: Timers,
     pub(in crate::raft) early_commit: EarlyCommit,
     pub(in crate::raft) lease: ReadLease,
     pub(in crate::raft) local: LocalReads,
-    pub(in crate::raft) last_failure: LastFailure,
 }
 
 impl ReadIndexSource {
@@ -288,26 +285,7 @@ impl ReadIndexSource {
         if let Some(index) = self.read_by_lease().await {
             return Ok(index);
         }
-        // On a high-latency network, openraft's confirmations prove no read. `voter_logs` answers some appends
-        // locally, and openraft sends one confirmation at a time. The witness's acknowledgements prove no read either.
-        let witness_idle = self.peers.witness.idle_period();
-        if self.timers.far() || witness_idle.is_none() {
-            return self.confirmed_by_members(timeout).await;
-        }
-        if let Some(index) = self.confirmed_by_nearest().await {
-            return Ok(index);
-        }
-        // A zero age asks for a confirmation that was sent after this call: ReadIndex, not a lease.
-        let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
-        match self.raft.get_read_linearizer(option).await {
-            Ok(_) if self.peers.witness.idle_period() != witness_idle => Err(ReadIndexRefusal::NoQuorum),
-            Ok(linearizer) => Ok(LogIndex::new(linearizer.read_log_id().index())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(ReadIndexRefusal::NotLeader(forward.leader_id))
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadIndexRefusal::NoQuorum),
-            Err(RaftError::Fatal(_)) => Err(ReadIndexRefusal::NotLeader(None)),
-        }
+        self.confirmed_by_members(timeout).await
     }
 }
 
@@ -324,26 +302,29 @@ impl BarrierLoop {
     pub(in crate::raft) async fn run(mut self) {
         let shutdown = self.shutdown.clone();
         let work = async {
-            let far = self.source.timers.far();
-            let (rounds_max, pause) =
-                if far { (FAR_ROUNDS as usize, self.source.timers.rtt / FAR_ROUNDS) } else { (1, Duration::ZERO) };
-            let (mut rounds, mut filler) = (FuturesUnordered::new(), BatchFiller::new(self.arrivals, far));
-            let mut next_at = clock::now();
+            let (mut rounds, mut filler) = (FuturesUnordered::new(), BatchFiller::new(self.arrivals));
+            let mut starts = RoundStarts::default();
             loop {
-                let is_paused = !rounds.is_empty() && clock::now() < next_at;
+                let latency = self.source.peers.contacts.distances().quorum;
+                let spacing = RoundSpacing { latency, pause_min: PAUSE_MIN, rounds_max: ROUNDS_MAX };
+                let next_at = starts.next_at(spacing);
+                let is_due = next_at.is_some_and(|at| at <= clock::now());
                 tokio::select! {
                     biased;
-                    Some(()) = rounds.next() => filler.round_ended(),
-                    () = tokio::time::sleep_until(next_at), if is_paused => {}
-                    first = self.waiting.recv(), if !is_paused && rounds.len() < rounds_max => {
+                    Some(()) = rounds.next() => {
+                        starts.end();
+                        filler.round_ended();
+                    }
+                    () = pause_end(next_at), if !is_due => {}
+                    first = self.waiting.recv(), if is_due => {
                         let Some(first) = first else { return };
-                        filler.fill(filler.expected(), || 1 + self.waiting.len()).await;
+                        filler.fill(filler.expected(spacing.depth()), || 1 + self.waiting.len()).await;
                         filler.round_begins();
                         let mut readers = vec![first];
                         while let Ok(reader) = self.waiting.try_recv() {
                             readers.push(reader);
                         }
-                        next_at = clock::now() + pause;
+                        starts.begin();
                         rounds.push(round(&self.source, &self.serving, readers));
                     }
                 }

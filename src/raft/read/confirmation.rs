@@ -15,8 +15,8 @@
 //!
 //! If this fails, the follower leaves the confirmation to the leader, which retries until its deadline.
 //!
-//! A leader confirms its own reads in the same way, because openraft would send a heartbeat to every voter. On a local
-//! network it falls back to openraft.
+//! A leader confirms its own reads in the same way. openraft's confirmation proves no read: it counts the answers of
+//! `voter_logs` and of the witness, and its read index misses early commits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,13 +26,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::RaftState;
 use openraft::error::Fatal;
-use parking_lot::Mutex;
 
 use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
-use crate::clock::{self, Instant};
+use crate::clock;
 use crate::raft::quorum;
 use crate::raft::replication::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
-use crate::raft::replication::network::{PeerError, unexpected};
+use crate::raft::replication::peers::{PeerError, unexpected};
 use crate::raft::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::transport::Channel;
 use crate::types::{LogIndex, Member, NodeId};
@@ -42,30 +41,17 @@ use crate::types::{LogIndex, Member, NodeId};
 /// voters.
 const VOTER_TIMEOUT_FACTOR: u32 = 2;
 
-/// A leader on a local network waits for two round trips of `--rtt` instead, and at least this long. A busy voter often
-/// takes several measured round trips there.
-const LOCAL_TIMEOUT_MIN: Duration = Duration::from_millis(10);
-
-/// After a failed confirmation, a leader on a local network uses openraft's for this long. So a slow voter delays few
-/// reads.
-const FALLBACK_TIME: Duration = Duration::from_secs(1);
-
-/// When the nearest voters last failed to confirm this node's leadership.
-#[derive(Clone, Default)]
-pub(in crate::raft) struct LastFailure(Arc<Mutex<Option<Instant>>>);
+/// That timeout is at least this long, because a busy voter often takes several round trips on a local network.
+const VOTER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
 
 /// Which voters to ask in addition to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Selection {
     /// Only enough for a quorum, because cancelling a call closes its connection.
     Needed,
-    /// Every voter, with the heartbeat interval as the timeout.
+    /// Every voter, with the timeout of a heartbeat.
     All,
 }
-
-/// A voter that has not responded for this long is asked last. Members probe each other more often
-/// (`node::cluster::probes`).
-const SILENT_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn status_from(state: &RaftState<TypeConfig>) -> (LeadershipStatus, Arc<StoredMembership>) {
     let membership = state.membership_state.effective();
@@ -103,23 +89,12 @@ impl ReadIndexSource {
                     Ok(None) => {}
                     Err(_) => return Err(ReadIndexRefusal::NotLeader(self.leadership.leader().id())),
                 }
-                selection = Selection::All;
-                tokio::time::sleep(RETRY_PAUSE).await;
+                if std::mem::replace(&mut selection, Selection::All) == Selection::All {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
             }
         };
         tokio::time::timeout(timeout, asking).await.unwrap_or(Err(ReadIndexRefusal::NoQuorum))
-    }
-
-    /// The read index of this node, if it leads and the nearest voters confirm that at once.
-    pub(super) async fn confirmed_by_nearest(&self) -> Option<LogIndex> {
-        if self.last_failure.0.lock().is_some_and(|at| at.elapsed() < FALLBACK_TIME) {
-            return None;
-        }
-        let index = self.confirm_leadership(self.peers.me, None, Selection::Needed).await.ok().flatten();
-        if index.is_none() {
-            *self.last_failure.0.lock() = Some(clock::now());
-        }
-        index
     }
 
     /// The leader's read index, once a quorum has confirmed the leadership to this node; `None` if that fails. `member`
@@ -167,26 +142,32 @@ impl ReadIndexSource {
         let Some(committed) = committed.filter(|_| leader_status.membership == own.membership) else { return Ok(None) };
         let mut confirmed = BTreeSet::from([leader]);
         confirmed.extend(heard.into_iter().filter(|(_, follows)| *follows == leader_id).map(|(id, _)| id));
-        let farthest = voters.iter().filter_map(|(_, voter)| self.peers.transport.rtt(&voter.peer_addr)).max();
-        let timeout = match selection {
-            Selection::Needed if member.is_none() && !self.timers.far() => {
-                (self.timers.rtt * VOTER_TIMEOUT_FACTOR).max(LOCAL_TIMEOUT_MIN)
-            }
-            Selection::Needed => began.elapsed().max(farthest.unwrap_or(self.timers.rtt)) * VOTER_TIMEOUT_FACTOR,
-            Selection::All => self.timers.heartbeat,
-        };
+        let timeout = self.voter_timeout(&voters, selection, began.elapsed());
         while !is_quorum(&confirmed) {
             match tokio::time::timeout_at(began + timeout, others.next()).await {
                 Ok(Some((id, Ok(status)))) if status.vote.leader_id == leader_id => confirmed.insert(id),
                 Ok(Some(_)) => false,
-                Ok(None) | Err(_) => return Ok(None),
+                Ok(None) | Err(_) => {
+                    let missing = voters.iter().filter(|(id, _)| !confirmed.contains(id));
+                    missing.for_each(|(id, _)| self.peers.contacts.note_missed_read(*id));
+                    return Ok(None);
+                }
             };
         }
         Ok(Some(LogIndex::new(committed.index)))
     }
 
+    fn voter_timeout(&self, voters: &[(NodeId, &Member)], selection: Selection, leader_took: Duration) -> Duration {
+        let contacts = &self.peers.contacts;
+        let timeout = |id| match (selection, contacts.rtt(id)) {
+            (Selection::Needed, Some(rtt)) => (rtt.max(leader_took) * VOTER_TIMEOUT_FACTOR).max(VOTER_TIMEOUT_MIN),
+            _ => contacts.call_timeout(id),
+        };
+        voters.iter().map(|(id, _)| timeout(*id)).max().unwrap_or_default()
+    }
+
     /// The voters to ask in addition to the leader. For [`Selection::Needed`], prefers those that have responded
-    /// recently, and then the nearest.
+    /// in time, and then the nearest.
     fn voters_to_ask<'a>(
         &self,
         leader: NodeId,
@@ -198,16 +179,14 @@ impl ReadIndexSource {
         if is_quorum(&asked) {
             return Vec::new();
         }
-        let (now, transport) = (clock::now(), &self.peers.transport);
+        let contacts = &self.peers.contacts;
         let (mut others, replicas) = (quorum::voters(membership), self.peers.witness.counted_replicas());
         others.retain(|(id, _)| !asked.contains(id));
         if selection == Selection::All {
             return others;
         }
-        others.sort_by_key(|(id, member)| {
-            let heard = transport.last_ok(&member.peer_addr);
-            let silent = heard.is_none_or(|at| now.saturating_duration_since(at) > SILENT_AFTER);
-            (!replicas.contains(id), silent, transport.rtt(&member.peer_addr).unwrap_or(Duration::MAX))
+        others.sort_by_cached_key(|(id, _)| {
+            (!replicas.contains(id), !contacts.responds_in_time(*id), contacts.missed_read(*id), contacts.rtt(*id))
         });
         let enough = others.iter().position(|(id, _)| {
             asked.insert(*id);

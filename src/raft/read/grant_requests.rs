@@ -30,13 +30,14 @@ impl ReadIndexSource {
             return Err(GrantRefusal::Unavailable);
         }
         let (lease, me) = (self.lease.clone(), self.peers.me);
+        let rtt = self.peers.contacts.rtt(reader).unwrap_or_default();
         // On Raft's own task, so that no entry is appended between recording the grant and reading the last index.
         let granting = self.raft.with_raft_state(move |state| {
             let (status, membership) = status_from(state);
             // A sole voter commits without acknowledgements.
             let can_withhold = voters(&membership).len() > 1 && membership.membership().get_node(&reader).is_some();
             let length =
-                lease.grants.grant(reader, || lease.remaining(me, &status, &membership).filter(|_| can_withhold));
+                lease.grants.grant(reader, rtt, || lease.remaining(me, &status, &membership).filter(|_| can_withhold));
             let index = LogIndex::new(state.log_ids.last().map_or(0, |last| last.index));
             Ok(ReadGrant { leader: status.vote, index, length_ms: u64::try_from(length?.as_millis()).unwrap_or(0) })
         });

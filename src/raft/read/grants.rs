@@ -11,13 +11,14 @@ use futures::{StreamExt, stream};
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::config::Timers;
+use crate::raft::replication::contacts::OVERDUE_ROUND_TRIPS;
 use crate::raft::replication::messages::GrantRefusal;
 use crate::raft::suspension::Suspension;
 use crate::raft::types::{LogId, Responses};
 use crate::types::NodeId;
 
-/// A reader is slow if it lags another follower by more than this, or by more than a heartbeat interval. This plus one
-/// lease is the longest that a reader can stop all commits.
+/// A reader is slow if it lags another follower or the witness by more than this, or by more than both a heartbeat
+/// interval and three round trips. This plus one lease is the longest that a reader can stop all commits.
 const LAG_MAX: Duration = Duration::from_millis(250);
 
 /// The progress of a member that has lagged for this long is dropped. The member may have been removed.
@@ -44,14 +45,18 @@ struct FollowerProgress {
     /// An entry that only other followers have acknowledged, and since when.
     missing: Option<(LogId, Instant)>,
     tracked_since: Instant,
+    /// As of its last request for a grant.
+    rtt: Duration,
     suspension: Suspension,
 }
 
-impl GrantTable {
-    fn lag_max(&self) -> Duration {
-        self.timers.heartbeat.min(LAG_MAX)
+impl FollowerProgress {
+    fn lag_max(&self, timers: Timers) -> Duration {
+        (self.rtt * OVERDUE_ROUND_TRIPS).max(timers.heartbeat).min(LAG_MAX)
     }
+}
 
+impl GrantTable {
     fn record(&mut self, member: NodeId, acknowledged: LogId) {
         if self.newest.is_some_and(|newest| newest.leader_id < acknowledged.leader_id) {
             // This node was elected again.
@@ -59,23 +64,17 @@ impl GrantTable {
         }
         self.newest = self.newest.max(Some(acknowledged));
         let (tracked_since, suspension) = (clock::now(), Suspension::default());
-        let first = FollowerProgress { acknowledged, missing: None, tracked_since, suspension };
+        let first = FollowerProgress { acknowledged, missing: None, tracked_since, rtt: Duration::ZERO, suspension };
         let progress = self.followers.entry(member).or_insert(first);
         progress.acknowledged = progress.acknowledged.max(acknowledged);
         self.suspend_slow_followers();
     }
 
     fn suspend_slow_followers(&mut self) {
-        let (now, lag_max) = (clock::now(), self.lag_max());
-        let slowest_reader = self.live().filter_map(|(id, _)| Some(self.followers.get(&id)?.acknowledged)).min();
+        let now = clock::now();
         self.followers.retain(|id, progress| {
-            if !self.timers.far() && slowest_reader.is_some_and(|slowest| slowest < progress.acknowledged) {
-                // Without pipelining, it is sent no entries while its response is withheld.
-                progress.missing = None;
-                return true;
-            }
             let lag = progress.missing.map_or(Duration::ZERO, |(_, since)| now - since);
-            if lag > lag_max {
+            if lag > progress.lag_max(self.timers) {
                 // Lag without a grant, as in a planned restart, has stalled no write. So it does not lengthen the pause.
                 if !progress.suspension.is_active() && self.expiries.get(id).is_none_or(|expiry| *expiry <= now) {
                     progress.suspension = Suspension::default();
@@ -90,7 +89,10 @@ impl GrantTable {
 
     fn grant(&mut self, reader: NodeId, length: Duration) -> Result<Duration, GrantRefusal> {
         self.suspend_slow_followers();
-        let progress = self.followers.get(&reader).filter(|progress| progress.tracked_since.elapsed() > self.lag_max());
+        let progress = self
+            .followers
+            .get(&reader)
+            .filter(|progress| progress.tracked_since.elapsed() > progress.lag_max(self.timers));
         if progress.ok_or(GrantRefusal::Unavailable)?.suspension.is_active() {
             return Err(GrantRefusal::SlowReader);
         }
@@ -134,10 +136,12 @@ impl Grants {
     pub(super) fn grant(
         &self,
         reader: NodeId,
+        rtt: Duration,
         lease_left: impl FnOnce() -> Option<Duration>,
     ) -> Result<Duration, GrantRefusal> {
         let mut length = Err(GrantRefusal::Unavailable);
         self.0.send_modify(|table| {
+            table.followers.entry(reader).and_modify(|progress| progress.rtt = rtt);
             if let Some(remaining) = lease_left() {
                 length = table.grant(reader, remaining);
             }
@@ -220,7 +224,7 @@ mod tests {
     }
 
     fn grant(grants: &Grants, length: Duration) -> Result<Duration, GrantRefusal> {
-        grants.grant(READER, || Some(length))
+        grants.grant(READER, Duration::ZERO, || Some(length))
     }
 
     /// The reader has entry 1 and a grant.
@@ -293,8 +297,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_follower_whose_response_is_withheld_for_a_dead_reader_is_not_slow() {
         let grants = granted().await;
-        acknowledge(&grants, OTHER, 2);
         acknowledge(&grants, NodeId::new(4), 3);
+        assert!(passed(&mut acknowledgements(&grants, 64)).is_empty());
         advance(LENGTH).await;
         acknowledge(&grants, OTHER, 3);
         let is_slow = |id| grants.0.borrow().followers[&id].suspension.is_active();

@@ -24,9 +24,9 @@ use crate::raft::election::votes::{PROMISE, VoteGate};
 use crate::raft::leadership::Leader;
 use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::messages::{LeadershipStatus, Request, Response};
-use crate::raft::replication::network::{PeerError, parse_response};
+use crate::raft::replication::peers::PeerError;
 use crate::raft::types::{StoredMembership, Vote};
-use crate::transport::{Channel, Pipe};
+use crate::transport::Pipe;
 use crate::types::{LogIndex, Member, NodeId};
 
 // The lease must expire before the promise even if a voter's clock runs 10 % faster, as the manual allows.
@@ -175,21 +175,9 @@ impl ReadIndexSource {
         request: &Request,
         pipe: &mut Option<Box<dyn Pipe>>,
     ) -> Result<Response, PeerError> {
-        let (member, transport) = (self.peers.located(id, member), &self.peers.transport);
         // A response that arrives after `LEASE` is of no use, but giving up on it would cost the connection.
         let timeout = self.timers.election_max.max(LEASE);
-        if !transport.has_pipes() {
-            return self.peers.call(id, &member, Channel::Control, request, timeout).await;
-        }
-        let deadline = clock::now() + timeout;
-        let mut open = match pipe.take() {
-            Some(open) => open,
-            None => transport.pipe_fresh(&member.peer_addr, Channel::Control, deadline).await?,
-        };
-        open.send(self.peers.encode(id, &member, request).await?, deadline).await?;
-        let response = open.answer(deadline).await?;
-        *pipe = Some(open);
-        parse_response(&response)
+        Ok(self.peers.call_on(pipe, id, member, request, timeout).await?.0)
     }
 
     /// Makes a promise to `leader`; returns whether it did.

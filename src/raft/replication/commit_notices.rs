@@ -1,11 +1,11 @@
 //! Coalesces commit notices: empty appends that only carry the commit index.
 //!
-//! openraft sends one after each round, and the next round waits for its response. These are half of all calls of a
-//! busy leader. While rounds follow each other closely, a notice is delayed, and the next append replaces it.
+//! openraft sends one after each round. These are half of all calls of a busy leader.
+//! While rounds follow each other closely, a notice is delayed, and the next append replaces it.
 //!
 //! Entries are never delayed. Nor is a notice that follows an idle period, or one that a member needs for a read. Other
 //! notices wait at most [`WAIT`] plus one timer tick. The request that is sent is always openraft's latest, so a
-//! response never counts for a later request than its own. Pipelined members (`pipeline`) do not use this.
+//! response never counts for a later request than its own.
 
 use std::time::Duration;
 

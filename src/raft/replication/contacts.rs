@@ -1,4 +1,5 @@
-//! When each member last responded to this node, and which calls a network cut has stranded.
+//! One record for each member: whether calls succeed in each direction, its round trip, and its health report. Pacing,
+//! timeouts, elections, grants and the witness all read it.
 //!
 //! TCP doubles its pause after each lost retransmission. A call that was in flight during a cut therefore stays stuck
 //! after it for up to as long as the cut lasted. Such a call is *stranded* if its member has responded to nothing for
@@ -9,12 +10,40 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::config::Timers;
+use crate::raft::health::report::{DiskHealth, HealthReport};
+use crate::raft::pacing::RecentMin;
+use crate::raft::types::Vote;
 use crate::types::NodeId;
 
-/// The time of each member's last response. Clones share their state.
+/// A response is overdue after this many round trips, which also cover a new connection.
+pub(in crate::raft) const OVERDUE_ROUND_TRIPS: u32 = 3;
+
+/// The round trips that this node's requests wait for. Each is zero until it is measured.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::raft) struct Distances {
+    pub(in crate::raft) leader: Duration,
+    /// The longest to the nearest quorum, the leader and the readers with a grant.
+    pub(in crate::raft) quorum: Duration,
+    pub(in crate::raft) farthest: Duration,
+}
+
+/// The results of the last tick of `health::monitor`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::raft) struct OwnHealth {
+    pub(in crate::raft) distances: Distances,
+    /// Whether this node can't lead well, and another voter could.
+    pub(in crate::raft) is_unfit: bool,
+    pub(in crate::raft) is_disk_hanging: bool,
+    /// The leadership that this node yields.
+    pub(in crate::raft) yielding: Option<Vote>,
+}
+
+/// The records of the other members and of this node. Clones share their state.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct Contacts(Arc<ContactState>);
 
@@ -23,15 +52,27 @@ struct ContactState {
     timers: Timers,
     /// Waiters are woken only when a member responds after a silence.
     members: latest_value::Sender<BTreeMap<NodeId, Contact>>,
-    /// Whether this node leads, and no quorum responds to it (`quorum_watch`).
+    /// Whether this node leads, and yields or has no quorum that responds (`quorum_watch`).
     is_quorum_silent: latest_value::Sender<bool>,
+    own: Mutex<(OwnHealth, HealthReport)>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Default)]
 struct Contact {
-    last: Instant,
+    /// The last response.
+    last: Option<Instant>,
     /// The first response after the last silence.
-    resumed: Instant,
+    resumed: Option<Instant>,
+    /// The last response that took less than the shortest election timeout.
+    last_timely: Option<Instant>,
+    /// When its last probe arrived here.
+    called: Option<Instant>,
+    /// When it last failed to confirm a read in time.
+    missed_read: Option<Instant>,
+    rtt: RecentMin,
+    /// The round trip of probes. It rises at once, and falls slowly.
+    peak_rtt: Option<Duration>,
+    report: Option<(HealthReport, Instant)>,
 }
 
 impl Contacts {
@@ -43,18 +84,119 @@ impl Contacts {
         self.0.timers
     }
 
-    /// Records a response of a member.
-    pub(in crate::raft) fn responded(&self, id: NodeId) {
-        let (now, silence) = (clock::now(), self.0.timers.failover_silence());
+    fn read<T>(&self, id: NodeId, field: impl FnOnce(&Contact) -> Option<T>) -> Option<T> {
+        self.0.members.borrow().get(&id).and_then(field)
+    }
+
+    /// Changes a record without waking a waiter. A node that has never responded has none.
+    fn update(&self, id: NodeId, change: impl FnOnce(&mut Contact)) {
         self.0.members.send_if_modified(|members| {
-            let unbroken = members.get(&id).filter(|contact| now < contact.last + silence).copied();
-            members.insert(id, Contact { last: now, resumed: unbroken.map_or(now, |contact| contact.resumed) });
-            unbroken.is_none()
+            if let Some(contact) = members.get_mut(&id) {
+                change(contact);
+            }
+            false
         });
     }
 
+    fn is_recent(&self, at: Option<Instant>) -> bool {
+        at.is_some_and(|at| at.elapsed() < self.0.timers.failover_silence())
+    }
+
+    /// Records a response of a member.
+    pub(in crate::raft) fn responded(&self, id: NodeId, took: Duration) {
+        self.0.members.send_if_modified(|members| {
+            let (contact, now) = (members.entry(id).or_default(), clock::now());
+            let was_silent = !self.is_recent(contact.last.replace(now));
+            if was_silent {
+                contact.resumed = Some(now);
+            }
+            if took < self.0.timers.election_min {
+                contact.last_timely = Some(now);
+            }
+            contact.rtt.record(took);
+            was_silent
+        });
+    }
+
+    /// Records the response to a probe. An older version sends no report.
+    pub(in crate::raft) fn probed(&self, id: NodeId, took: Duration, report: Option<HealthReport>) {
+        self.responded(id, took);
+        self.update(id, |contact| {
+            contact.peak_rtt = Some(took.max(contact.peak_rtt.unwrap_or_default() * 3 / 4));
+            contact.report = report.map(|report| (report, clock::now()));
+        });
+    }
+
+    pub(super) fn note_call(&self, id: NodeId) {
+        self.update(id, |contact| contact.called = Some(clock::now()));
+    }
+
+    pub(in crate::raft) fn note_missed_read(&self, id: NodeId) {
+        self.update(id, |contact| contact.missed_read = Some(clock::now()));
+    }
+
+    /// When a member failed to confirm a read in time, if that was recent.
+    pub(in crate::raft) fn missed_read(&self, id: NodeId) -> Option<Instant> {
+        self.read(id, |contact| contact.missed_read).filter(|at| at.elapsed() < self.0.timers.leader_silence())
+    }
+
     pub(super) fn has_responded_within(&self, id: NodeId, span: Duration) -> bool {
-        self.0.members.borrow().get(&id).is_some_and(|contact| contact.last.elapsed() < span)
+        self.read(id, |contact| contact.last).is_some_and(|last| last.elapsed() < span)
+    }
+
+    pub(in crate::raft) fn responds_in_time(&self, id: NodeId) -> bool {
+        self.is_recent(self.read(id, |contact| contact.last_timely))
+    }
+
+    pub(in crate::raft) fn is_called_by(&self, id: NodeId) -> bool {
+        self.is_recent(self.read(id, |contact| contact.called))
+    }
+
+    /// The shortest recent round trip to a member.
+    pub(in crate::raft) fn rtt(&self, id: NodeId) -> Option<Duration> {
+        self.read(id, |contact| contact.rtt.get())
+    }
+
+    /// The timeout of a heartbeat, a ping or a pre-vote. It is short so that a network cut delays the next one little.
+    pub(in crate::raft) fn call_timeout(&self, id: NodeId) -> Duration {
+        self.read(id, |contact| contact.peak_rtt).map_or(self.0.timers.election_min, |rtt| self.overdue_after(rtt))
+    }
+
+    /// The time after which a commit counts as slow.
+    pub(in crate::raft) fn commit_timeout(&self) -> Duration {
+        self.overdue_after(self.distances().quorum)
+    }
+
+    fn overdue_after(&self, rtt: Duration) -> Duration {
+        (rtt * OVERDUE_ROUND_TRIPS).min(self.0.timers.election_min).max(self.0.timers.heartbeat)
+    }
+
+    /// The last report of a member, if it is recent.
+    pub(in crate::raft) fn report(&self, id: NodeId) -> Option<HealthReport> {
+        let (report, at) = self.read(id, |contact| contact.report.clone())?;
+        self.is_recent(Some(at)).then_some(report)
+    }
+
+    /// Whether a member's disk has stalled while this node's is fast.
+    pub(in crate::raft) fn has_worse_disk(&self, id: NodeId) -> bool {
+        self.report(id).is_some_and(|report| report.disk == DiskHealth::Stalled)
+            && self.0.own.lock().1.disk == DiskHealth::Fast
+    }
+
+    pub(in crate::raft) fn set_own(&self, health: OwnHealth, report: HealthReport) {
+        *self.0.own.lock() = (health, report);
+    }
+
+    pub(in crate::raft) fn own_health(&self) -> OwnHealth {
+        self.0.own.lock().0
+    }
+
+    pub(super) fn own_report(&self) -> HealthReport {
+        self.0.own.lock().1.clone()
+    }
+
+    pub(in crate::raft) fn distances(&self) -> Distances {
+        self.own_health().distances
     }
 
     /// Returns once a call to a member that has waited since `since` is stranded.
@@ -63,9 +205,9 @@ impl Contacts {
         let earliest = since + self.0.timers.failover_silence() / 2;
         let mut members = self.0.members.subscribe();
         loop {
-            let resumed = members.borrow_and_update().get(&id).map(|contact| contact.resumed);
+            let resumed = members.borrow_and_update().get(&id).and_then(|contact| contact.resumed);
             if let Some(resumed) = resumed.filter(|resumed| *resumed >= earliest) {
-                return tokio::time::sleep_until(resumed + self.0.timers.heartbeat).await;
+                return tokio::time::sleep_until(resumed + self.commit_timeout()).await;
             }
             if members.changed().await.is_err() {
                 return std::future::pending().await;
@@ -103,7 +245,7 @@ mod tests {
         let respond = async {
             for millis in responses {
                 tokio::time::sleep_until(at(*millis)).await;
-                contacts.responded(MEMBER);
+                contacts.responded(MEMBER, Duration::ZERO);
             }
             tokio::time::sleep(Duration::from_secs(10)).await;
         };

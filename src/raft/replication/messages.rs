@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::{self, AppendResponse, VoteRequest};
 use crate::codec::shared;
+use crate::raft::health::report::HealthReport;
 use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};
 use crate::state::Outcome;
@@ -134,6 +135,8 @@ pub(in crate::raft) enum Request {
     StopNotice,
     /// Asks for the highest number that the series of this witness is known to have reached. Older versions refuse it.
     WitnessHighest(NodeId),
+    /// Asks for the member's health report. A leader that yields sends its vote. Older versions refuse it.
+    Health { yielding: Option<Vote> },
 }
 
 impl Request {
@@ -230,6 +233,8 @@ pub(in crate::raft) enum Response {
     MayStop(bool),
     /// To [`Request::WitnessHighest`].
     WitnessHighest(u64),
+    /// To [`Request::Health`].
+    Health(HealthReport),
 }
 
 /// For `length_ms` on the leader's clock, no entry after `index` commits unless the reader has it.

@@ -11,6 +11,7 @@ mod history_check;
 pub(super) mod lost_entries;
 pub(super) mod messages;
 pub(super) mod network;
+pub(super) mod peers;
 pub(super) mod pipeline;
 pub(super) mod quorum_watch;
 pub(super) mod rejections;

@@ -1,7 +1,8 @@
-//! Pipelined appends to a member on a high-latency link.
+//! Pipelined appends to a member.
 //!
 //! By default openraft waits for each response before it sends the next append, which delays an entry by up to a round
-//! trip. Here appends are sent without waiting. Nearby members do not use this, because larger batches gain more there.
+//! trip. A member flushes one append at a time. So as many appends with entries are in flight as it handles in one
+//! round trip, plus one. Further entries wait here, where they join one append.
 //!
 //! Appends use one connection, so requests and responses stay in order. At most [`APPENDS_MAX`] are in flight, and no
 //! further one is sent above [`BYTES_MAX`]. The first error ends the stream, and openraft starts a new one from the
@@ -16,14 +17,16 @@ use openraft::raft::{AppendEntriesRequest, AppendResult};
 
 use super::lost_entries::PendingAppend;
 use super::messages::{Request, Response};
-use super::network::{PeerClient, PeerError, last_of, parse_response, transmission_time, unexpected};
+use super::network::{PeerClient, last_of};
+use super::peers::{PeerError, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
+use crate::raft::pacing::{PAUSE_MIN, RoundSpacing};
 use crate::raft::types::{LogId, Responses, TypeConfig};
 use crate::transport::Pipe;
 
-/// The most appends in flight to one member. It is more than twice a leader's rounds in flight, because each commit
+/// The most appends in flight to one member. It is twice a leader's rounds in flight, because each commit
 /// notice is an append of its own.
-pub(in crate::raft) const APPENDS_MAX: usize = 64;
+pub(in crate::raft) const APPENDS_MAX: usize = 128;
 
 /// No further append is sent while this many bytes are in flight. It is more than 150 ms at a gigabit per second.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -44,7 +47,8 @@ where
 {
     let timeout = client.append_timeout(option);
     let (sent, last_response_at) = (VecDeque::new(), clock::now());
-    let pipeline = Pipeline { client, timeout, input, input_ended: false, pipe: None, sent, last_response_at };
+    let pipeline =
+        Pipeline { client, timeout, input, input_ended: false, pipe: None, sent, last_response_at, service_time: None };
     Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
         let mut pipeline = pipeline?;
         match pipeline.next().await {
@@ -64,6 +68,8 @@ struct Pipeline<'s, S> {
     sent: VecDeque<InFlightAppend>,
     /// When the last response arrived.
     last_response_at: Instant,
+    /// The moving average of the time that the member takes for an append with entries.
+    service_time: Option<Duration>,
 }
 
 /// A response, and whether the stream ends with it.
@@ -79,8 +85,7 @@ where
             if self.input_ended && self.sent.is_empty() {
                 return Ok(None);
             }
-            let has_capacity = self.sent.len() < APPENDS_MAX && self.bytes_in_flight() < BYTES_MAX;
-            let (may_send, due) = (has_capacity && !self.input_ended, self.due());
+            let (may_send, due) = (self.has_capacity() && !self.input_ended, self.due());
             let since = self.sent.front().map(|front| front.at.max(self.last_response_at));
             tokio::select! {
                 biased;
@@ -91,6 +96,21 @@ where
                 },
             }
         }
+    }
+
+    fn has_capacity(&self) -> bool {
+        let window = self.client.rtt().map_or(APPENDS_MAX, |latency| {
+            RoundSpacing { latency, pause_min: self.service_time.unwrap_or(PAUSE_MIN), rounds_max: APPENDS_MAX }.depth()
+        });
+        let with_entries = self.sent.iter().filter(|sent| sent.last != sent.prev).count();
+        with_entries < window && self.sent.len() < APPENDS_MAX && self.bytes_in_flight() < BYTES_MAX
+    }
+
+    fn measure_service(&mut self, sent_at: Instant) {
+        let sample = (sent_at + self.client.rtt().unwrap_or_default()).max(self.last_response_at).elapsed();
+        // A lost packet says nothing about the member, so one sample has a limited effect.
+        let average = self.service_time.map_or(sample, |old| (old * 3 + sample.min(old * 2 + PAUSE_MIN)) / 4);
+        self.service_time = Some(average);
     }
 
     fn bytes_in_flight(&self) -> usize {
@@ -134,9 +154,12 @@ where
             Response::Append(response) => response,
             other => return Err(unexpected(&other)),
         };
+        let Some(InFlightAppend { prev, last, at, pending, .. }) = self.sent.pop_front() else { return Ok(None) };
+        if last != prev {
+            self.measure_service(at);
+        }
         self.last_response_at = clock::now();
-        self.client.responded();
-        let Some(InFlightAppend { prev, last, pending, .. }) = self.sent.pop_front() else { return Ok(None) };
+        self.client.responded(at.elapsed());
         self.client.acknowledged.record_response(&pending, &response);
         if self.sent.is_empty() {
             // Returns the connection to the pool, which discards it if it stays idle for too long.
@@ -179,7 +202,8 @@ mod tests {
     use crate::raft::replication::address_book::{AddressBook, MemberLocation};
     use crate::raft::replication::compression::{MessageCompressor, MessageDecompressor};
     use crate::raft::replication::messages::{Form, decode_request, encode_response, form};
-    use crate::raft::replication::network::{NetworkFactory, Peers};
+    use crate::raft::replication::network::NetworkFactory;
+    use crate::raft::replication::peers::Peers;
     use crate::raft::replication::snapshot_transfer::{LogHolds, OutgoingTransfers, TransferMetrics};
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
     use crate::state::Batch;
@@ -284,8 +308,7 @@ mod tests {
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
         let (refusals, acknowledged, votes, lease, voter_logs) = Default::default();
-        let mut network =
-            NetworkFactory { peers, outgoing, pipelined: true, refusals, acknowledged, votes, lease, voter_logs };
+        let mut network = NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
         let taken = |answer: Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();

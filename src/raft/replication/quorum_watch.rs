@@ -3,18 +3,19 @@
 //! A leader that receives no responses may still be heard, and each heartbeat or append would postpone the election of
 //! another. So while its quorum is *silent*, it sends no heartbeat, sends entries only to members that respond, and
 //! reports to other members that it does not lead. It pings the voters instead, which postpones nothing, and resumes
-//! as soon as a quorum responds.
+//! as soon as a quorum responds. A leader that yields (`health::monitor`) is silent too.
 //!
 //! All of this only withholds messages, which is always safe.
 
 use std::collections::BTreeSet;
 
 use futures::StreamExt;
-use futures::future::{join_all, join3};
+use futures::future::join;
 use futures::stream::FuturesUnordered;
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::network::Peers;
+use super::peers::Peers;
 use crate::clock;
 use crate::latest_value;
 use crate::raft::config::{SILENCE_STEPS, Timers};
@@ -23,7 +24,6 @@ use crate::raft::quorum::{is_quorum, voters};
 use crate::raft::read::lease::ReadLease;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{StoredMembership, TypeConfig, Vote};
-use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 
 /// Pings begin after this many steps without a quorum's response, which is more than two heartbeat intervals. They do
@@ -58,7 +58,7 @@ impl QuorumWatch {
                 if self.leadership.leader() == Leader::Me && membership.membership().nodes().count() > 1 {
                     let steps = Steps::default();
                     let pings = self.ping_voters(&steps, vote, &membership);
-                    join3(self.count(&steps, &membership), pings, self.ping_slow_voters(&membership)).await;
+                    join(self.count(&steps, &membership), pings).await;
                 }
                 std::future::pending::<()>().await;
             };
@@ -79,7 +79,9 @@ impl QuorumWatch {
         loop {
             tokio::time::sleep(self.timers.silence_step()).await;
             let before = std::mem::replace(&mut acked, metrics.borrow_watched().last_quorum_acked);
-            let count = if before == acked && !is_alone { steps.borrow().saturating_add(1) } else { 1 };
+            // Over a link that is too slow for heartbeats, appends still get late acknowledgements.
+            let is_acked = before != acked && acked.is_some_and(|sent| sent.elapsed() < self.timers.failover_silence());
+            let count = if is_acked || is_alone { 1 } else { steps.borrow().saturating_add(1) };
             self.set(steps, count).await;
 
             let is_absent = |id: &NodeId| !self.peers.contacts.has_responded_within(*id, absence);
@@ -92,7 +94,7 @@ impl QuorumWatch {
     }
 
     async fn set(&self, steps: &Steps, count: u32) {
-        let is_silent = count >= SILENT_STEPS;
+        let is_silent = count >= SILENT_STEPS || self.peers.contacts.own_health().yielding.is_some();
         steps.send_if_modified(|known| std::mem::replace(known, count) != count && count == PING_STEPS);
         if self.peers.contacts.set_quorum_silent(is_silent) && !is_silent {
             // It fails only if Raft has stopped.
@@ -105,10 +107,10 @@ impl QuorumWatch {
     async fn ping_voters(&self, steps: &Steps, vote: Vote, membership: &StoredMembership) {
         let mut counted = steps.subscribe();
         while counted.wait_for(|count| *count >= PING_STEPS).await.is_ok() {
-            let (next, timeout) = (clock::now() + self.timers.heartbeat, self.timers.heartbeat);
+            let next = clock::now() + self.timers.heartbeat;
             let mut responses = FuturesUnordered::new();
             for (id, member) in self.other_voters(membership) {
-                responses.push(async move { (id, self.peers.ping(id, member, Channel::Heartbeat, timeout).await) });
+                responses.push(async move { (id, self.peers.ping(id, member).await) });
             }
             let mut responders = BTreeSet::from([self.peers.me]);
             while let Some((id, response)) = responses.next().await {
@@ -123,19 +125,6 @@ impl QuorumWatch {
                 }
             }
             tokio::time::sleep_until(next).await;
-        }
-    }
-
-    /// Finds voters that respond too slowly for a heartbeat, so that they still get entries. If a quorum needs such a
-    /// voter, no other leader can be elected until it has this leader's entries.
-    async fn ping_slow_voters(&self, membership: &StoredMembership) {
-        loop {
-            self.peers.contacts.quorum_silent().await;
-            let mut pings = Vec::new();
-            for (id, member) in self.other_voters(membership) {
-                pings.push(self.peers.ping(id, member, Channel::Control, self.timers.election_max));
-            }
-            futures::future::join(join_all(pings), tokio::time::sleep(self.timers.election_min)).await;
         }
     }
 

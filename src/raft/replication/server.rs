@@ -34,7 +34,7 @@ use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
 use crate::raft::store::state_store::{StateAccess, StateStore};
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{TypeConfig, Vote};
 use crate::state::{Batch, Level, Outcome};
 use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, OLD_FRAME_BYTES_MAX, PeerHandler};
@@ -108,6 +108,7 @@ impl PeerServer {
                         | Request::WitnessReport(_)
                         | Request::WitnessHighest(_)
                         | Request::StopNotice
+                        | Request::Health { .. }
                         | Request::LeasePromise { .. }
                 );
                 let silence = self.read_index.timers.leader_silence();
@@ -185,7 +186,8 @@ impl PeerServer {
                 self.read_index.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
                 self.report(status)
             }
-            Request::WatchLeader { hold_ms } => Box::pin(self.status_after(Duration::from_millis(hold_ms))).await,
+            Request::WatchLeader { hold_ms } => Box::pin(self.status_after(from, hold_ms)).await,
+            Request::Health { yielding } => self.health(from, yielding),
             Request::LeasePromise { leader } => {
                 let is_from_leader = leader.leader_id.node_id == from;
                 Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(&self.votes, leader)).await)
@@ -218,7 +220,19 @@ impl PeerServer {
         Response::FlushNotice
     }
 
-    async fn status_after(&self, hold: Duration) -> Response {
+    fn health(&self, from: NodeId, yielding: Option<Vote>) -> Response {
+        let (contacts, detector) = (&self.read_index.peers.contacts, self.leadership.detector());
+        contacts.note_call(from);
+        if let Some(leader) = yielding.filter(|vote| vote.leader_id.node_id == from && *vote == self.leadership.vote())
+        {
+            detector.suspect(leader, detector.contacts());
+        }
+        Response::Health(contacts.own_report())
+    }
+
+    async fn status_after(&self, from: NodeId, hold_ms: u64) -> Response {
+        self.read_index.peers.contacts.note_call(from);
+        let hold = Duration::from_millis(hold_ms);
         if !hold.is_zero() {
             let held = tokio::time::timeout(hold.min(CALL_TIMEOUT_MAX), self.read_index.peers.contacts.quorum_silent());
             self.shutdown.run_until_cancelled(held).await;

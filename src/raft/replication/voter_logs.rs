@@ -1,4 +1,4 @@
-//! Lets a new leader on a high-latency network skip openraft's search for the end of a voter's log.
+//! Lets a new leader skip openraft's search for the end of a voter's log.
 //!
 //! openraft tries its own end first, and then bisects. Each step takes a round trip, and no write commits
 //! meanwhile. A granted vote names the voter's last entry, so the steps up to it are answered here.
@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 
 use super::wire::VoteRequest;
 use crate::clock::{self, Instant};
-use crate::raft::config::Timers;
 use crate::raft::types::{LeaderId, LogId, TypeConfig};
 use crate::types::NodeId;
 
@@ -25,7 +24,6 @@ const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
 /// The last entry of each member that has just voted for this node. Clones share their state.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct VoterLogs {
-    is_enabled: bool,
     votes: Arc<Mutex<BTreeMap<NodeId, GrantedVote>>>,
 }
 
@@ -38,17 +36,12 @@ struct GrantedVote {
 }
 
 impl VoterLogs {
-    /// Does nothing on a local network, because reads there rely on openraft's confirmations (`read::barrier`).
-    pub(in crate::raft) fn new(timers: Timers) -> Self {
-        Self { is_enabled: timers.far(), votes: Arc::default() }
-    }
-
     /// Records the response to a real vote request. After a pre-vote, the voter still follows the old leader.
     pub(super) fn record(&self, voter: NodeId, request: &VoteRequest, response: &VoteResponse<TypeConfig>) {
         let (Some(candidates_last), Some(last)) = (request.last_log_id, response.last_log_id) else { return };
         // If two logs end in entries of the same leader, the shorter is a prefix of the longer.
         let is_prefix = last.leader_id == candidates_last.leader_id && last <= candidates_last;
-        if self.is_enabled && response.vote_granted && is_prefix {
+        if response.vote_granted && is_prefix {
             let vote = GrantedVote { candidate: request.vote.leader_id, last, received_at: clock::now() };
             self.votes.lock().insert(voter, vote);
         }
@@ -109,8 +102,8 @@ mod tests {
         AppendEntriesRequest { vote: vote(3), prev_log_id: Some(at(from - 1)), entries, leader_commit: None }
     }
 
-    fn after_vote(rtt_ms: u64, term: u64, vote_granted: bool, last: (u64, u64)) -> VoterLogs {
-        let logs = VoterLogs::new(Timers::for_rtt(Duration::from_millis(rtt_ms)));
+    fn after_vote(term: u64, vote_granted: bool, last: (u64, u64)) -> VoterLogs {
+        let logs = VoterLogs::default();
         let response = VoteResponse { vote: vote(term), vote_granted, last_log_id: Some(id(last)) };
         logs.record(VOTER, &VoteRequest::new(vote(term), Some(id((2, 20)))), &response);
         logs
@@ -124,7 +117,7 @@ mod tests {
 
     #[test]
     fn the_first_step_is_sent_back_to_the_end_of_a_shorter_log() {
-        let logs = after_vote(50, 3, true, (2, 17));
+        let logs = after_vote(3, true, (2, 17));
         let conflict = AppendError::Conflict { log_id: id((2, 20)), hint: Some(ConflictHint::new(vec![id((2, 17))])) };
         assert_eq!(logs.respond(VOTER, &append(21, 21)), Some(Err(conflict)));
         assert_eq!(logs.respond(VOTER, &append(22, 23)), None);
@@ -141,27 +134,21 @@ mod tests {
             // The voter's entries from 11 on are not the leader's.
             ((1, 15), append(8, 14), None),
         ] {
-            let matched = after_vote(50, 3, true, last).acknowledge(VOTER, &request);
+            let matched = after_vote(3, true, last).acknowledge(VOTER, &request);
             assert_eq!(matched.map(|id| id.index), expected, "{last:?}, {request:?}");
         }
     }
 
     #[test]
     fn a_denied_vote_or_a_vote_of_another_term_acknowledges_no_entries() {
-        for logs in [after_vote(50, 3, false, (2, 20)), after_vote(50, 2, true, (2, 20))] {
+        for logs in [after_vote(3, false, (2, 20)), after_vote(2, true, (2, 20))] {
             assert_eq!(logs.acknowledge(VOTER, &append(15, 21)), None);
         }
     }
 
-    /// openraft would take a locally answered append as a ReadIndex confirmation, even at a deposed leader.
-    #[test]
-    fn a_granted_vote_acknowledges_no_entries_on_a_low_latency_network() {
-        assert_eq!(after_vote(10, 3, true, (2, 20)).acknowledge(VOTER, &append(15, 21)), None);
-    }
-
     #[tokio::test(start_paused = true)]
     async fn the_log_position_from_a_vote_is_used_for_one_match_index_search_and_expires() {
-        let (request, [used, old]) = (append(15, 21), [(); 2].map(|()| after_vote(50, 3, true, (2, 20))));
+        let (request, [used, old]) = (append(15, 21), [(); 2].map(|()| after_vote(3, true, (2, 20))));
         assert_eq!([(); 2].map(|()| used.acknowledge(VOTER, &request)), [Some(id((2, 20))), None]);
         assert!(old.has(VOTER));
         tokio::time::advance(EVIDENCE_AGE_MAX).await;

@@ -1,7 +1,7 @@
 //! Answers openraft's calls to the witness. Only a vote in a leadership transfer waits for the store.
 //!
 //! openraft takes each acknowledgement as a confirmation of the leadership too. These are none, so reads must not rely
-//! on openraft's confirmations while the witness is counted (`read::barrier`).
+//! on openraft's confirmations (`read::confirmation`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,13 +81,18 @@ impl WitnessClient {
         if request.leadership_transfer {
             let series = self.state.series_of(self.id)?;
             let newest = series.read().await.ok()?;
-            if newest.record.is_engaged() && newest.record.accepts(candidate.node_id, last) {
+            if newest.record.replicas.contains(&candidate.node_id) && newest.record.accepts(last) {
                 let record = series.write(newest, candidate, |_| ()).await?;
                 *self.state.granted_vote.lock() = Some((self.id, record));
             }
         }
         let (witness, record) = self.state.granted_vote.lock().clone()?;
-        let is_granted = witness == self.id && record.vote() == candidate && record.accepts(candidate.node_id, last);
+        let is_granted = witness == self.id && record.vote() == candidate && record.accepts(last);
+        if is_granted && !record.trusts(candidate.node_id) {
+            // A replica's vote shows that the candidate has every entry which the witness has acknowledged.
+            let mut voters = self.state.voters.subscribe();
+            voters.wait_for(|votes| record.replicas.iter().any(|id| votes.get(id) == Some(&candidate))).await.ok()?;
+        }
         is_granted.then_some(VoteResponse { vote: request.vote, vote_granted: true, last_log_id: None })
     }
 }

@@ -2,15 +2,16 @@
 //!
 //! The store can take longer than openraft waits for a vote. So the vote is written first, and the campaign follows.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::raft::VoteRequest;
 
-use super::progress::{TICK, ask_after};
 use super::record::Record;
 use super::rollback::{LocalState, Rollback};
 use super::series::{Series, Version};
+use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::leadership::Leader;
 use crate::raft::quorum::{is_voter, voters};
@@ -77,23 +78,37 @@ impl Candidate<'_> {
     fn may_ask(&self, Version { record, seen_at, .. }: &Version, waited: Duration) -> bool {
         let (timers, me) = (self.node.timers, self.node.peers.me);
         // While the witness is engaged, the other site can't compete.
-        let wait = if record.is_engaged() { timers.election_max } else { ask_after(timers) };
-        // A quarantined voter asks last. It must ask, because it votes for no member with a shorter log.
-        let wait = wait + timers.election_max * 2 * u32::from(self.node.state.integrity.is_fenced());
+        let wait = if record.is_engaged() { timers.election_max } else { timers.ask_after() };
+        // These voters ask last. They must ask, because they vote for no member with a shorter log.
+        let contacts = &self.node.peers.contacts;
+        let asks_last = self.node.state.integrity.is_fenced() || contacts.own_health().is_unfit || !record.trusts(me);
+        let wait = wait + timers.election_max * 2 * u32::from(asks_last);
         // The writer of the record gets the same time to engage it, or the sites could depose each other forever.
         let is_settled = seen_at.elapsed() >= if record.vote().node_id == me { timers.election_max } else { wait };
         waited + timers.failover_silence() >= wait
             && is_settled
             && self.needs_leader()
-            && record.accepts(me, self.node.last_log_id())
+            && record.accepts(self.node.last_log_id())
+            && (record.trusts(me) || !self.intact_replicas(record).is_empty())
             && !is_rolled_back(self.node, record)
+    }
+
+    /// The replicas that respond, and have found no sign that they were rolled back.
+    fn intact_replicas(&self, record: &Record) -> BTreeSet<NodeId> {
+        let is_intact =
+            |id: &NodeId| self.node.peers.contacts.report(*id).is_some_and(|report| report.has_witness_vote);
+        record.replicas.iter().copied().filter(is_intact).collect()
     }
 
     async fn campaign(&self, waited: Duration) -> Option<()> {
         let (node, vote) = (self.node, self.node.leadership.vote());
         node.votes.promise_ended().await;
-        node.wins_pre_vote(vote, None, Some(self.witness)).await.then_some(())?;
+        let known = self.series.cached()?.record;
+        // The write deposes an engaged leader, so a replica must agree that there is none.
+        let trusted = if known.trusts(node.peers.me) { [node.peers.me].into() } else { self.intact_replicas(&known) };
+        node.wins_pre_vote(vote, None, Some((self.witness, &trusted))).await.then_some(())?;
         let newest = self.series.read().await.ok().filter(|newest| self.may_ask(newest, waited))?;
+        (newest.record.replicas == known.replicas).then_some(())?;
         let candidate = LeaderId { term: vote.leader_id.term.next(), node_id: node.peers.me };
         if newest.record.vote() > candidate {
             adopt_term(node, newest.record.vote().term).await;

@@ -9,13 +9,13 @@ use std::{fs, io};
 
 use futures::future::join_all;
 
-use super::progress::TICK;
 use super::series::Series;
 use crate::host;
+use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::quorum::voters;
 use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::network::PeerError;
+use crate::raft::replication::peers::PeerError;
 use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 

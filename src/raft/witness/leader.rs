@@ -2,7 +2,7 @@
 //!
 //! The witness makes no promise for a read lease. So unlike in W4 and W8, there is no promise to outwait.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::RaftMetrics;
@@ -11,15 +11,14 @@ use parking_lot::Mutex;
 
 use super::candidate::{adopt_term, is_rolled_back};
 use super::lost_floor;
-use super::progress::{Decision, ProgressTracker, Sample, TICK, engage_after};
+use super::progress::{Decision, ProgressTracker, Sample};
 use super::series::{Series, Version};
 use super::state::{Engagement, StopPhase, WitnessState};
-use crate::clock::{self, Instant};
+use crate::clock;
+use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::quorum::voters;
-use crate::raft::replication::messages::Request;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
-use crate::transport::Channel;
 use crate::types::NodeId;
 
 /// How often the floor follows the log during an engagement. Each time adds an object.
@@ -33,8 +32,6 @@ pub(super) struct WitnessLeader<'a> {
     /// Whether the log lacked an entry when this leader was elected. It may be purged before the store responds.
     pub(super) lacked_at_election: &'a (dyn Fn(LogId) -> bool + Sync),
     pub(super) decision: Mutex<Decision>,
-    /// When each voter last responded as quickly as a heartbeat requires.
-    pub(super) responses: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Drop for WitnessLeader<'_> {
@@ -49,7 +46,7 @@ impl WitnessLeader<'_> {
     }
 
     pub(super) async fn run(&self) {
-        futures::future::join5(self.ping(), self.track(), self.write(), self.acknowledge(), self.step_down()).await;
+        futures::future::join4(self.track(), self.write(), self.acknowledge(), self.step_down()).await;
     }
 
     /// The last entry of this leader that a member has flushed.
@@ -61,29 +58,6 @@ impl WitnessLeader<'_> {
         replicas.iter().map(|id| self.flushed(metrics, *id)).min().flatten()
     }
 
-    /// Heartbeats can't show which voters respond, because a leader without a quorum sends none.
-    async fn ping(&self) {
-        let Failover { peers, timers, leadership, .. } = self.node;
-        loop {
-            let (membership, mut pings) = (leadership.membership(), Vec::new());
-            for (id, member) in voters(&membership) {
-                pings.extend((id != peers.me).then_some(async move {
-                    let ping = peers.call_located(
-                        id,
-                        member,
-                        Channel::Heartbeat,
-                        &Request::LeadershipStatus,
-                        timers.heartbeat,
-                    );
-                    if ping.await.is_ok() {
-                        self.responses.lock().insert(id, clock::now());
-                    }
-                }));
-            }
-            futures::future::join(futures::future::join_all(pings), tokio::time::sleep(timers.heartbeat)).await;
-        }
-    }
-
     /// Updates the decision at each tick, also while the store is slow.
     async fn track(&self) {
         let (Failover { peers, timers, raft, .. }, state) = (self.node, self.state());
@@ -92,13 +66,16 @@ impl WitnessLeader<'_> {
         let mut tracker = ProgressTracker::default();
         loop {
             tokio::time::sleep(TICK).await;
+            if peers.contacts.own_health().yielding.is_some() {
+                // The others lag only because they get no entries, and an engagement would bar them from the election.
+                (tracker, *self.decision.lock()) = (ProgressTracker::default(), Decision::Wait);
+                continue;
+            }
             let metrics = raft.metrics().borrow_watched().clone();
             let Some(flushed) = self.flushed(&metrics, peers.me) else { continue };
             let (stopping, report) = (state.stopping_members(), self.series.report());
-            let responds = |id| {
-                id == peers.me
-                    || self.responses.lock().get(&id).is_some_and(|at| at.elapsed() < timers.failover_silence())
-            };
+            let responds =
+                |id| id == peers.me || (peers.contacts.responds_in_time(id) && !peers.contacts.has_worse_disk(id));
             let voters = voters(&metrics.membership_config).into_iter().map(|(id, _)| id);
             let responding = voters.filter(|id| responds(*id) && !stopping.contains(id));
             let sample = Sample {
@@ -181,7 +158,7 @@ impl WitnessLeader<'_> {
         self.state().stop_counting();
         let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()??;
         let has_log = |metrics: &RaftMetrics<TypeConfig>| self.flushed_by_all(metrics, &replicas) >= Some(last);
-        raft.wait(Some(engage_after(self.node.timers))).metrics(has_log, "the witness's replicas").await.ok()?;
+        raft.wait(Some(self.node.timers.engage_after())).metrics(has_log, "the witness's replicas").await.ok()?;
         let engagement = self.series.write(newest, leader, |record| {
             record.replicas.clone_from(&replicas);
             record.raise_floor(last);
@@ -198,7 +175,7 @@ impl WitnessLeader<'_> {
         let leader = self.vote.leader_id;
         self.state().stop_counting();
         if floor.is_none() {
-            let commit = tokio::time::timeout(engage_after(self.node.timers), self.node.raft.write_blank());
+            let commit = tokio::time::timeout(self.node.timers.engage_after(), self.node.raft.write_blank());
             *floor = Some(commit.await.ok()?.ok()?.log_id).filter(|entry| entry.leader_id == leader);
         }
         let floor = (*floor)?;
@@ -267,7 +244,7 @@ impl WitnessLeader<'_> {
             if let Some(later) = stored.filter(|stored| *stored > self.vote.leader_id) {
                 tracing::warn!(member = later.node_id.get(), "stepping down: the witness has a later vote");
                 return adopt_term(self.node, later.term.max(next_term)).await;
-            } else if transferring > engage_after(self.node.timers) {
+            } else if transferring > self.node.timers.engage_after() {
                 tracing::warn!("stepping down: the target of a leadership transfer was not elected");
                 return adopt_term(self.node, next_term).await;
             }

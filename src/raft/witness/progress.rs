@@ -5,22 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::raft::config::Timers;
+use crate::raft::config::{TICK, Timers};
 use crate::raft::quorum::{is_quorum, voters};
+use crate::raft::suspension::Suspension;
 use crate::raft::types::{LogId, StoredMembership};
 use crate::types::NodeId;
 
-pub(super) const TICK: Duration = Duration::from_millis(100);
-
-/// How long the other site is silent before a leader engages the witness. A site that is failing should not get to it.
-pub(super) fn engage_after(timers: Timers) -> Duration {
-    Duration::from_secs(2) + timers.election_max
-}
-
-/// How long a voter has no leader before it asks the witness. A leader that is only cut off engages it first.
-pub(super) fn ask_after(timers: Timers) -> Duration {
-    engage_after(timers) + Duration::from_secs(2)
-}
+/// One tick without commits is forgotten after this many good ones. A link that is down more often counts as lost.
+const RECOVERY_TICKS: u32 = 8;
 
 /// The leader's view at one tick.
 pub(super) struct Sample<'a> {
@@ -29,7 +21,7 @@ pub(super) struct Sample<'a> {
     pub(super) committed: Option<LogId>,
     /// The last of this leader's entries that it has flushed itself.
     pub(super) flushed: LogId,
-    /// The data voters that respond and are not stopping, with the last of this leader's entries that each has flushed.
+    /// The data voters that work and are not stopping, with the last of this leader's entries that each has flushed.
     pub(super) responding: BTreeMap<NodeId, Option<LogId>>,
     /// The replicas of the engagement that is counted.
     pub(super) counted: BTreeSet<NodeId>,
@@ -59,6 +51,10 @@ pub(super) struct ProgressTracker {
     silent: Duration,
     stalled: Duration,
     outdated: Duration,
+    /// The sum of recent stalls.
+    downtime: Duration,
+    /// Delays the release. It grows if the witness is needed again soon after one.
+    hold: Suspension,
 }
 
 fn count(time: &mut Duration, holds: bool) {
@@ -81,9 +77,18 @@ impl ProgressTracker {
         count(&mut self.silent, !is_quorum(sample.responding.keys().copied().collect()));
         count(&mut self.stalled, !is_redundant && !has_committed);
         count(&mut self.outdated, sample.counted != replicas);
+        self.downtime = match self.stalled.is_zero() {
+            true => self.downtime.saturating_sub(TICK / RECOVERY_TICKS),
+            false if sample.counted.is_empty() => (self.downtime + TICK).min(timers.ask_after()),
+            false => self.downtime,
+        };
+        if !is_redundant && !sample.counted.is_empty() {
+            self.hold.begin();
+        }
 
         if is_redundant {
-            let is_stable = sample.counted.is_empty() || self.redundant >= timers.election_max;
+            let is_stable =
+                sample.counted.is_empty() || (self.redundant >= timers.election_max && !self.hold.is_active());
             return if is_stable { Decision::Release } else { Decision::Wait };
         }
         // A new leader has not heard from all voters before this.
@@ -95,13 +100,13 @@ impl ProgressTracker {
         }
         // A single commit must not restart the wait. Over a slow link, each new leader commits once and is then deposed.
         let is_lost =
-            self.silent + timers.failover_silence() >= engage_after(timers) && self.stalled >= timers.election_max;
+            self.silent + timers.failover_silence() >= timers.engage_after() && self.stalled >= timers.election_max;
         let is_due = if sample.counted.is_empty() {
             sample.is_urgent
                 || !is_quorum(voters(sample.membership).into_iter().map(|(id, _)| id).collect())
                 || is_lost
-                // The other site responds but stores nothing, as with a disk that hangs.
-                || self.stalled >= ask_after(timers)
+                // The other site responds but stores nothing, or its link flaps.
+                || self.downtime >= timers.ask_after()
         } else {
             self.outdated >= timers.election_max
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::quorum::is_voter;
+use crate::raft::quorum::witness_of;
 use crate::raft::types::{LeaderId, LogId, StoredMembership};
 use crate::types::{LogIndex, LogPosition, Member, NodeId, Term};
 
@@ -31,9 +31,8 @@ impl WitnessLocation {
 
     /// The witness that votes in this membership.
     pub(in crate::raft) fn of(membership: &StoredMembership) -> Option<(NodeId, Self)> {
-        let mut nodes = membership.membership().nodes();
-        let (id, member) = nodes.find(|(id, member)| member.is_witness() && is_voter(membership, **id))?;
-        Some((*id, Self::from_member(member)?))
+        let id = witness_of(membership)?;
+        Some((id, Self::from_member(membership.membership().get_node(&id)?)?))
     }
 }
 
@@ -74,10 +73,14 @@ impl Record {
         !self.replicas.is_empty()
     }
 
+    /// Whether the witness's vote counts for a candidate that is this member, or has this member's vote (W7).
+    pub(super) fn trusts(&self, member: NodeId) -> bool {
+        !self.is_engaged() || self.replicas.contains(&member)
+    }
+
     /// Whether the witness may vote for a candidate whose log ends at `last` (W7).
-    pub(super) fn accepts(&self, candidate: NodeId, last: Option<LogId>) -> bool {
-        let is_replica = !self.is_engaged() || self.replicas.contains(&candidate);
-        is_replica && last >= self.floor.map(LogId::from)
+    pub(super) fn accepts(&self, last: Option<LogId>) -> bool {
+        last >= self.floor.map(LogId::from)
     }
 }
 

@@ -1,7 +1,7 @@
 //! What this node keeps in memory about the witness.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ pub(in crate::raft) struct WitnessState {
     /// The witness of the membership. `task` owns the series.
     pub(super) series: Mutex<(NodeId, Weak<Series>)>,
     pub(super) engagement: latest_value::Sender<Option<Engagement>>,
-    engagements: AtomicU64,
+    /// The last campaign of this node in which each data voter has granted its vote.
+    pub(super) voters: latest_value::Sender<BTreeMap<NodeId, LeaderId>>,
     /// The witness that last voted for this node, and the record of that vote.
     pub(super) granted_vote: Mutex<Option<(NodeId, Record)>>,
     /// The evidence that this member was rolled back. Certain evidence stays.
@@ -83,7 +84,7 @@ impl WitnessState {
     pub(in crate::raft) fn report(&self, witness: NodeId) -> WitnessReport {
         let report = self.series_of(witness).map(|series| series.report()).unwrap_or_default();
         let barred = self.is_barred.load(Ordering::Relaxed).then(|| WitnessReport::ROLLED_BACK.to_owned());
-        WitnessReport { is_counted: self.idle_period().is_none(), error: report.error.or(barred), ..report }
+        WitnessReport { is_counted: self.engagement.borrow().is_some(), error: report.error.or(barred), ..report }
     }
 
     pub(in crate::raft) fn highest(&self, witness: NodeId) -> u64 {
@@ -134,20 +135,26 @@ impl WitnessState {
     }
 
     pub(super) fn start_counting(&self, engagement: Engagement) {
-        self.engagement.send_modify(|current| {
-            self.engagements.fetch_add(1, Ordering::SeqCst);
-            *current = Some(engagement);
-        });
+        self.engagement.send_replace(Some(engagement));
     }
 
     pub(super) fn stop_counting(&self) {
         self.engagement.send_if_modified(|current| current.take().is_some());
     }
 
-    /// `None` while the witness is counted. Two equal numbers show that it was not counted in between.
-    pub(in crate::raft) fn idle_period(&self) -> Option<u64> {
-        let engagement = self.engagement.borrow();
-        engagement.is_none().then(|| self.engagements.load(Ordering::SeqCst))
+    /// Records that `voter` has granted this node its vote.
+    pub(in crate::raft) fn note_voter(&self, candidate: LeaderId, voter: NodeId) {
+        self.voters.send_modify(|votes| {
+            let known = votes.entry(voter).or_insert(candidate);
+            *known = candidate.max(*known);
+        });
+    }
+
+    /// Whether this node reaches the store, and could expect the witness's vote without another member's help.
+    pub(in crate::raft) fn would_vote_for(&self, me: NodeId) -> bool {
+        let witness = self.series.lock().0;
+        let report = self.report(witness);
+        report.is_reachable() && (report.replicas.is_empty() || report.replicas.contains(&me))
     }
 
     /// The replicas of the engagement that is counted; empty if there is none.

@@ -7,11 +7,11 @@ use super::candidate::Candidate;
 use super::highest;
 use super::leader::WitnessLeader;
 use super::lost_floor;
-use super::progress::TICK;
 use super::record::WitnessLocation;
 use super::series::Series;
 use super::state::StopPhase;
 use crate::clock;
+use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::quorum::is_voter;
@@ -94,8 +94,8 @@ async fn lead(node: &Failover, witness: NodeId, series: &Series) {
             ids.last().is_some_and(|last| last.index < entry.index)
                 || ids.get(entry.index).is_some_and(|own| own != entry)
         };
-        let (decision, responses) = Default::default();
-        WitnessLeader { node, witness, series, vote, lacked_at_election, decision, responses }.run().await;
+        let decision = Default::default();
+        WitnessLeader { node, witness, series, vote, lacked_at_election, decision }.run().await;
     };
     restart_on_change(leadership, own_vote, work).await;
 }

@@ -18,6 +18,9 @@ use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::{Line, MachineIndex, place_of};
 
+/// As in the TCP transport.
+const FORWARD_CONNECTIONS_MAX: usize = 32;
+
 /// The interval at which a connect is repeated.
 const REDIAL: Duration = Duration::from_millis(100);
 
@@ -76,7 +79,8 @@ impl PooledLine {
 
     fn pool(&self, peer: &str, channel: Channel) -> Arc<Pool> {
         let new = || {
-            let slots = Arc::new(Semaphore::new(CONNECTIONS_PER_CHANNEL_MAX));
+            let limit = if channel == Channel::Forward { FORWARD_CONNECTIONS_MAX } else { CONNECTIONS_PER_CHANNEL_MAX };
+            let slots = Arc::new(Semaphore::new(limit));
             Arc::new(Pool {
                 slots,
                 idle: Mutex::default(),

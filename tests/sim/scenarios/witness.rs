@@ -248,13 +248,47 @@ fn a_planned_stop_of_the_leaders_site_stalls_writes_for_less_than_two_seconds() 
 #[apply(concurrent_test!)]
 fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
     let end = ARMED + FAILOVER;
-    let plan = plan(2, end, vec![(ARMED, Fault::SlowLink { from: 1, to: 0, delay: 250, steps: end })]);
+    let plan = plan(2, end, vec![(ARMED, Fault::SlowLink { from: 1, to: 0, delay: 500, steps: end })]);
     let mut plan = Plan { clients_from: end - 1_000, ..plan };
-    // A reader beyond the link still gets grants, so each write waits one round trip for it.
-    for (has_readers, delay) in [(false, 0), (true, 250)] {
+    // A reader beyond the link gets grants until the first write shows its lag.
+    for (has_readers, delay) in [(false, 0), (true, 500)] {
         plan.settings.local_reads = [has_readers; MACHINES];
         assert!(measure(&plan).longest_outage(end - 1_000..end) < delay + 3 * RTT);
     }
+}
+
+#[apply(concurrent_test!)]
+fn a_flapping_link_stops_stalling_writes() {
+    for (down, up, settled) in [(4_000, 3_000, 14_000), (2_000, 2_000, 24_000)] {
+        let calm = ARMED + settled..ARMED + settled + down + up;
+        let flaps = (ARMED..calm.end).step_by((down + up) as usize).map(|at| cut(at, down));
+        let mut plan = Plan { writers: vec![0], readers: Vec::new(), ..plan(2, calm.end, flaps.collect()) };
+        plan.settings.read_leases = false;
+        let outage = measure(&plan).longest_outage(calm);
+        assert!(outage < 3 * RTT, "{outage} steps with cuts of {down}");
+    }
+}
+
+#[apply(concurrent_test!)]
+fn a_returning_reader_stalls_no_write_while_it_catches_up() {
+    let (back, end) = (ENGAGED + 500, ENGAGED + 4_000);
+    let measures = run(2, end, [vec![cut(ARMED, back - ARMED)], slow_disks(back, [1], 3_000, 3_000)].concat());
+    assert!(measures.longest_outage(back..end) < 3 * RTT);
+}
+
+/// Machine 1 is no replica, and has entries that the replica at machine 2 lacks.
+#[apply(concurrent_test!)]
+fn one_member_of_each_site_elects_the_longer_log_if_the_other_is_a_replica() {
+    let (lost, end) = (ENGAGED + 2_000, ENGAGED + 2_000 + FAILOVER);
+    let faults = vec![
+        cut(ARMED, ENGAGED - ARMED),
+        (ARMED, Fault::Kill { place: 3, back_after: end }),
+        (ENGAGED, Fault::StoreCut { place: 0, steps: end }),
+        (lost - 200, Fault::OneWay { from: 0, to: 2, steps: 200 }),
+        (lost, Fault::Kill { place: 0, back_after: end }),
+    ];
+    let measures = run(4, end, faults);
+    assert_eq!((measures.leader_at(end), serving(&measures, lost + 200..end)), (Some(1), vec![1]));
 }
 
 #[apply(concurrent_test!)]

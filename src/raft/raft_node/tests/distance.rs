@@ -19,10 +19,15 @@ fn far() -> Timers {
 
 /// A cluster at the newest format level, which member 1 leads.
 async fn start(zones: &[&str], timers: Timers) -> Cluster {
+    start_apart(zones, timers, Duration::ZERO).await
+}
+
+async fn start_apart(zones: &[&str], timers: Timers, delay: Duration) -> Cluster {
     let mut cluster = Cluster::empty(timers);
     let mut members = BTreeMap::new();
     for (id, zone) in (1..).zip(zones) {
         cluster.open(id).await;
+        cluster.network.delay(&address(id), &address(1), delay);
         members.insert(NodeId::new(id), Member { zone: (*zone).into(), ..member(id) });
     }
     cluster.node(1).initialize(members).await.unwrap();
@@ -61,7 +66,10 @@ fn withhold(cluster: &Cluster, id: u64, channels: &[Channel], released: &Cancell
 
 /// Writes at `follower` while the leader can commit nothing, and checks that a read at the leader waits for the write.
 async fn check_early_commit(zones: &[&str], follower: u64) {
-    let (cluster, released) = (start(zones, far()).await, CancellationToken::new());
+    let delay = Duration::from_millis(5);
+    let (cluster, released) = (start_apart(zones, far(), delay).await, CancellationToken::new());
+    let contacts = cluster.node(follower).0.server.read_index.peers.contacts.clone();
+    until("the round trip is measured", || contacts.distances().leader >= delay).await;
     // Without pipelining, an unanswered append of the commit index would hold up the next one.
     let committed = cluster.node(1).status().metrics.last_applied;
     until("all have applied the log", || {

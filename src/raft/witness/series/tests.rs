@@ -142,7 +142,9 @@ async fn a_vote_keeps_the_stored_floor_and_replicas_which_exclude_candidates() {
         r#"{"format":1,"nonce":5,"record":{"vote":[2,1],"floor":{"term":2,"leader":1,"index":9},"replicas":[1]}}"#;
     bucket.0.lock().objects.insert("w/00000000000000000001.json".into(), stored.into());
     let record = vote(&series, 3, 1).await.unwrap();
-    let accepts = |node, index| record.accepts(NodeId::new(node), Some(LogId { leader_id: leader(2, 1), index }));
+    let accepts = |node, index| {
+        record.trusts(NodeId::new(node)) && record.accepts(Some(LogId { leader_id: leader(2, 1), index }))
+    };
     assert_eq!([accepts(1, 9), accepts(1, 8), accepts(2, 9)], [true, false, false]);
 }
 
@@ -300,7 +302,7 @@ async fn a_fence_is_written_once_and_rejects_every_candidate_and_leader() {
     assert!(series.check().await.unwrap_err().contains("was fenced"));
     let Version { number, record, .. } = series.cached().unwrap();
     assert_eq!((number, record.vote()), (4, leader(1_000_003, 0)));
-    assert!(!record.accepts(NodeId::new(1), Some(LogId { leader_id: leader(2_000_000, 1), index: u64::MAX })));
+    assert!(!record.accepts(Some(LogId { leader_id: leader(2_000_000, 1), index: u64::MAX })));
 }
 
 #[tokio::test]

@@ -1,0 +1,134 @@
+//! Updates this node's own health at each tick, and decides when it yields the leadership.
+//!
+//! A voter is *unfit* if its log disk has stalled or no quorum can call it, and another voter could do better. An unfit
+//! voter campaigns last. An unfit leader *yields*: it falls silent as one without a quorum does (`quorum_watch`).
+//! That needs neither its disk nor Raft's task, and it can be undone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::disk::DiskWatch;
+use super::report::{DiskHealth, HealthReport, has_successor};
+use crate::raft::config::TICK;
+use crate::raft::election::failover::Failover;
+use crate::raft::leadership::Leader;
+use crate::raft::quorum::{data_members, is_quorum, voters, witness_of};
+use crate::raft::replication::contacts::{Distances, OwnHealth};
+use crate::raft::suspension::Suspension;
+use crate::raft::types::{StoredMembership, Vote};
+use crate::types::NodeId;
+
+/// Why this node can't lead well.
+#[derive(Debug, Clone, Copy)]
+enum Impairment {
+    StalledDisk,
+    NotCalled,
+}
+
+struct Monitor {
+    node: Failover,
+    disk: DiskWatch,
+    /// How long this node has been an unfit leader.
+    unfit_for: Duration,
+    /// The leadership that this node yields, and for how long it has.
+    yielding: Option<(Vote, Duration)>,
+    /// The pause after it has yielded and no successor was elected.
+    suspension: Suspension,
+}
+
+pub(in crate::raft) async fn run(node: Failover) {
+    let (disk, unfit_for, yielding, suspension) = Default::default();
+    let mut monitor = Monitor { node, disk, unfit_for, yielding, suspension };
+    loop {
+        monitor.tick();
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+impl Monitor {
+    fn tick(&mut self) {
+        let Failover { peers, leadership, log, timers, votes, .. } = &self.node;
+        let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
+        let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
+        let report = HealthReport {
+            vote: Some(leadership.vote().leader_id),
+            disk: self.disk.tick(log.progress().pending_flushes(), timers),
+            reaches: others.filter(|id| contacts.responds_in_time(*id)).collect(),
+            may_campaign: self.node.may_lead() && !votes.has_reused_ids() && !leadership.rejects_data(),
+            has_witness_vote: peers.witness.would_vote_for(peers.me),
+        };
+        let distances = self.distances(&membership, &report.reaches);
+        let reports: BTreeMap<_, _> =
+            report.reaches.iter().filter_map(|id| Some((*id, contacts.report(*id)?))).collect();
+        let is_replaceable = has_successor(&reports, &membership, witness_of(&membership));
+        let impairment = self.impairment(&report, &membership).filter(|_| is_replaceable);
+        if is_replaceable && leadership.leader() == Leader::Me {
+            self.decide(impairment, !has_successor(&reports, &membership, None));
+        } else {
+            (self.unfit_for, self.yielding) = (Duration::ZERO, None);
+        }
+        let health = OwnHealth {
+            distances,
+            is_unfit: impairment.is_some(),
+            is_disk_hanging: self.disk.waited() >= timers.cut_off_after(false),
+            yielding: self.yielding.map(|(vote, _)| vote),
+        };
+        contacts.set_own(health, report);
+    }
+
+    fn impairment(&self, own: &HealthReport, membership: &StoredMembership) -> Option<Impairment> {
+        if own.disk == DiskHealth::Stalled {
+            return Some(Impairment::StalledDisk);
+        }
+        let peers = &self.node.peers;
+        let callers = own.reaches.iter().copied().filter(|id| peers.contacts.is_called_by(*id));
+        // With the witness, each of two sites is a quorum. Neither is the better one if only their link has failed.
+        let served = callers.chain([peers.me]).chain(witness_of(membership));
+        (!is_quorum(membership, &served.collect())).then_some(Impairment::NotCalled)
+    }
+
+    /// Decides for a leader that could be replaced. It goes on yielding if the impairment ends, because a slow disk
+    /// would otherwise interrupt every election.
+    fn decide(&mut self, impairment: Option<Impairment>, needs_witness: bool) {
+        let (vote, timers) = (self.node.leadership.vote(), self.node.timers);
+        self.unfit_for = if impairment.is_some() { self.unfit_for + TICK } else { Duration::ZERO };
+        self.yielding = match (self.yielding.filter(|(yielded, _)| *yielded == vote), impairment) {
+            (Some((_, time)), _) if time < timers.cut_off_after(needs_witness) => Some((vote, time + TICK)),
+            (Some(_), _) => {
+                self.suspension.begin();
+                None
+            }
+            (None, Some(impairment))
+                if self.unfit_for >= timers.yield_after(needs_witness) && !self.suspension.is_active() =>
+            {
+                let reason = match impairment {
+                    Impairment::StalledDisk => "an fsync of the log has stalled; check this node's disk",
+                    Impairment::NotCalled => "no quorum can call this node; check its peer address and firewalls",
+                };
+                tracing::warn!(reason, "stopping heartbeats, so that another member is elected");
+                Some((vote, Duration::ZERO))
+            }
+            (None, _) => None,
+        };
+    }
+
+    fn distances(&self, membership: &StoredMembership, reached: &BTreeSet<NodeId>) -> Distances {
+        let Failover { peers, leadership, lease, .. } = &self.node;
+        let rtt = |id| peers.contacts.rtt(id).unwrap_or_default();
+        let mut nearest: Vec<NodeId> = reached.iter().copied().collect();
+        nearest.sort_by_key(|id| rtt(*id));
+        let mut needed = BTreeSet::from([peers.me]);
+        for id in nearest {
+            if !is_quorum(membership, &needed) {
+                needed.insert(id);
+            }
+        }
+        let leader = leadership.leader().id();
+        let awaited = needed.into_iter().chain(leader).chain(lease.grants.readers());
+        Distances {
+            leader: leader.map(rtt).unwrap_or_default(),
+            quorum: awaited.map(rtt).max().unwrap_or_default(),
+            farthest: data_members(membership).map(|(id, _)| rtt(*id)).max().unwrap_or_default(),
+        }
+    }
+}

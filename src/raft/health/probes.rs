@@ -1,0 +1,56 @@
+//! Asks other members for their health reports, and so measures the round trips to them.
+//!
+//! Voters probe each other. A learner and the leader probe each other too. A probe resets no election timer, does not
+//! wait for Raft's task, and has a connection of its own.
+
+use futures::future::{join, join_all};
+
+use crate::clock;
+use crate::raft::leadership::{Leader, Leadership};
+use crate::raft::quorum::{data_members, is_voter};
+use crate::raft::replication::messages::{Request, Response};
+use crate::raft::replication::peers::{PeerError, Peers};
+use crate::types::{Member, NodeId};
+
+pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership) {
+    loop {
+        let (mut changes, members) = (leadership.subscribe(), probed_members(&leadership));
+        let probes = join_all(members.clone().into_iter().map(|(id, member)| keep_probing(&peers, id, member)));
+        let changed = async {
+            while probed_members(&leadership) == members {
+                changes.changed().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            _ = join(probes, std::future::pending::<()>()) => {}
+        }
+    }
+}
+
+fn probed_members(leadership: &Leadership) -> Vec<(NodeId, Member)> {
+    let (me, leader, membership) = (leadership.me(), leadership.leader(), leadership.membership());
+    let are_voters = |id| is_voter(&membership, me) && is_voter(&membership, id);
+    let is_probed = |id| id != me && (are_voters(id) || leader == Leader::Me || leader.id() == Some(id));
+    data_members(&membership).filter(|(id, _)| is_probed(**id)).map(|(id, member)| (*id, member.clone())).collect()
+}
+
+async fn keep_probing(peers: &Peers, id: NodeId, member: Member) {
+    let (timers, mut pipe) = (peers.contacts.timers(), None);
+    loop {
+        let next = clock::now() + timers.probe_interval();
+        let request = Request::Health { yielding: peers.contacts.own_health().yielding };
+        let mut result = peers.call_on(&mut pipe, id, &member, &request, timers.election_max).await;
+        if matches!(result, Err(PeerError::Refused(_))) {
+            // The member is of an older version.
+            result = peers.call_on(&mut pipe, id, &member, &Request::LeadershipStatus, timers.election_max).await;
+        }
+        match result {
+            Ok((Response::Health(report), took)) => peers.contacts.probed(id, took, Some(report)),
+            Ok((_, took)) => peers.contacts.probed(id, took, None),
+            Err(_) => {}
+        }
+        tokio::time::sleep_until(next).await;
+    }
+}

@@ -1,0 +1,151 @@
+//! The liveness invariant: while one member or site half works, every other member accepts writes within a limit.
+//!
+//! The table has each fault at each kind of member or site, in each layout, with and without local reads. All members
+//! have the default timers, and zones are 50 ms apart. A short run takes a sample. Serving threads are not simulated.
+
+use quorate::raft::Timers;
+
+use super::{FORMED, RTT, Scenario};
+use crate::scale::short_or_long;
+use crate::sim::episodes::{Schedule, slow_disks};
+use crate::sim::geography::Geography;
+use crate::sim::measures::Measures;
+use crate::sim::network::MachineIndex;
+use crate::sim::plan::{Fault, MACHINES, Plan};
+use crate::sim::run_through;
+use crate::sim::store::StoreBehaviour;
+use crate::sim::witness::{ADDED, ARMED};
+
+/// A round trip or an fsync that is longer than the election timeout.
+const SLOW: u64 = 1_200;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HalfFailure {
+    BlockedInbound,
+    BlockedOutbound,
+    OneLinkCut,
+    Flapping,
+    SlowLink,
+    HangingDisk,
+    SlowDisk,
+}
+
+use HalfFailure::{BlockedInbound, BlockedOutbound, Flapping, HangingDisk, OneLinkCut, SlowDisk, SlowLink};
+
+const FAILURES: [HalfFailure; 7] =
+    [BlockedInbound, BlockedOutbound, OneLinkCut, Flapping, SlowLink, HangingDisk, SlowDisk];
+
+#[derive(Debug, Clone, Copy)]
+struct Cell {
+    voters: usize,
+    failure: HalfFailure,
+    /// The member or site that fails. Machine 0 leads.
+    faulty: &'static [MachineIndex],
+    has_local_reads: bool,
+}
+
+impl Cell {
+    fn has_witness(self) -> bool {
+        self.voters.is_multiple_of(2)
+    }
+
+    fn others(self) -> Vec<MachineIndex> {
+        (0..self.voters).filter(|place| !self.faulty.contains(place)).collect()
+    }
+
+    /// The faulty end and the other end of each link that fails.
+    fn links(self) -> Vec<(MachineIndex, MachineIndex)> {
+        let links = self.faulty.iter().flat_map(|one| self.others().into_iter().map(|other| (*one, other)));
+        links.take(if self.failure == OneLinkCut { 1 } else { usize::MAX }).collect()
+    }
+
+    fn faults(self, steps: u64) -> Schedule {
+        let outbound = self.links().into_iter();
+        let inbound = outbound.clone().map(|(from, to)| (to, from));
+        let both = outbound.clone().chain(inbound.clone());
+        let flap = |at| (at, Fault::Partition { side: self.faulty.to_vec(), steps: 1_000 });
+        match self.failure {
+            BlockedInbound => inbound.map(|(from, to)| (ARMED, Fault::BlockCalls { from, to, steps })).collect(),
+            BlockedOutbound => outbound.map(|(from, to)| (ARMED, Fault::BlockCalls { from, to, steps })).collect(),
+            OneLinkCut => both.map(|(from, to)| (ARMED, Fault::OneWay { from, to, steps })).collect(),
+            Flapping => (ARMED..ARMED + steps).step_by(2_000).map(flap).collect(),
+            SlowLink => both.map(|(from, to)| (ARMED, Fault::SlowLink { from, to, delay: SLOW / 2, steps })).collect(),
+            HangingDisk => slow_disks(ARMED, self.faulty.iter().copied(), steps, steps),
+            SlowDisk => slow_disks(ARMED, self.faulty.iter().copied(), SLOW, steps),
+        }
+    }
+
+    /// The groups of which one must serve. If only links fail, either end may count as the faulty one.
+    fn majorities(self) -> Vec<Vec<MachineIndex>> {
+        let without = |end| (0..self.voters).filter(|place| *place != end).collect();
+        match self.failure {
+            OneLinkCut => vec![without(self.links()[0].0), without(self.links()[0].1)],
+            HangingDisk | SlowDisk => vec![self.others()],
+            _ if 2 * self.faulty.len() == self.voters => vec![self.others(), self.faulty.to_vec()],
+            _ => vec![self.others()],
+        }
+    }
+
+    fn run(self, steps: u64) -> Measures {
+        let mut scenario = Scenario::far(self.voters, &Vec::from_iter(0..self.voters), &[]);
+        let (settings, mut faults) = (&mut scenario.settings, self.faults(steps));
+        settings.timers = Timers::default();
+        (settings.read_leases, settings.local_reads) = (self.has_local_reads, [self.has_local_reads; MACHINES]);
+        faults.push((FORMED, Fault::ModelTcp { round_trip: RTT }));
+        if self.has_witness() {
+            settings.geography = Geography::two_sites(|| RTT / 2 - 2);
+            faults.push((ADDED, Fault::SetWitness(true)));
+        }
+        let store = StoreBehaviour { delay: (10, 20), refused: 0, unanswered: 0 };
+        let plan = Plan { store, clients_from: ARMED - 400, ..scenario.plan(ARMED + steps, faults) };
+        let measures = run_through(&plan).measures;
+        assert_eq!((measures.leader_at(ARMED), measures.voters_at(ARMED)), (Some(0), Some(self.voters | 1)));
+        measures
+    }
+
+    fn is_live(self) -> bool {
+        let limit = if self.has_witness() { 10_000 } else { 3_000 };
+        let steps = limit + 3_500;
+        let measures = self.run(steps);
+        let outage = |group: Vec<_>| {
+            group.into_iter().map(|place| measures.longest_outage_at(place, ARMED..ARMED + steps)).max()
+        };
+        let outage = self.majorities().into_iter().filter_map(outage).min().unwrap();
+        let elections = measures.elections_in(ARMED..ARMED + steps);
+        println!("{self:?}: no write for {outage} steps, {elections} elections");
+        outage <= limit && (elections == 0 || self.faulty.contains(&0) || self.has_witness())
+    }
+}
+
+/// A short run has only the `sampled` failures of the first target, with local reads.
+fn check(voters: usize, targets: &[&'static [MachineIndex]], sampled: &[HalfFailure]) {
+    let mut failed = Vec::new();
+    for (faulty, failure) in targets.iter().flat_map(|faulty| FAILURES.map(|failure| (*faulty, failure))) {
+        for has_local_reads in [false, true] {
+            let cell = Cell { voters, failure, faulty, has_local_reads };
+            let is_sampled = has_local_reads && faulty == targets[0] && sampled.contains(&failure);
+            failed.extend((short_or_long(is_sampled, true) && !cell.is_live()).then_some(cell));
+        }
+    }
+    assert!(failed.is_empty(), "{failed:?}");
+}
+
+#[apply(concurrent_test!)]
+fn three_voters_serve_within_three_seconds_of_a_half_failure() {
+    check(3, &[&[0], &[1]], &[BlockedInbound, SlowLink, HangingDisk]);
+}
+
+#[apply(concurrent_test!)]
+fn three_sites_serve_within_three_seconds_of_a_half_failure() {
+    check(5, &[&[0, 3], &[1, 4], &[0], &[1], &[2], &[3]], &[BlockedInbound]);
+}
+
+#[apply(concurrent_test!)]
+fn two_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
+    check(2, &[&[0], &[1]], &[HangingDisk]);
+}
+
+#[apply(concurrent_test!)]
+fn four_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
+    check(4, &[&[0, 2], &[1, 3], &[0], &[1], &[2]], &[HangingDisk]);
+}

@@ -13,6 +13,7 @@ import os
 import signal
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Failure
 
@@ -255,6 +256,26 @@ class Lab:
             if time.monotonic() - since > seconds:
                 raise Violation(f"no put is acknowledged {seconds} s after the fault")
             time.sleep(POLL_SECONDS)
+
+    def majority_serves_again(self, since, majorities, seconds=READY_SECONDS_MAX):
+        """Waits until every member of one of the majorities has acknowledged a put; seconds from `since` to the last."""
+        names, served = set().union(*majorities), {}
+
+        def probe(name):
+            if self.put(name, "probe/service", b"up"):
+                served[name] = time.monotonic() - since
+
+        # In parallel, so that the timeouts at members that are cut off do not count as an outage of the others.
+        with ThreadPoolExecutor(len(names)) as pool:
+            while True:
+                list(pool.map(probe, names - served.keys()))
+                if serving := [group for group in majorities if served.keys() >= set(group)]:
+                    return min(max(served[name] for name in group) for group in serving)
+                if time.monotonic() - since > seconds:
+                    failing = ", ".join(sorted(names - served.keys()))
+                    raise Violation(f"no put is acknowledged at {failing} {seconds} s after the fault; "
+                                    f"every member of one of {majorities} must serve")
+                time.sleep(POLL_SECONDS)
 
     # That all hold the same
 

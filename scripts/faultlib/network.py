@@ -88,29 +88,29 @@ class Cuts:
 def leader_alone(bench, cuts, names, leader):
     others = [name for name in names if name != leader]
     cuts.part([leader], others)
-    return others
+    return [others]
 
 
 def halves(bench, cuts, names, leader):
     few = bench.random.sample(names, len(names) // 2)
     many = [name for name in names if name not in few]
     cuts.part(few, many)
-    return many
+    return [many]
 
 
 def leader_hears_nobody(bench, cuts, names, leader):
     others = [name for name in names if name != leader]
     for other in others:
         cuts.cut(other, leader, calls_only=bench.random.random() < 0.5)
-    # Where enough of them still answer its calls it goes on leading, rightly, and then it alone may serve.
-    return names
+    # The leader must yield even if its own calls still get responses.
+    return [others]
 
 
 def leader_reaches_nobody(bench, cuts, names, leader):
     others = [name for name in names if name != leader]
     for other in others:
         cuts.cut(leader, other, calls_only=True)
-    return others
+    return [others]
 
 
 def ring(bench, cuts, names, leader):
@@ -119,7 +119,8 @@ def ring(bench, cuts, names, leader):
     for at, one in enumerate(order):
         for distance in range(2, len(order) - 1):
             cuts.cut(one, order[(at + distance) % len(order)])
-    return names
+    # Any member may lead, and only its neighbours reach it.
+    return [[order[at - 2], order[at - 1], one] for at, one in enumerate(order)]
 
 
 def bridge(bench, cuts, names, leader):
@@ -127,7 +128,8 @@ def bridge(bench, cuts, names, leader):
     order = bench.random.sample(names, len(names))
     middle, half = order[0], len(order) // 2
     cuts.part(order[1:1 + half], order[1 + half:])
-    return [middle, *order[1:1 + half]]
+    # The leader may be in either half, and the other half can't reach it then.
+    return [[middle, *order[1:1 + half]], [middle, *order[1 + half:]]]
 
 
 def one_way_at_random(bench, cuts, names, leader):
@@ -138,9 +140,10 @@ def one_way_at_random(bench, cuts, names, leader):
         for other in names:
             if one != other and not {one, other} <= spared and bench.random.random() < 0.5:
                 cuts.cut(one, other, calls_only=bench.random.random() < 0.5)
-    return sorted(spared)
+    return [sorted(spared)]
 
 
+# Each function cuts links and returns the healthy majorities. Every member of one of these must accept writes.
 PARTITIONS = (leader_alone, halves, leader_hears_nobody, leader_reaches_nobody, ring, bridge, one_way_at_random)
 # With three nodes each sees its neighbours anyway.
 PARTITIONS_OF_THREE = tuple(one for one in PARTITIONS if one is not ring)
@@ -177,12 +180,11 @@ def partitions_of(bench, nodes, kinds):
 
 def part(bench, lab, cuts, kind, nodes):
     leader = lab.leader()
-    connected = kind(bench, cuts, lab.names(), leader)
+    majorities = kind(bench, cuts, lab.names(), leader)
     cuts.apply()
     parted = time.monotonic()
     try:
-        # What can write must, in time; where the ways are odd, anyone of those may.
-        bench.away(lab, lab.serves_again(parted, connected))
+        bench.away(lab, lab.majority_serves_again(parted, majorities))
         low, high = SHORT_PARTED_SECONDS if bench.options.short else PARTED_SECONDS
         time.sleep(max(0, parted + bench.random.uniform(low, high) - time.monotonic()))
     finally:

@@ -32,6 +32,8 @@ mod far;
 mod forming;
 #[cfg(target_os = "linux")]
 mod full_disk;
+#[cfg(target_os = "linux")]
+mod half_failures;
 mod hand_over;
 mod links;
 mod listen_urls;

@@ -35,7 +35,7 @@ fn folder(cluster: &Cluster, name: &str) -> PathBuf {
     path
 }
 
-fn add(cluster: &Cluster, name: &str) -> String {
+pub(crate) fn add(cluster: &Cluster, name: &str) -> String {
     format!("member add --witness {}", folder(cluster, name).display())
 }
 
@@ -50,7 +50,7 @@ async fn two_sites() -> Cluster {
     cluster
 }
 
-async fn redundant(node: &Member) {
+pub(crate) async fn redundant(node: &Member) {
     until(node, "doctor", "on standby; east or west can fail").await;
 }
 

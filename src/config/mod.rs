@@ -404,7 +404,8 @@ const REMOVE_SILENT_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60
 
 fn remove_silent_after(settings: &NodeSettings, rtt: Duration) -> Result<Option<Duration>, ConfigError> {
     let Some(after) = settings.remove_silent_after else { return Ok(None) };
-    let least = Span(REMOVE_SILENT_AFTER_MIN.max(rtt * 1_000));
+    // etcd's default election timeout sets 100 ms, which says nothing about the network.
+    let least = Span(if rtt <= Duration::from_millis(100) { REMOVE_SILENT_AFTER_MIN } else { rtt * 1_000 });
     Ok(Some(between("remove_silent_after", after, least, Span(REMOVE_SILENT_AFTER_MAX))?.0))
 }
 

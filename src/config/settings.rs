@@ -143,7 +143,7 @@ pub(crate) struct NodeSettings {
     /// Automatically remove a member that the leader has not heard from for this long [default: never]
     ///
     /// Members are removed one at a time, and never below --remove-silent-floor voters. The minimum is one minute, or
-    /// 1000 times --rtt if that is longer. 'm' means minutes, 'M' months
+    /// 1000 times an --rtt above 100ms. 'm' means minutes, 'M' months
     #[arg(long, env = "QUORATE_REMOVE_SILENT_AFTER", hide_env_values = true, value_name = "DURATION")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub remove_silent_after: Option<Span>,
@@ -154,7 +154,7 @@ pub(crate) struct NodeSettings {
     /// Maximum round-trip time between members; sets the heartbeat and election timeouts, and so the failover time
     /// [default: 10ms]
     ///
-    /// Use the same value on every node. Above 10ms, appends and write batches are pipelined
+    /// Needed only above 100ms, because members measure their round trips. Use the same value on every node
     #[arg(long, env = "QUORATE_RTT", hide_env_values = true, value_name = "DURATION")]
     pub rtt: Option<Span>,
     /// Serve linearizable reads at the leader without a round trip. Assumes that the members' clocks run at rates
@@ -162,7 +162,7 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_READ_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub read_leases: Option<bool>,
     /// Serve linearizable reads at this member without a round trip, also as a follower. Every write then waits for
-    /// this member. Needs format level 10, --read-leases on every voter, and --rtt between sites [default: false]
+    /// this member. Needs format level 10, and --read-leases on every voter [default: false]
     #[arg(long, env = "QUORATE_LOCAL_READS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub local_reads: Option<bool>,
     /// Elect a leader without this log entry, which the witness requires and the alarm member_forgot names. The writes

@@ -42,6 +42,10 @@ impl ServingRuntime {
         Self(other)
     }
 
+    pub(super) fn spawn_empty_task(&self) -> Option<tokio::task::JoinHandle<()>> {
+        self.0.as_ref().map(|runtime| runtime.spawn(async {}))
+    }
+
     /// Sends the results of a round to callers on this runtime. From another thread, each would cost a system call.
     pub(super) fn send_all<T: Send + 'static>(&self, results: Vec<(oneshot::Sender<T>, T)>) {
         let is_batch = results.len() > 1;

@@ -92,6 +92,11 @@ impl Timers {
         self.engage_after() + STORE_TIME
     }
 
+    /// How much longer a voter waits if another one would be the better leader.
+    pub(super) fn ask_last_delay(&self) -> Duration {
+        self.election_max * 2
+    }
+
     /// How long a leader goes without a quorum before it rejects requests.
     pub(super) fn quorum_lost_after(&self, has_witness: bool) -> Duration {
         if has_witness { self.engage_after() + STORE_TIME } else { self.election_max }
@@ -100,8 +105,11 @@ impl Timers {
     /// How long a member goes without a leader that has a quorum, and without an election, before it counts as cut off.
     /// That is later than the slowest failover.
     pub(super) fn cut_off_after(&self, has_witness: bool) -> Duration {
-        let with_witness = if has_witness { self.ask_after() + STORE_TIME } else { Duration::ZERO };
-        with_witness.max(self.election_max * CUT_OFF_ELECTIONS)
+        if has_witness {
+            self.ask_after() + self.ask_last_delay() + STORE_TIME
+        } else {
+            self.election_max * CUT_OFF_ELECTIONS
+        }
     }
 
     /// How long a leader may be silent before a voter suspects that it has failed.

@@ -194,3 +194,20 @@ async fn a_leader_whose_serving_thread_is_blocked_keeps_leading_and_committing()
     }
     panic!("each attempt had an election: {terms:?}");
 }
+
+#[apply(one_worker_test!)]
+async fn a_leader_whose_serving_thread_stays_blocked_is_replaced() {
+    let cluster = support::cluster(3).await;
+    let leader = cluster.leader().await;
+    let client = connect(&cluster.nodes[(leader + 1) % 3].url);
+    put(&client, "k", "v").await.unwrap();
+    let before = get(&client, "k").await.unwrap().header.unwrap().raft_term;
+    let (_release, released) = std::sync::mpsc::channel::<()>();
+    cluster.nodes[leader].runtime.spawn(async move { released.recv() });
+    let replaced = async {
+        while !get(&client, "k").await.is_ok_and(|read| read.header.unwrap().raft_term > before) {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), replaced).await.expect("no election");
+}

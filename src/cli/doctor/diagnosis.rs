@@ -18,9 +18,6 @@ use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReply, StatusRep
 /// The minimum election timeout should be at least this many round trips.
 pub(super) const ELECTION_PER_RTT: u64 = 10;
 
-/// The factor by which a measured round trip may exceed what the timers allow, because it includes processing time.
-const RTT_TOLERANCE: f64 = 1.25;
-
 /// Larger clock differences cause a warning: timestamps shown to clients, and leases after a failover, are off by as
 /// much. No guarantee depends on the clocks agreeing.
 const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
@@ -342,7 +339,8 @@ fn warn_of_timers(
     let times = pairs.filter_map(|(from, to)| Some((measured_rtt(reports, from.id, to.id)?, from, to)));
     let Some((rtt, from, to)) = times.max_by(|(one, ..), (other, ..)| one.total_cmp(other)) else { return };
     let Some(shortest) = timers.iter().map(|timers| timers.election_min_ms).min() else { return };
-    if rtt * ELECTION_PER_RTT as f64 > shortest as f64 * RTT_TOLERANCE {
+    let tolerated = crate::raft::Timers::for_rtt(Duration::from_millis(shortest / ELECTION_PER_RTT)).rtt_max();
+    if rtt > tolerated.as_secs_f64() * 1e3 {
         let advised = humantime::format_duration(advised_rtt(Duration::from_secs_f64(rtt / 1e3)));
         let text = format!(
             "the minimum election timeout of {shortest} ms is below {ELECTION_PER_RTT} round trips of {rtt:.1} ms from {} to {}; \

@@ -32,14 +32,14 @@ struct TransferTarget {
     priority: u8,
     /// By how many entries it lags the leader.
     lag: u64,
-    lacks_space: bool,
+    is_impaired: bool,
 }
 
 /// Chooses the voter with the highest priority, then the least lag, then the lowest id; `None` if all lag too much.
-/// Voters with a nearly full disk come last.
+/// Voters with a nearly full disk, and unfit ones, come last.
 fn choose(targets: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
     let able = targets.into_iter().filter(|target| target.lag <= LAG_ENTRIES_MAX);
-    able.min_by_key(|target| (target.lacks_space, Reverse(target.priority), target.lag, target.id))
+    able.min_by_key(|target| (target.is_impaired, Reverse(target.priority), target.lag, target.id))
         .map(|target| target.id)
 }
 
@@ -109,13 +109,18 @@ impl Transfers {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
             let report = view::ask(&self.peers, *id, &member.peer_addr).await?;
             let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
-            Some(TransferTarget { id: *id, priority: member.priority, lag, lacks_space: self.lacks_space(*id) })
+            Some(TransferTarget {
+                id: *id,
+                priority: member.priority,
+                lag,
+                is_impaired: self.lacks_space(*id) || self.peers.raft.is_unfit(*id),
+            })
         });
         let targets: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         // This node's whole site may be stopping. Only a leader in the other site can then engage a witness.
         let (raft, members) = (&self.peers.raft, self.peers.raft.roster().members);
         let zone = |id| members.get(&id).map(|member| &member.zone);
-        let remote = targets.iter().copied().filter(|target| zone(target.id) != zone(raft.id()) && !target.lacks_space);
+        let remote = targets.iter().copied().filter(|target| zone(target.id) != zone(raft.id()) && !target.is_impaired);
         raft.witness().and_then(|_| choose(remote)).or_else(|| choose(targets))
     }
 
@@ -143,8 +148,8 @@ mod tests {
 
     #[test]
     fn the_next_leader_is_chosen_by_priority_and_then_by_lag() {
-        let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag, lacks_space: false };
-        let full = TransferTarget { lacks_space: true, ..preferred(3, 0, 5) };
+        let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag, is_impaired: false };
+        let full = TransferTarget { is_impaired: true, ..preferred(3, 0, 5) };
         let target = |id, lag| preferred(id, lag, 0);
         for (targets, expected) in [
             (vec![], None),

@@ -2,6 +2,8 @@
 //!
 //! The log can always open its next file, and a snapshot can be loaded next to the live state.
 
+use rustix::process::{Resource, getrlimit};
+
 use crate::host::files::ReservedFiles;
 use crate::storage::open_value_files_max;
 
@@ -24,8 +26,13 @@ const OTHER_FILES: usize = 24;
 /// The minimum number of peers to reserve for. The real number is not known at startup.
 const PEERS_MIN: usize = 2;
 
-/// Connections to each other member, and as many from it.
-const CONNECTIONS_PER_MEMBER: usize = 5;
+/// Connections to each other member, and as many from it. An idle member uses the minimum. A busy and distant one uses
+/// the maximum, mostly for forwarded writes.
+const MEMBER_CONNECTIONS_MIN: usize = 7;
+const MEMBER_CONNECTIONS_MAX: usize = 56;
+
+/// Above the minimum, the connections in each direction get at most 1/N of the file limit.
+const CONNECTIONS_PART: u64 = 16;
 
 /// The file descriptors that a node has reserved.
 #[derive(Debug)]
@@ -49,7 +56,9 @@ impl OpenFiles {
     /// Reserves what a node needs for these numbers of log files and other members.
     pub(super) fn reserve(&mut self, log_files: usize, peers: usize) {
         let log = LOG_FILES.max(log_files + log_files / LOG_GROWTH_PART);
-        let connections = peers.max(PEERS_MIN) * CONNECTIONS_PER_MEMBER;
+        let (peers, limit) = (peers.max(PEERS_MIN), getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+        let share = usize::try_from(limit / CONNECTIONS_PART).unwrap_or(usize::MAX);
+        let connections = share.clamp(peers * MEMBER_CONNECTIONS_MIN, peers * MEMBER_CONNECTIONS_MAX);
         let state = STATE_FILES + 2 * (open_value_files_max() - 1);
         self.reserved.set(STATES * state + OTHER_FILES + connections + log, connections);
     }

@@ -326,7 +326,7 @@ impl LeaseManager {
         revoking: Duration,
     ) -> Result<Option<ExpiredLeases>, String> {
         let (raft, term) = (&self.raft, self.raft.term());
-        if !raft.leads() || raft.reader().applied().level < Level::LEASES {
+        if !raft.leads_responding_quorum() || raft.reader().applied().level < Level::LEASES {
             // A leader that regains its quorum keeps its table, because a revocation that it has proposed may still
             // commit.
             let mut table = self.table.lock();
@@ -368,7 +368,7 @@ impl LeaseManager {
         }
         let waited = self.wait_for_apply().await;
         self.reduce_backlog().await;
-        if !raft.leads() || raft.term() != term {
+        if !raft.leads_responding_quorum() || raft.term() != term {
             return Ok(None);
         }
         let (mut table, now) = (self.table.lock(), clock::now());
@@ -391,7 +391,10 @@ impl LeaseManager {
 
     /// When the next lease expires; `None` if there is none, or this node is not the leader.
     fn next(&self) -> Option<Instant> {
-        self.raft.leads().then(|| self.table.lock().due.first().map(|(expires_at, _)| *expires_at)).flatten()
+        self.raft
+            .leads_responding_quorum()
+            .then(|| self.table.lock().due.first().map(|(expires_at, _)| *expires_at))
+            .flatten()
     }
 
     /// Spawns the task that revokes expired leases while this node is the leader.

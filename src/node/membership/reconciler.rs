@@ -115,7 +115,11 @@ impl Membership {
     ) {
         let election = self.peers.timers.election_max;
         let urgent = replaces_leader(roster, view);
-        let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, view) };
+        let wanted = if urgent {
+            self.transfers.best_target().await
+        } else {
+            preferred_leader(roster, view).filter(|id| !self.raft().is_unfit(*id))
+        };
         let Some(wanted) = wanted.filter(|_| !self.raft().is_irreplaceable_leader()) else {
             state.preferred = None;
             return;

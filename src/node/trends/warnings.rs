@@ -272,9 +272,9 @@ mod tests {
     fn a_slow_link_is_an_alarm_until_the_member_has_a_new_address() {
         let mut warnings = warnings();
         run(&mut warnings, 15, |_| link("a:1", 1));
-        let result = run(&mut warnings, 5, |_| link("a:1", 80));
-        let expected = "member_link_slow n2: a round trip to n2 takes 80.0 ms, and usually 1.0 ms; it has reached the \
-             limit of the Raft timers (62.5 ms)";
+        let result = run(&mut warnings, 5, |_| link("a:1", 160));
+        let expected = "member_link_slow n2: a round trip to n2 takes 160.0 ms, and usually 1.0 ms; it has reached the \
+             limit of the Raft timers (125.0 ms)";
         assert_eq!(alarms(&result), [expected]);
         assert_eq!(result.outlook.round_trip_timeouts_in["n2"], 0.0);
         let result = run(&mut warnings, 20, |_| link("b:1", 80));

@@ -7,6 +7,7 @@ use openraft::raft::AppendEntriesRequest;
 use super::notifier::Announcement;
 use super::outcomes::{EarlyOutcomes, Ticket};
 use super::{EarlyCommit, RTT_MIN};
+use crate::raft::health::report::DiskHealth;
 use crate::raft::quorum::{data_members, is_joint, is_quorum, voters};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
@@ -69,7 +70,9 @@ impl EarlyCommit {
     pub(in crate::raft) fn ticket(&self, commands: &[&Command]) -> Option<Ticket> {
         // After an admin command is acknowledged, the leader's own state is expected to show it.
         let are_txns = || commands.iter().all(|command| matches!(command.operation, Operation::Txn(_)));
-        (self.0.contacts.distances().leader >= RTT_MIN && self.is_level_reached() && are_txns())
+        // Reads at the leader wait for the entry's commit, which may need this disk.
+        let can_flush = || self.0.contacts.own_disk() != DiskHealth::Stalled && !self.0.leadership.rejects_data();
+        (self.0.contacts.distances().leader >= RTT_MIN && can_flush() && self.is_level_reached() && are_txns())
             .then(|| self.0.state.outcomes.ticket(commands.len()))
     }
 

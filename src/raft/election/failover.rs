@@ -311,8 +311,10 @@ impl Failover {
 
     /// Followers have no other reason to call each other on these channels, and a new connection takes two round trips.
     async fn keep_connections_warm(&self) {
+        // The first writes to a new leader need those connections themselves.
+        let mut new_leader = self.leadership.leader().id();
         loop {
-            let (membership, leader) = (self.leadership.membership(), self.leadership.leader().id());
+            let (membership, leader) = (self.leadership.membership(), new_leader.take());
             let (request, timeout) = (Request::LeadershipStatus, self.timers.election_max);
             let mut calls = Vec::new();
             for (id, member) in voters(&membership) {

@@ -1,9 +1,10 @@
-//! Measures the links and the log disk, and makes a leader that only half works give way to another member (ADR 32).
+//! Measures the links, the log disk and the serving threads, and replaces a leader that only half works (ADR 32).
 //!
-//! `probes` exchanges each member's `report`, and `disk` times the flushes. `monitor` decides from these. All results
-//! are kept in `replication::contacts`.
+//! `probes` exchanges each member's `report`. `disk` and `serving` measure this node. `monitor` decides from these.
+//! All results are kept in `replication::contacts`.
 
 mod disk;
 pub(super) mod monitor;
 pub(super) mod probes;
 pub(super) mod report;
+mod serving;

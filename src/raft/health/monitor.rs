@@ -1,7 +1,7 @@
 //! Updates this node's own health at each tick, and decides when it yields the leadership.
 //!
-//! A voter is *unfit* if its log disk has stalled or no quorum can call it, and another voter could do better. An unfit
-//! voter campaigns last. An unfit leader *yields*: it falls silent as one without a quorum does (`quorum_watch`).
+//! A voter is *unfit* if it has an [`Impairment`], and another voter could do better. An unfit voter campaigns last.
+//! An unfit leader *yields*: it falls silent as one without a quorum does (`quorum_watch`).
 //! That needs neither its disk nor Raft's task, and it can be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use super::disk::DiskWatch;
 use super::report::{DiskHealth, HealthReport, has_successor};
+use super::serving::ServingWatch;
+use crate::raft::batching::ServingRuntime;
 use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::leadership::Leader;
@@ -16,18 +18,22 @@ use crate::raft::quorum::{data_members, is_quorum, voters, witness_of};
 use crate::raft::replication::contacts::{Distances, OwnHealth};
 use crate::raft::suspension::Suspension;
 use crate::raft::types::{StoredMembership, Vote};
+use crate::raft::witness::candidate::has_witness_vote;
 use crate::types::NodeId;
 
 /// Why this node can't lead well.
 #[derive(Debug, Clone, Copy)]
 enum Impairment {
     StalledDisk,
+    /// Forwarded writes still commit, but lease keepalives and admin requests fail at all members.
+    HungServingThreads,
     NotCalled,
 }
 
 struct Monitor {
     node: Failover,
     disk: DiskWatch,
+    serving: ServingWatch,
     /// How long this node has been an unfit leader.
     unfit_for: Duration,
     /// The leadership that this node yields, and for how long it has.
@@ -36,9 +42,9 @@ struct Monitor {
     suspension: Suspension,
 }
 
-pub(in crate::raft) async fn run(node: Failover) {
+pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
     let (disk, unfit_for, yielding, suspension) = Default::default();
-    let mut monitor = Monitor { node, disk, unfit_for, yielding, suspension };
+    let mut monitor = Monitor { node, disk, serving: ServingWatch::new(serving), unfit_for, yielding, suspension };
     loop {
         monitor.tick();
         tokio::time::sleep(TICK).await;
@@ -50,12 +56,13 @@ impl Monitor {
         let Failover { peers, leadership, log, timers, votes, .. } = &self.node;
         let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
+        let is_serving = self.serving.tick() < timers.election_min;
         let report = HealthReport {
             vote: Some(leadership.vote().leader_id),
             disk: self.disk.tick(log.progress().pending_flushes(), timers),
             reaches: others.filter(|id| contacts.responds_in_time(*id)).collect(),
-            may_campaign: self.node.may_lead() && !votes.has_reused_ids() && !leadership.rejects_data(),
-            has_witness_vote: peers.witness.would_vote_for(peers.me),
+            may_campaign: is_serving && self.node.may_lead() && !votes.has_reused_ids() && !leadership.rejects_data(),
+            has_witness_vote: has_witness_vote(&self.node),
         };
         let distances = self.distances(&membership, &report.reaches);
         let reports: BTreeMap<_, _> =
@@ -80,6 +87,9 @@ impl Monitor {
         if own.disk == DiskHealth::Stalled {
             return Some(Impairment::StalledDisk);
         }
+        if self.serving.waited() >= self.node.timers.cut_off_after(false) {
+            return Some(Impairment::HungServingThreads);
+        }
         let peers = &self.node.peers;
         let callers = own.reaches.iter().copied().filter(|id| peers.contacts.is_called_by(*id));
         // With the witness, each of two sites is a quorum. Neither is the better one if only their link has failed.
@@ -103,6 +113,7 @@ impl Monitor {
             {
                 let reason = match impairment {
                     Impairment::StalledDisk => "an fsync of the log has stalled; check this node's disk",
+                    Impairment::HungServingThreads => "the threads that serve clients hang; restart this node",
                     Impairment::NotCalled => "no quorum can call this node; check its peer address and firewalls",
                 };
                 tracing::warn!(reason, "stopping heartbeats, so that another member is elected");
@@ -125,9 +136,12 @@ impl Monitor {
         }
         let leader = leadership.leader().id();
         let awaited = needed.into_iter().chain(leader).chain(lease.grants.readers());
+        let quorum = awaited.map(rtt).max().unwrap_or_default();
         Distances {
-            leader: leader.map(rtt).unwrap_or_default(),
-            quorum: awaited.map(rtt).max().unwrap_or_default(),
+            // The first writes after an election come before the next tick.
+            leader: leader.map_or(quorum, rtt),
+            quorum,
+            flush: self.node.log.progress().fastest_flush.lock().get().unwrap_or_default(),
             farthest: data_members(membership).map(|(id, _)| rtt(*id)).max().unwrap_or_default(),
         }
     }

@@ -49,7 +49,8 @@ async fn keep_probing(peers: &Peers, id: NodeId, member: Member) {
         match result {
             Ok((Response::Health(report), took)) => peers.contacts.probed(id, took, Some(report)),
             Ok((_, took)) => peers.contacts.probed(id, took, None),
-            Err(_) => {}
+            // After a rejection, the address may lead to another node by now.
+            Err(_) => pipe = None,
         }
         tokio::time::sleep_until(next).await;
     }

@@ -84,22 +84,14 @@ impl Destination {
     }
 }
 
-/// The measurements that rounds are spaced by.
-#[derive(Debug, Clone, Copy, Default)]
-struct Latencies {
-    distances: Distances,
-    /// The local flush time, which stands in for that of the other members.
-    mean_flush: Duration,
-    fastest_flush: Duration,
-}
-
 /// A round in flight. Returns the epoch in which it started, and the groups that were certainly not proposed.
 type Round = BoxFuture<'static, (u64, Vec<ProposalGroup>)>;
 
 /// The rounds in flight.
 #[derive(Default)]
 struct InFlight {
-    latencies: Latencies,
+    distances: Distances,
+    mean_flush: Duration,
     rounds: FuturesUnordered<Round>,
     /// The destination of new rounds.
     to: Option<Destination>,
@@ -122,14 +114,14 @@ impl InFlight {
 
     /// The spacing of rounds that are not full.
     fn spacing(&self) -> RoundSpacing {
-        let Latencies { distances, mean_flush, fastest_flush } = self.latencies;
+        let Self { distances, mean_flush, .. } = *self;
         if self.to == Some(Destination::Own) {
             // An earlier entry would only wait for the disk.
             let pause_min = mean_flush.max(PAUSE_MIN);
             return RoundSpacing { latency: distances.quorum, pause_min, rounds_max: OWN_DEPTH_MAX };
         }
         // Each forwarded round takes a connection until the leader responds.
-        let latency = distances.leader + distances.quorum + fastest_flush;
+        let latency = distances.leader + distances.quorum + distances.flush;
         RoundSpacing { latency, pause_min: PAUSE_MIN, rounds_max: FORWARD_CONNECTIONS_MAX }
     }
 
@@ -328,7 +320,8 @@ impl ProposerLoop {
                 heard => Destination::of(heard),
             };
             destination.into_iter().for_each(|to| self.in_flight.set_destination(to));
-            self.in_flight.latencies = self.latencies();
+            (self.in_flight.distances, self.in_flight.mean_flush) =
+                (self.sender.peers.contacts.distances(), self.flush.get());
             let may_begin = self.pause.is_none() && self.in_flight.awaits_more();
             if may_begin {
                 self.queue.receive();
@@ -368,16 +361,15 @@ impl ProposerLoop {
         }
     }
 
-    fn latencies(&self) -> Latencies {
-        let fastest_flush = self.sender.log.fastest_flush.lock().get().unwrap_or_default();
-        Latencies { distances: self.sender.peers.contacts.distances(), mean_flush: self.flush.get(), fastest_flush }
-    }
-
     /// Begins a round with these groups.
     fn begin(&mut self, leader: Leader, groups: Vec<ProposalGroup>) {
         let sender = self.sender.clone();
         let size = groups.iter().map(|group| group.commands.len()).sum();
         match leader {
+            // The entry would not be replicated, so the commands wait for the next leader.
+            Leader::Me if sender.peers.contacts.own_health().yielding.is_some() => {
+                self.try_again(refuse_forwarded(groups, None))
+            }
             Leader::Me => self.in_flight.begin(size, sender.propose(groups)),
             Leader::Other(id, member) => {
                 let groups = refuse_forwarded(groups, Some(id));
@@ -442,7 +434,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn at_a_distance_a_further_round_waits_only_a_fraction_of_a_round_trip() {
         let (mut rounds, rtt) = (near(), Duration::from_millis(128));
-        rounds.latencies.distances = Distances { leader: rtt, quorum: rtt, farthest: rtt };
+        rounds.distances = Distances { leader: rtt, quorum: rtt, ..Distances::default() };
         for (to, pause, limit) in [(Destination::Own, 2, 64), (LEADER, 8, 32)] {
             let pause = Duration::from_millis(pause);
             rounds.set_destination(to);
@@ -458,7 +450,7 @@ mod tests {
             assert!(!rounds.has_capacity(1_000) && rounds.paused_until().is_none(), "{to:?}");
         }
         // A slow disk lengthens the pause.
-        rounds.latencies.mean_flush = Duration::from_millis(30);
+        rounds.mean_flush = Duration::from_millis(30);
         rounds.set_destination(Destination::Own);
         begin(&mut rounds, 1);
         assert_eq!(rounds.paused_until(), Some(clock::now() + Duration::from_millis(30)));

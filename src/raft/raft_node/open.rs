@@ -156,7 +156,8 @@ impl RaftNode {
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
         let proposals = metrics.register(ProposerMetrics::register);
         let (proposer, proposer_loop) = Proposer::new(&source, &log, proposals, serving.clone(), shutdown.clone());
-        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), serving, shutdown.clone());
+        let (barrier, barrier_loop) =
+            ReadBarrier::new(source.clone(), state.applied(), serving.clone(), shutdown.clone());
         let server = Arc::new(PeerServer {
             cluster,
             me,
@@ -181,7 +182,7 @@ impl RaftNode {
         maintenance(config, &server, &barrier, holds, &fatal).spawn(&tasks, &shutdown);
         idle::spawn(server.log.clone(), server.state.clone(), &tasks, &shutdown);
         watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
-        let may_campaign = spawn_latency_tasks(&server, &counters);
+        let may_campaign = spawn_latency_tasks(&server, serving, &counters);
         tasks.close();
         Ok(Self(Arc::new(Inner {
             leader_transfer: leader_transfer(&raft, &leadership, metrics),
@@ -363,7 +364,7 @@ fn read_index_source(
 
 /// Starts the notices of leadership changes, the quorum watch, early commit, the renewal of read leases and grants,
 /// the health checks, fast failover and the witness. Returns the flag that allows fast failover to campaign.
-fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
+fn spawn_latency_tasks(server: &PeerServer, serving: ServingRuntime, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
         raft: source.raft.clone(),
@@ -381,7 +382,7 @@ fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<At
     let tasks: [BoxFuture<'static, ()>; 9] = [
         Box::pin(leadership.clone().announce_changes()),
         Box::pin(health::probes::run(peers.clone(), leadership.clone())),
-        Box::pin(health::monitor::run(failover.clone())),
+        Box::pin(health::monitor::run(failover.clone(), serving)),
         Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),
         Box::pin(source.clone().renew_lease(server.votes.clone())),

@@ -9,7 +9,21 @@ use crate::raft::leadership::Leader;
 use crate::transport::BoxFuture;
 use crate::types::NodeId;
 
+/// An idle disk looks fast, so a member that has yielded the leadership is not preferred again for this long.
+const YIELD_MEMORY: Duration = Duration::from_secs(600);
+
 impl RaftNode {
+    /// Whether a member would probably yield the leadership if it were transferred there.
+    pub(crate) fn is_unfit(&self, id: NodeId) -> bool {
+        let contacts = &self.0.server.read_index.peers.contacts;
+        contacts.has_worse_disk(id) || contacts.has_yielded_within(id, YIELD_MEMORY)
+    }
+
+    /// Whether this node leads and sends heartbeats. With a witness, [`Self::leads`] holds seconds longer.
+    pub(crate) fn leads_responding_quorum(&self) -> bool {
+        self.leads() && !self.0.server.read_index.peers.contacts.is_quorum_silent()
+    }
+
     /// Whether this node has had no leader with a quorum, and seen no election, for several election timeouts.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.0.leadership.is_cut_off()

@@ -90,8 +90,22 @@ impl CallGate {
     }
 }
 
+/// Whether this is a health probe, or only keeps a connection open. A gate ignores those.
+fn is_periodic(channel: Channel, message: &[u8]) -> bool {
+    use crate::raft::replication::messages::{Envelope, Form, HEAD_BYTES, Request, form};
+    form(message) == Some(Form::Plain)
+        && match postcard::from_bytes::<(Envelope, Request)>(&message[HEAD_BYTES..]) {
+            Ok((_, Request::Health { .. })) => true,
+            Ok((_, Request::LeadershipStatus)) => channel != Channel::Heartbeat,
+            _ => false,
+        }
+}
+
 impl PeerHandler for CallGate {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        if is_periodic(channel, &request) {
+            return self.inner.handle(channel, request);
+        }
         let before = self.calls[usize::from(channel.code()) - 1].fetch_add(1, Ordering::SeqCst);
         self.bytes[usize::from(channel.code()) - 1].fetch_add(request.len() as u64, Ordering::SeqCst);
         Box::pin(async move {
@@ -195,6 +209,10 @@ impl Cluster {
         Self { network, dir, timers, snapshot_log_bytes, catchup_bytes_per_second, members: BTreeMap::new() }
     }
 
+    fn fix_rtt(&self, id: u64, rtt: Duration) {
+        self.node(id).0.server.read_index.peers.contacts.fix_rtt(rtt);
+    }
+
     /// Bootstraps a cluster from the members that were opened.
     async fn initialize(&self) {
         let first = self.members.keys().map(|id| (NodeId::new(*id), member(*id))).collect();
@@ -251,6 +269,7 @@ impl Cluster {
         let gate = Arc::new(gate);
         self.network.serve(&address(id), gate.clone());
         self.members.insert(id, RunningMember { node, gate });
+        self.fix_rtt(id, Duration::ZERO);
     }
 
     async fn stop(&mut self, id: u64) {

@@ -197,7 +197,8 @@ impl ReadIndexSource {
     }
 
     async fn status_of(&self, id: NodeId, member: &Member) -> Result<LeadershipStatus, PeerError> {
-        let answer = self.peers.call(id, member, Channel::Heartbeat, &Request::LeadershipStatus, self.timeout());
+        let answer =
+            self.peers.call_located(id, member, Channel::Heartbeat, &Request::LeadershipStatus, self.timeout());
         match answer.await? {
             Response::LeadershipStatus(status) => Ok(status),
             other => Err(unexpected(&other)),

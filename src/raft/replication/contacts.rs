@@ -30,6 +30,8 @@ pub(in crate::raft) struct Distances {
     /// The longest to the nearest quorum, the leader and the readers with a grant.
     pub(in crate::raft) quorum: Duration,
     pub(in crate::raft) farthest: Duration,
+    /// The shortest recent flush of the local log, which is the estimate for the other members' too.
+    pub(in crate::raft) flush: Duration,
 }
 
 /// The results of the last tick of `health::monitor`.
@@ -55,6 +57,8 @@ struct ContactState {
     /// Whether this node leads, and yields or has no quorum that responds (`quorum_watch`).
     is_quorum_silent: latest_value::Sender<bool>,
     own: Mutex<(OwnHealth, HealthReport)>,
+    #[cfg(test)]
+    fixed_rtt: Mutex<Option<Duration>>,
 }
 
 #[derive(Clone, Default)]
@@ -69,6 +73,8 @@ struct Contact {
     called: Option<Instant>,
     /// When it last failed to confirm a read in time.
     missed_read: Option<Instant>,
+    /// When it last reported that it yields the leadership.
+    yielded: Option<Instant>,
     rtt: RecentMin,
     /// The round trip of probes. It rises at once, and falls slowly.
     peak_rtt: Option<Duration>,
@@ -131,6 +137,14 @@ impl Contacts {
         self.update(id, |contact| contact.called = Some(clock::now()));
     }
 
+    pub(super) fn note_yield(&self, id: NodeId) {
+        self.update(id, |contact| contact.yielded = Some(clock::now()));
+    }
+
+    pub(in crate::raft) fn has_yielded_within(&self, id: NodeId, span: Duration) -> bool {
+        self.read(id, |contact| contact.yielded).is_some_and(|at| at.elapsed() < span)
+    }
+
     pub(in crate::raft) fn note_missed_read(&self, id: NodeId) {
         self.update(id, |contact| contact.missed_read = Some(clock::now()));
     }
@@ -154,7 +168,17 @@ impl Contacts {
 
     /// The shortest recent round trip to a member.
     pub(in crate::raft) fn rtt(&self, id: NodeId) -> Option<Duration> {
+        #[cfg(test)]
+        if let Some(rtt) = *self.0.fixed_rtt.lock() {
+            return Some(rtt);
+        }
         self.read(id, |contact| contact.rtt.get())
+    }
+
+    /// Replaces the measurements, so that a test does not depend on the machine's load.
+    #[cfg(test)]
+    pub(in crate::raft) fn fix_rtt(&self, rtt: Duration) {
+        *self.0.fixed_rtt.lock() = Some(rtt);
     }
 
     /// The timeout of a heartbeat, a ping or a pre-vote. It is short so that a network cut delays the next one little.
@@ -179,8 +203,11 @@ impl Contacts {
 
     /// Whether a member's disk has stalled while this node's is fast.
     pub(in crate::raft) fn has_worse_disk(&self, id: NodeId) -> bool {
-        self.report(id).is_some_and(|report| report.disk == DiskHealth::Stalled)
-            && self.0.own.lock().1.disk == DiskHealth::Fast
+        self.report(id).is_some_and(|report| report.disk == DiskHealth::Stalled) && self.own_disk() == DiskHealth::Fast
+    }
+
+    pub(in crate::raft) fn own_disk(&self) -> DiskHealth {
+        self.0.own.lock().1.disk
     }
 
     pub(in crate::raft) fn set_own(&self, health: OwnHealth, report: HealthReport) {
@@ -196,6 +223,10 @@ impl Contacts {
     }
 
     pub(in crate::raft) fn distances(&self) -> Distances {
+        #[cfg(test)]
+        if let Some(rtt) = *self.0.fixed_rtt.lock() {
+            return Distances { leader: rtt, quorum: rtt, farthest: rtt, flush: Duration::ZERO };
+        }
         self.own_health().distances
     }
 

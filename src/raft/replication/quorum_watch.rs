@@ -35,7 +35,7 @@ const PING_STEPS: u32 = 6;
 const SILENT_STEPS: u32 = SILENCE_STEPS - 2;
 
 /// A member is absent after this many heartbeat intervals without a response.
-const ABSENT_HEARTBEATS: u32 = 3;
+const ABSENT_HEARTBEATS: u32 = 2;
 
 /// The number of timer steps since a quorum last responded.
 type Steps = latest_value::Sender<u32>;

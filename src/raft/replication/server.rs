@@ -225,6 +225,7 @@ impl PeerServer {
         contacts.note_call(from);
         if let Some(leader) = yielding.filter(|vote| vote.leader_id.node_id == from && *vote == self.leadership.vote())
         {
+            contacts.note_yield(from);
             detector.suspect(leader, detector.contacts());
         }
         Response::Health(contacts.own_report())

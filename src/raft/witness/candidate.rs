@@ -33,14 +33,28 @@ pub(super) async fn adopt_term(node: &Failover, term: Term) {
     let _ = node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from }).await;
 }
 
-/// Whether this record or an earlier one shows that this member has lost data, which it has not received again.
-pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
-    let local = LocalState {
+fn local_state(node: &Failover) -> LocalState {
+    LocalState {
         me: node.peers.me,
         term: node.log.voted_in().unwrap_or_default(),
         last: node.last_log_id(),
         is_in_every_quorum: voters(&node.leadership.membership()).len() <= 2,
-    };
+    }
+}
+
+/// Whether this member reaches the store, could expect the witness's vote by itself, and shows no sign of a rollback.
+pub(in crate::raft) fn has_witness_vote(node: &Failover) -> bool {
+    let state = &node.peers.witness;
+    let series = state.series.lock().1.upgrade().filter(|series| series.report().is_reachable());
+    let Some(Version { record, .. }) = series.and_then(|series| series.cached()) else { return false };
+    let (local, earlier) = (local_state(node), state.rollback.lock().clone().filter(|known| known.is_certain));
+    let is_intact = earlier.into_iter().chain(Rollback::find(&record, &local)).all(|found| found.is_repaired(&local));
+    is_intact && record.trusts(local.me) && record.accepts(local.last)
+}
+
+/// Whether this record or an earlier one shows that this member has lost data, which it has not received again.
+pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
+    let local = local_state(node);
     // Certain evidence is kept, because a later term or a later record would hide it.
     let mut known = node.peers.witness.rollback.lock();
     known.take_if(|known| !known.is_certain);
@@ -77,12 +91,19 @@ impl Candidate<'_> {
 
     fn may_ask(&self, Version { record, seen_at, .. }: &Version, waited: Duration) -> bool {
         let (timers, me) = (self.node.timers, self.node.peers.me);
-        // While the witness is engaged, the other site can't compete.
-        let wait = if record.is_engaged() { timers.election_max } else { timers.ask_after() };
+        let (contacts, leader) = (&self.node.peers.contacts, self.node.leadership.vote().leader_id.node_id);
+        let wait = if record.is_engaged() {
+            // The other site can't compete.
+            timers.election_max
+        } else if contacts.has_yielded_within(leader, timers.failover_silence()) {
+            // That leader does not engage the witness, but an election without the witness goes first.
+            timers.election_min * 3
+        } else {
+            timers.ask_after()
+        };
         // These voters ask last. They must ask, because they vote for no member with a shorter log.
-        let contacts = &self.node.peers.contacts;
         let asks_last = self.node.state.integrity.is_fenced() || contacts.own_health().is_unfit || !record.trusts(me);
-        let wait = wait + timers.election_max * 2 * u32::from(asks_last);
+        let wait = wait + timers.ask_last_delay() * u32::from(asks_last);
         // The writer of the record gets the same time to engage it, or the sites could depose each other forever.
         let is_settled = seen_at.elapsed() >= if record.vote().node_id == me { timers.election_max } else { wait };
         waited + timers.failover_silence() >= wait

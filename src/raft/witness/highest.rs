@@ -74,7 +74,11 @@ pub(super) async fn exchange(node: &Failover, witness: NodeId, series: &Series) 
 async fn ask(node: &Failover, witness: NodeId, id: NodeId, member: &Member) -> Option<u64> {
     // An older version refuses the first request.
     for request in [Request::WitnessHighest(witness), Request::WitnessReport(witness)] {
-        match node.peers.call_located(id, member, Channel::Control, &request, node.timers.heartbeat).await {
+        match node
+            .peers
+            .call_located(id, member, Channel::Control, &request, node.peers.contacts.call_timeout(id))
+            .await
+        {
             Ok(Response::WitnessHighest(number)) => return Some(number),
             Ok(Response::WitnessReport(report)) => return report.number,
             Err(PeerError::Refused(_)) => {}

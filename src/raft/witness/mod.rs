@@ -5,7 +5,7 @@
 //! and a `candidate` asks for its vote when there is no leader. W1 to W11 are the rules in `scripts/models/README.md`.
 
 pub(super) mod adapter;
-mod candidate;
+pub(super) mod candidate;
 mod fence;
 mod highest;
 mod leader;

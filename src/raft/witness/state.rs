@@ -150,13 +150,6 @@ impl WitnessState {
         });
     }
 
-    /// Whether this node reaches the store, and could expect the witness's vote without another member's help.
-    pub(in crate::raft) fn would_vote_for(&self, me: NodeId) -> bool {
-        let witness = self.series.lock().0;
-        let report = self.report(witness);
-        report.is_reachable() && (report.replicas.is_empty() || report.replicas.contains(&me))
-    }
-
     /// The replicas of the engagement that is counted; empty if there is none.
     pub(in crate::raft) fn counted_replicas(&self) -> BTreeSet<NodeId> {
         self.engagement.borrow().as_ref().map(|engagement| engagement.replicas.clone()).unwrap_or_default()

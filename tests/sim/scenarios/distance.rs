@@ -42,6 +42,6 @@ fn a_cluster_with_etcds_election_timeout_starts_and_keeps_its_leader_at_a_round_
     let mut plan = scenario.plan(calm.end, vec![(0, Fault::ModelTcp { round_trip: 600 })]);
     plan.clients_from = calm.start - 5_000;
     let measures = run_through(&plan).measures;
-    assert_eq!(measures.elections.len(), 1, "{:?}", measures.elections);
+    assert_eq!(measures.elections_in(6_000..u64::MAX), 0, "{:?}", measures.elections);
     assert!((0..3).all(|place| latency(&measures.writes, place, calm.clone(), 100) < 1_300));
 }

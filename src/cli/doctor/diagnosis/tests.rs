@@ -116,16 +116,16 @@ fn risky_voter_counts_and_zone_placements_cause_warnings() {
 }
 
 #[test]
-fn timers_below_ten_round_trips_cause_a_warning_with_the_rtt_to_set() {
+fn timers_that_are_too_short_cause_a_warning_with_the_rtt_to_set() {
     let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
     let check = |farthest: f64| {
         let (cluster, reports) = cluster_of(&rows, |one, other| if one + other == 3 { farthest } else { 1.0 });
         diagnose(&cluster, &reports)
     };
-    assert_eq!(codes(&check(99.0)), Vec::<&str>::new());
-    let warning = text(&check(101.5), "timers_too_short");
+    assert_eq!(codes(&check(124.0)), Vec::<&str>::new());
+    let warning = text(&check(126.5), "timers_too_short");
     assert!(
-        warning.contains("800 ms is below 10 round trips of 101.5 ms from n") && warning.ends_with("--rtt 110ms"),
+        warning.contains("800 ms is below 10 round trips of 126.5 ms from n") && warning.ends_with("--rtt 130ms"),
         "{warning}"
     );
     let (cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);

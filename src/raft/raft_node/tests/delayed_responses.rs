@@ -60,17 +60,19 @@ impl Transport for HoldingTransport {
     ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
         let (requests, mut asked) = mpsc::channel(1_024);
         let (answered, answers) = mpsc::channel(1_024);
-        let (held, to) = (self.clone(), peer.to_owned());
+        // Only appends are held and counted.
+        let label = if channel == Channel::Append { peer } else { "" }.to_owned();
+        let (held, to, counted_as) = (self.clone(), peer.to_owned(), label.clone());
         tokio::spawn(async move {
             while let Some(request) = asked.recv().await {
                 // On a cut link, this request and all later ones are lost silently.
                 let Ok(answer) = held.calls.call(&to, channel, request, soon(20_000)).await else { return };
                 if answered.send(answer).await.is_ok() {
-                    held.count(&to, 1);
+                    held.count(&counted_as, 1);
                 }
             }
         });
-        let pipe = HeldPipe { peer: peer.to_owned(), held: self.clone(), requests, answers };
+        let pipe = HeldPipe { peer: label, held: self.clone(), requests, answers };
         Box::pin(std::future::ready(Ok(Box::new(pipe) as Box<dyn Pipe>)))
     }
 }
@@ -105,6 +107,8 @@ async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
     // With these timers, member 1 never notices that it has lost its quorum, as if it were suspended.
     let asleep = Timers { election_min: TIMEOUT * 2, election_max: TIMEOUT * 4, ..far };
     cluster.open_as(1, RaftConfig { timers: asleep, ..cluster.config(1) }, Arc::new(held.clone())).await;
+    // Several appends may be in flight, however slow this machine is.
+    cluster.fix_rtt(1, TIMEOUT);
     for id in [2, 3] {
         cluster.open(id).await;
         cluster.node(id).stop_campaigning();

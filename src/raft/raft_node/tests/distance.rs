@@ -19,15 +19,11 @@ fn far() -> Timers {
 
 /// A cluster at the newest format level, which member 1 leads.
 async fn start(zones: &[&str], timers: Timers) -> Cluster {
-    start_apart(zones, timers, Duration::ZERO).await
-}
-
-async fn start_apart(zones: &[&str], timers: Timers, delay: Duration) -> Cluster {
     let mut cluster = Cluster::empty(timers);
     let mut members = BTreeMap::new();
     for (id, zone) in (1..).zip(zones) {
         cluster.open(id).await;
-        cluster.network.delay(&address(id), &address(1), delay);
+        cluster.fix_rtt(id, timers.rtt);
         members.insert(NodeId::new(id), Member { zone: (*zone).into(), ..member(id) });
     }
     cluster.node(1).initialize(members).await.unwrap();
@@ -66,10 +62,7 @@ fn withhold(cluster: &Cluster, id: u64, channels: &[Channel], released: &Cancell
 
 /// Writes at `follower` while the leader can commit nothing, and checks that a read at the leader waits for the write.
 async fn check_early_commit(zones: &[&str], follower: u64) {
-    let delay = Duration::from_millis(5);
-    let (cluster, released) = (start_apart(zones, far(), delay).await, CancellationToken::new());
-    let contacts = cluster.node(follower).0.server.read_index.peers.contacts.clone();
-    until("the round trip is measured", || contacts.distances().leader >= delay).await;
+    let (cluster, released) = (start(zones, far()).await, CancellationToken::new());
     // Without pipelining, an unanswered append of the commit index would hold up the next one.
     let committed = cluster.node(1).status().metrics.last_applied;
     until("all have applied the log", || {
@@ -186,7 +179,7 @@ async fn one_follower_that_cannot_reach_the_leader_does_not_depose_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_with_an_idempotency_key_is_applied_once_when_its_leader_dies() {
-    let mut cluster = start(&["a", "b", "c"], Timers { rtt: Timers::default().rtt, ..far() }).await;
+    let mut cluster = start(&["a", "b", "c"], Timers { rtt: Duration::ZERO, ..far() }).await;
     withhold(&cluster, 1, &[Channel::Forward], &CancellationToken::new());
     let (follower, revision) = (cluster.node(2), cluster.node(2).applied().borrow().revision);
     let command = Command { request: Some(RequestId { key: "once".into(), fingerprint: 1 }), ..put("k", "v") };

@@ -159,15 +159,18 @@ async fn staleness_is_measured_from_when_the_request_was_sent() {
     cluster.stop_all().await;
 }
 
-/// A newly elected leader may return a read index whose entry is in no other log.
+/// With early commit, a leader may return a read index whose entry is in no other log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() {
-    let mut cluster = Cluster::start_quick(3).await;
+    let cluster = Cluster::start(3).await;
     let old = cluster.leader().await;
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
     cluster.write(old, "before").await;
+    let raise = Command { principal: Principal::System, operation: Operation::Raise(Level::NEWEST), ..put("k", "") };
+    cluster.node(old).submit(raise, soon(20_000)).await.unwrap().unwrap();
+    cluster.barrier(others[0]).await;
+    cluster.members.keys().for_each(|id| cluster.fix_rtt(*id, Duration::from_secs(1)));
     for other in &others {
-        cluster.node(*other).stop_campaigning();
         cluster.gate(*other).lose(Channel::Append);
     }
     let node = cluster.node(old);
@@ -177,11 +180,17 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
         written = node.submit(put("lost", "v"), soon(20_000)) => panic!("{written:?}"),
         () = until("it is in one log only", || node.status().last_log_index() > committed) => {}
     }
-    drop(node);
-    // After its re-election, the leader appends its blank entry after the unreplicated one.
-    cluster.stop(old).await;
-    cluster.open(old).await;
-    cluster.leader().await;
+    let follower = cluster.node(others[0]);
+    let is_announced = async {
+        let source = &node.0.server.read_index;
+        while source.leadership_status().await.unwrap().0.committed.map(|entry| entry.index) == committed {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        written = follower.submit(put("lost", "v"), soon(20_000)) => panic!("{written:?}"),
+        () = is_announced => {}
+    }
     let read = tokio::spawn({
         let node = cluster.node(others[0]);
         async move { node.read_barrier(soon(20_000)).await }
@@ -195,7 +204,6 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
     }
     cluster.isolate(old);
     cluster.release_all();
-    others.iter().for_each(|id| cluster.node(*id).0.raft.runtime_config().elect(true));
     read.await.unwrap().unwrap();
     assert!(cluster.value(others[0], "before").is_some() && cluster.value(others[0], "lost").is_none());
     cluster.stop_all().await;

@@ -46,9 +46,9 @@ impl Client {
     pub(crate) fn all(plan: &Plan) -> Vec<Self> {
         let pinned =
             plan.writers.iter().copied().map(Habit::Writer).chain(plan.readers.iter().copied().map(Habit::Reader));
-        let client =
-            |habit| Self { busy: None, retry: None, next_at: plan.clients_from, habit, last: (0, Revision::ZERO) };
-        std::iter::repeat_n(Habit::Random, plan.clients).chain(pinned).map(client).collect()
+        let starts = plan.client_starts.iter().copied().chain(std::iter::repeat(plan.clients_from));
+        let client = |(habit, next_at)| Self { busy: None, retry: None, next_at, habit, last: (0, Revision::ZERO) };
+        std::iter::repeat_n(Habit::Random, plan.clients).chain(pinned).zip(starts).map(client).collect()
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -39,6 +39,9 @@ const STEPS: u64 = 11_000;
 /// A corrupt replica that runs stops serving within this many steps, whichever members are down.
 const QUARANTINED_WITHIN: u64 = 4_500;
 
+/// Early commits are sampled at the start of a quarantine, and for one round trip between zones after it.
+const QUARANTINE_SAMPLES: usize = 51;
+
 /// The corruption of one run.
 #[derive(Default)]
 pub(crate) struct Corruption {
@@ -149,6 +152,17 @@ impl World {
         match record.filter(|record| record.value == WRONG && self.corruption.planned == 1) {
             Some(record) => Err(Violation::new("a standby never takes a corrupt value", format!("{record:?}"))),
             None => Ok(()),
+        }
+    }
+
+    /// Records the early commits of the first corrupt replica while it is quarantined.
+    pub(crate) fn sample_quarantine(&mut self) {
+        let samples = &mut self.measures.early_commits_in_quarantine;
+        let Some(place) = self.corruption.first.filter(|_| samples.len() < QUARANTINE_SAMPLES) else { return };
+        let machine = &self.machines[place];
+        let replica = machine.node().and_then(Node::local_verification);
+        if replica.is_some_and(|replica| replica.state == ReplicaState::Quarantined) {
+            samples.push((self.now, machine.fast_paths().early_commits));
         }
     }
 

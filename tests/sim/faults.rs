@@ -88,6 +88,7 @@ impl World {
             }
             Fault::SetWitness(is_wanted) => self.set_witness(*is_wanted),
             Fault::DeleteWitnessObjects(numbers) => self.store.delete_witness_objects(numbers),
+            Fault::Hold(hold) => self.wire.holds.add(*hold),
             Fault::ModelTcp { round_trip } => self.wire.model_tcp(*round_trip),
             Fault::ResetOldConnections => self.wire.reset_old_connections(),
             Fault::Partition { .. }

@@ -3,8 +3,10 @@
 use std::ops::{AddAssign, Range};
 
 use quorate::telemetry::Metrics;
+use quorate::types::Term;
 
 use crate::sim::network::MachineIndex;
+use crate::sim::network::holds::Holds;
 
 /// How often early commit, read leases, local reads and fast failover were used.
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,6 +63,11 @@ pub(crate) struct Measures {
     pub(crate) reads: Vec<Sample>,
     /// The step at which each leader wrote its first entry, and its machine.
     pub(crate) elections: Vec<(u64, MachineIndex)>,
+    /// The term of each of these leaders, if its process still ran.
+    pub(crate) terms: Vec<Option<Term>>,
+    pub(crate) holds: Holds,
+    /// The first steps in which the first corrupt replica was quarantined, each with its count of early commits.
+    pub(crate) early_commits_in_quarantine: Vec<(u64, u64)>,
     /// The step of each committed membership change, and the number of voters after it.
     pub(crate) voters: Vec<(u64, usize)>,
     /// Crashes of a machine whose newest snapshot referred to value files.

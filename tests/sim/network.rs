@@ -8,6 +8,7 @@
 //! A directed run can turn on a model of TCP: pooled `connections`, and retransmission of the packets that a cut drops.
 
 mod connections;
+pub(crate) mod holds;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use self::connections::{Conditions, PooledLine};
+use self::holds::Holds;
 use crate::sim::geography::{Geography, LinkDelays};
 
 /// A call that lost a packet breaks after this many steps if the link is up by then, as when TCP retransmits and the
@@ -276,6 +278,7 @@ pub(crate) struct Network {
     /// By pipe and sender, the step of the next retransmission. Later packets wait for it.
     stalled: BTreeMap<(u64, MachineIndex), u64>,
     pub(crate) delays: LinkDelays,
+    pub(crate) holds: Holds,
     in_flight: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, (MachineIndex, MachineIndex, Answered)>,
     /// Calls that will get no response, as (step at which the caller notices, call).
@@ -296,6 +299,7 @@ impl Network {
             pauses: BTreeMap::new(),
             stalled: BTreeMap::new(),
             delays: Geography::LOCAL.delays,
+            holds: Holds::default(),
             in_flight: BTreeMap::new(),
             waiting: BTreeMap::new(),
             dead: BTreeSet::new(),
@@ -470,6 +474,7 @@ impl Network {
         let is_lost = self.random.random_range(0..1_000) < lost;
         let factor = if self.random.random_range(0..1_000) < late { 10 } else { 1 };
         let mut at = now + self.random.random_range(delay.0..=delay.1) * factor + self.delays[packet.from][packet.to];
+        at = self.holds.arrival(&packet, at);
         let goes = !is_lost && (!self.drops(&packet) || self.models_tcp());
         if let Some(pipe) = packet.pipe {
             let state = self.pipes.entry(pipe).or_default();

@@ -17,6 +17,7 @@ use rand::{Rng, SeedableRng};
 use crate::sim::episodes;
 use crate::sim::geography::Geography;
 use crate::sim::machine::{Archiving, Damage, DiskBehaviour, Settings};
+use crate::sim::network::holds::Hold;
 use crate::sim::network::{LinkConditions, MachineIndex};
 use crate::sim::store::StoreBehaviour;
 
@@ -66,6 +67,8 @@ pub(crate) enum Fault {
     Reset { from: MachineIndex, to: MachineIndex, steps: u64 },
     /// The requests of one machine to the other are dropped. Calls in the other direction still get their responses.
     BlockCalls { from: MachineIndex, to: MachineIndex, steps: u64 },
+    /// One kind of request is delayed on one link. Random plans never use this.
+    Hold(Hold),
     /// From now on, connections and retransmissions are modelled (`network`). Random plans never use this.
     ModelTcp { round_trip: u64 },
     /// A firewall forgets all connections, and resets each when it is next used. It needs [`Self::ModelTcp`].
@@ -140,6 +143,7 @@ impl Fault {
             Self::OneWay { from, to, .. }
             | Self::Reset { from, to, .. }
             | Self::BlockCalls { from, to, .. }
+            | Self::Hold(Hold { from, to, .. })
             | Self::SlowLink { from, to, .. } => {
                 vec![from, to]
             }
@@ -227,6 +231,8 @@ pub(crate) struct Plan {
     pub(crate) long_values: bool,
     /// The step at which the clients begin.
     pub(crate) clients_from: u64,
+    /// Replaces `clients_from` for the first clients, in the order: random clients, writers, readers.
+    pub(crate) client_starts: Vec<u64>,
     pub(crate) keys: usize,
     /// The kinds of faults that are enabled.
     pub(crate) kinds: Vec<Kind>,
@@ -342,6 +348,7 @@ impl Plan {
             writer_operations: 1,
             long_values: seed % 4 == 1,
             clients_from,
+            client_starts: Vec::new(),
             keys,
             kinds,
             actions,

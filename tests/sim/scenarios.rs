@@ -4,6 +4,8 @@
 //! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
 
 mod distance;
+mod early_commit;
+mod elections;
 mod large_txns;
 mod liveness;
 mod local_reads;
@@ -11,6 +13,7 @@ mod outcomes;
 mod stale_reads;
 mod witness;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use quorate::raft::Timers;
@@ -20,8 +23,10 @@ use crate::sim::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow
 use crate::sim::geography::{Geography, RATE_MAX, TRUE_RATE};
 use crate::sim::machine::{DiskBehaviour, Settings};
 use crate::sim::measures::{Measures, Sample, latency};
+use crate::sim::network::holds::{Hold, RequestKind};
 use crate::sim::network::{LinkConditions, MachineIndex};
 use crate::sim::plan::{Access, Fault, LEADER, Plan};
+use crate::sim::world::Report;
 use crate::sim::{run_through, staged};
 
 /// The round trip between two zones, in steps.
@@ -96,12 +101,22 @@ impl Scenario {
     }
 
     fn run(self, steps: u64, faults: Schedule) -> Measures {
-        let report = run_through(&self.plan(steps, faults));
-        let measures = report.measures.clone();
+        self.run_with_starts(&[], steps, faults).measures
+    }
+
+    /// `starts` has the step at which each writer begins, and then each reader.
+    fn run_with_starts(self, starts: &[u64], steps: u64, faults: Schedule) -> Report {
+        let report = run_through(&Plan { client_starts: starts.to_vec(), ..self.plan(steps, faults) });
+        let measures = &report.measures;
         println!("{report}\nelections: {:?}\nvoters: {:?}", measures.elections, measures.voters);
         assert_eq!(measures.leader_at(READY), Some(0));
-        measures
+        report
     }
+}
+
+/// The requests of this kind that `from` sends within these steps arrive at their end.
+fn hold(kind: RequestKind, from: MachineIndex, to: &[MachineIndex], steps: Range<u64>) -> Schedule {
+    to.iter().map(|&to| (steps.start, Fault::Hold(Hold { kind, from, to, until: steps.end, skipped: 0 }))).collect()
 }
 
 #[apply(concurrent_test!)]
@@ -346,6 +361,9 @@ fn writes_resume_within_a_second_if_only_the_old_leader_can_lead() {
     };
     let resumed = check_cuts(Scenario::local(&[0, 1], &[]), &[1_450, 3_100], cut);
     assert!(resumed[0] < 400, "an append that the cut has stranded waits for its timeout: {resumed:?}");
+    // The only write outlasts this cut, so no new entry wakes the pipeline.
+    let resumed = check_cuts(Scenario::local(&[0], &[]), &[800], cut);
+    assert!(resumed[0] < 400, "an append that the cut has stranded waits for TCP: {resumed:?}");
 }
 
 /// No entry is in flight, and no follower can call another member, so only pings can end the outage.

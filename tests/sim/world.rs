@@ -305,7 +305,7 @@ impl World {
             struck: self.struck,
             coverage: self.checks.coverage(),
             converged_after,
-            measures,
+            measures: Measures { holds: self.wire.holds.clone(), ..measures },
         }
     }
 
@@ -494,6 +494,7 @@ impl World {
         self.watch()?;
         self.check_deadlines()?;
         self.check_processes()?;
+        self.sample_quarantine();
         if self.now.is_multiple_of(STATUS_INTERVAL) {
             for place in 0..self.machines.len() {
                 self.check_status(place)?;
@@ -528,6 +529,7 @@ impl World {
         self.checks.written(place, &records)?;
         if self.checks.reigns() > self.measures.elections.len() {
             self.measures.elections.push((self.now, place));
+            self.measures.terms.push(self.machines[place].within(|node, _| node.status().term));
         }
         if self.checks.memberships() > self.measures.voters.len() {
             let voters = self.checks.members().map_or(0, |members| members.voter_ids().count());

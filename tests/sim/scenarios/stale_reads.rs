@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use quorate::node::Consistency;
 
-use super::{READY, Scenario};
+use super::{READY, RTT, Scenario};
 use crate::sim::episodes::{Schedule, resets, slow_disks};
 use crate::sim::geography::Geography;
 use crate::sim::network::MachineIndex;
-use crate::sim::plan::{Fault, Plan};
+use crate::sim::plan::{Fault, MACHINES, Plan};
 use crate::sim::run_through;
+use crate::sim::store::StoreBehaviour;
+use crate::sim::witness::{ADDED, ARMED};
 
 /// The step at which machine 0 loses its connections, and for how long.
 const RESET: u64 = READY + 1_800;
@@ -20,7 +22,9 @@ fn check_unnoticed_failover(scenario: Scenario, majority: &[MachineIndex], fault
     let mut scenario = scenario.without_leases();
     scenario.settings.geography = Geography::LOCAL;
     let faults = [faults, resets(RESET, 0, majority.iter().copied(), RESET_STEPS)].concat();
-    let measures = scenario.run(RESET + RESET_STEPS, faults);
+    // A forwarded write that is in flight at the reset would raise the read index, and so block the reads.
+    let starts = [vec![RESET + 1; scenario.writers.len()], vec![RESET - 100]].concat();
+    let measures = scenario.run_with_starts(&starts, RESET + RESET_STEPS, faults).measures;
     assert!(measures.leader_at(RESET) == Some(0) && measures.voters_at(RESET) == Some(2 * majority.len() - 1));
     assert!(measures.reads.iter().any(|read| (RESET - 100..RESET).contains(&read.answered)));
     assert!(measures.writes.iter().any(|write| write.sent > RESET && write.answered < RESET + 400));
@@ -79,4 +83,28 @@ fn a_clock_that_is_set_back_does_not_extend_the_bound_of_a_read() {
         assert!(measures.reads.iter().any(|read| (cut - 30..cut).contains(&read.answered)));
         assert!(measures.writes.iter().any(|write| write.sent > cut && write.answered < cut + 50));
     }
+}
+
+/// There are more readers than rounds in flight, so some reads arrive when no round may begin.
+#[apply(concurrent_test!)]
+fn a_read_does_not_use_a_confirmation_that_began_before_it() {
+    let starts: Vec<u64> = (0..16).map(|nth| READY + 5 * nth).collect();
+    let scenario = Scenario::far(3, &[0; 4], &[1; 12]).without_leases();
+    let measures = scenario.run_with_starts(&starts, READY + 400, Vec::new()).measures;
+    assert!(measures.writes.len() >= 10 && measures.reads.len() >= 30);
+}
+
+/// No entry is written during the cut. So machine 1 does not lag, and gets a grant before the witness is released.
+#[apply(concurrent_test!)]
+fn a_commit_with_the_witness_waits_for_a_reader_that_is_no_replica() {
+    let healed = ARMED + 4_000;
+    let mut scenario = Scenario::far(2, &[0], &[1]);
+    scenario.settings.geography = Geography::two_sites(|| RTT / 2 - 2);
+    scenario.settings.local_reads = [true; MACHINES];
+    let faults =
+        vec![(ADDED, Fault::SetWitness(true)), (ARMED, Fault::Partition { side: vec![1], steps: healed - ARMED })];
+    let store = StoreBehaviour { delay: (10, 20), refused: 0, unanswered: 0 };
+    let plan = Plan { store, clients_from: healed + 750, ..scenario.plan(healed + 1_000, faults) };
+    let measures = run_through(&plan).measures;
+    assert!(measures.engagements > 0 && measures.fast_paths.local_reads > 0 && !measures.writes.is_empty());
 }

@@ -57,11 +57,16 @@ impl Monitor {
         let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
         let is_serving = self.serving.tick() < timers.election_min;
+        let disk = self.disk.tick(log.progress().pending_flushes(), timers);
         let report = HealthReport {
             vote: Some(leadership.vote().leader_id),
-            disk: self.disk.tick(log.progress().pending_flushes(), timers),
+            disk: if disk == DiskHealth::Fast && (leadership.rejects_data() || votes.has_reused_ids()) {
+                DiskHealth::Slow
+            } else {
+                disk
+            },
             reaches: others.filter(|id| contacts.responds_in_time(*id)).collect(),
-            may_campaign: is_serving && self.node.may_lead() && !votes.has_reused_ids() && !leadership.rejects_data(),
+            may_campaign: is_serving && self.node.may_lead(),
             has_witness_vote: has_witness_vote(&self.node),
         };
         let distances = self.distances(&membership, &report.reaches);
@@ -72,6 +77,9 @@ impl Monitor {
         if is_replaceable && leadership.leader() == Leader::Me {
             self.decide(impairment, !has_successor(&reports, &membership, None));
         } else {
+            if self.yielding.is_some() && leadership.leader() == Leader::Me {
+                self.suspension.begin();
+            }
             (self.unfit_for, self.yielding) = (Duration::ZERO, None);
         }
         let health = OwnHealth {

@@ -13,7 +13,7 @@ use crate::types::NodeId;
 pub(in crate::raft) enum DiskHealth {
     #[default]
     Fast,
-    /// A recent flush took more than a quarter of `Timers::failover_silence`.
+    /// A recent flush took more than a quarter of `Timers::failover_silence`, or the member rejects entries.
     Slow,
     /// A flush has been waiting for all of that time.
     Stalled,

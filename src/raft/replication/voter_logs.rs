@@ -32,6 +32,7 @@ struct GrantedVote {
     candidate: LeaderId,
     /// The voter's last entry, which the candidate has too.
     last: LogId,
+    is_shorter: bool,
     received_at: Instant,
 }
 
@@ -42,7 +43,12 @@ impl VoterLogs {
         // If two logs end in entries of the same leader, the shorter is a prefix of the longer.
         let is_prefix = last.leader_id == candidates_last.leader_id && last <= candidates_last;
         if response.vote_granted && is_prefix {
-            let vote = GrantedVote { candidate: request.vote.leader_id, last, received_at: clock::now() };
+            let vote = GrantedVote {
+                candidate: request.vote.leader_id,
+                last,
+                is_shorter: last < candidates_last,
+                received_at: clock::now(),
+            };
             self.votes.lock().insert(voter, vote);
         }
     }
@@ -59,15 +65,21 @@ impl VoterLogs {
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Option<AppendResult<TypeConfig>> {
         let mut votes = self.votes.lock();
-        let GrantedVote { candidate, last, received_at } = *votes.get(&voter)?;
+        let GrantedVote { candidate, last, is_shorter, received_at } = *votes.get(&voter)?;
         if candidate != request.vote.leader_id || received_at.elapsed() >= EVIDENCE_AGE_MAX {
             return None;
         }
         if let Some(log_id) = request.prev_log_id.filter(|prev| *prev > last) {
-            let conflict = AppendError::Conflict { log_id, hint: Some(ConflictHint::new(vec![last])) };
+            // The voter gets its last entry again, and so notices if another history has reused that id.
+            let before_last = LogId { index: last.index.checked_sub(1)?, ..last };
+            let conflict = AppendError::Conflict { log_id, hint: Some(ConflictHint::new(vec![before_last])) };
             // A late vote may be older than the entries that the voter has received from this leader.
             let is_first_step = log_id.leader_id != candidate && request.entries.first()?.log_id.leader_id == candidate;
             return is_first_step.then_some(Err(conflict));
+        }
+        if is_shorter {
+            votes.remove(&voter);
+            return None;
         }
         let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let matched = ids.rfind(|id| *id <= last)?;
@@ -116,9 +128,9 @@ mod tests {
     }
 
     #[test]
-    fn the_first_step_is_sent_back_to_the_end_of_a_shorter_log() {
+    fn the_first_step_is_sent_back_to_resend_the_last_entry_of_a_shorter_log() {
         let logs = after_vote(3, true, (2, 17));
-        let conflict = AppendError::Conflict { log_id: id((2, 20)), hint: Some(ConflictHint::new(vec![id((2, 17))])) };
+        let conflict = AppendError::Conflict { log_id: id((2, 20)), hint: Some(ConflictHint::new(vec![id((2, 16))])) };
         assert_eq!(logs.respond(VOTER, &append(21, 21)), Some(Err(conflict)));
         assert_eq!(logs.respond(VOTER, &append(22, 23)), None);
     }
@@ -128,8 +140,8 @@ mod tests {
         for (last, request, expected) in [
             ((2, 20), append(3, 6), Some(6)),
             ((2, 20), append(15, 21), Some(20)),
-            ((2, 17), append(15, 21), Some(17)),
-            ((2, 14), append(15, 21), Some(14)),
+            ((2, 17), append(15, 21), None),
+            ((2, 14), append(15, 21), None),
             ((2, 13), append(15, 21), None),
             // The voter's entries from 11 on are not the leader's.
             ((1, 15), append(8, 14), None),

@@ -159,6 +159,7 @@ impl WitnessLeader<'_> {
         let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()??;
         let has_log = |metrics: &RaftMetrics<TypeConfig>| self.flushed_by_all(metrics, &replicas) >= Some(last);
         raft.wait(Some(self.node.timers.engage_after())).metrics(has_log, "the witness's replicas").await.ok()?;
+        self.node.peers.contacts.own_health().yielding.is_none().then_some(())?;
         let engagement = self.series.write(newest, leader, |record| {
             record.replicas.clone_from(&replicas);
             record.raise_floor(last);

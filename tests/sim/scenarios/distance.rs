@@ -36,12 +36,13 @@ fn requests_take_one_round_trip_at_every_member_without_a_setting() {
 
 #[apply(concurrent_test!)]
 fn a_cluster_with_etcds_election_timeout_starts_and_keeps_its_leader_at_a_round_trip_of_600_ms() {
-    let (mut scenario, calm) = (Scenario::far(3, &[0, 1, 2], &[]).without_leases(), 20_000..30_000);
+    // A write that is forwarded on a new connection takes longer than the simulated clients wait.
+    let (mut scenario, calm) = (Scenario::far(3, &[0], &[]).without_leases(), 20_000..30_000);
     scenario.settings.timers = Timers::for_rtt(Duration::from_millis(100));
     scenario.settings.geography = Geography::zoned(|| 298);
     let mut plan = scenario.plan(calm.end, vec![(0, Fault::ModelTcp { round_trip: 600 })]);
     plan.clients_from = calm.start - 5_000;
     let measures = run_through(&plan).measures;
     assert_eq!(measures.elections_in(6_000..u64::MAX), 0, "{:?}", measures.elections);
-    assert!((0..3).all(|place| latency(&measures.writes, place, calm.clone(), 100) < 1_300));
+    assert!(latency(&measures.writes, 0, calm, 100) < 700);
 }

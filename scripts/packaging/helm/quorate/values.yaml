@@ -34,7 +34,7 @@ resources:
 # The memory budget of a member that has neither resources.limits.memory nor config.memory. Keep it at the request.
 defaultMemory: 2GiB
 
-# Keys of the configuration file (docs/reference/configuration.md), such as "rtt: 20ms". A change restarts the pods one at a time.
+# Keys of the configuration file (docs/reference/configuration.md), such as "rtt: 150ms". A change restarts the pods one at a time.
 config: {}
 
 tls:

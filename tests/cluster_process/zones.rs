@@ -46,7 +46,6 @@ async fn write_until(cluster: &Cluster, leader: usize, grows: bool) {
     }
 }
 
-/// With this `--rtt`, appends are pipelined, and on loopback they are still acknowledged at once.
 #[apply(concurrent_test!)]
 async fn members_compress_traffic_to_another_zone_as_soon_as_the_zone_is_set() {
     let cluster = Cluster::start(&Settings::flags(&["--rtt", "20ms"])).await;

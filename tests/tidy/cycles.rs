@@ -20,9 +20,9 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/listener/ accept connection/tracked http2",
     "src/migrate/cluster/ snapshot users",
     "src/raft/ config store/generations store/preload store/snapshot_store store/space store/startup",
-    "src/raft/ early_commit/mod read/barrier read/confirmation read/lease replication/network \
-     replication/pipeline replication/snapshot_transfer/sender",
     "src/raft/log_store/ codec flush journal memory metrics origins wal",
+    "src/raft/read/ barrier confirmation lease",
+    "src/raft/replication/ network pipeline snapshot_transfer/sender",
     "src/state/ compaction/progress store",
     "src/state/snapshot/ draft reader writer",
     "src/storage/ engine sled spill value_files values",

@@ -10,12 +10,14 @@ use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::quorum::{data_members, is_voter};
 use crate::raft::replication::messages::{Request, Response};
 use crate::raft::replication::peers::{PeerError, Peers};
+use crate::raft::store::state_store::StateAccess;
+use crate::state::Level;
 use crate::types::{Member, NodeId};
 
-pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership) {
+pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: StateAccess) {
     loop {
         let (mut changes, members) = (leadership.subscribe(), probed_members(&leadership));
-        let probes = join_all(members.clone().into_iter().map(|(id, member)| keep_probing(&peers, id, member)));
+        let probes = join_all(members.clone().into_iter().map(|(id, member)| keep_probing(&peers, &state, id, member)));
         let changed = async {
             while probed_members(&leadership) == members {
                 changes.changed().await;
@@ -36,11 +38,16 @@ fn probed_members(leadership: &Leadership) -> Vec<(NodeId, Member)> {
     data_members(&membership).filter(|(id, _)| is_probed(**id)).map(|(id, member)| (*id, member.clone())).collect()
 }
 
-async fn keep_probing(peers: &Peers, id: NodeId, member: Member) {
+async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: Member) {
     let (timers, mut pipe) = (peers.contacts.timers(), None);
     loop {
         let next = clock::now() + timers.probe_interval();
-        let request = Request::Health { yielding: peers.contacts.own_health().yielding };
+        // Below that level, a member may run the first version, which gets only requests that it can read.
+        let request = if *state.levels().borrow() >= Level::LOCAL_READS {
+            Request::Health { yielding: peers.contacts.own_health().yielding }
+        } else {
+            Request::LeadershipStatus
+        };
         let mut result = peers.call_on(&mut pipe, id, &member, &request, timers.election_max).await;
         if matches!(result, Err(PeerError::Refused(_))) {
             // The member is of an older version.

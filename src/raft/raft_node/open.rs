@@ -381,7 +381,7 @@ fn spawn_latency_tasks(server: &PeerServer, serving: ServingRuntime, counters: &
     let ReadIndexSource { raft, peers, leadership, lease, timers, .. } = source.clone();
     let tasks: [BoxFuture<'static, ()>; 9] = [
         Box::pin(leadership.clone().announce_changes()),
-        Box::pin(health::probes::run(peers.clone(), leadership.clone())),
+        Box::pin(health::probes::run(peers.clone(), leadership.clone(), server.state.clone())),
         Box::pin(health::monitor::run(failover.clone(), serving)),
         Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),

@@ -19,7 +19,7 @@ impl ServingWatch {
         Self { runtime, task: None, waited: Duration::ZERO }
     }
 
-    /// Returns [`Self::waited`].
+    /// Returns how long the last task has waited.
     pub(super) fn tick(&mut self) -> Duration {
         if self.task.as_ref().is_none_or(JoinHandle::is_finished) {
             (self.task, self.waited) = (self.runtime.spawn_empty_task(), Duration::ZERO);

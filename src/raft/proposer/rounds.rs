@@ -368,7 +368,7 @@ impl ProposerLoop {
         match leader {
             // The entry would not be replicated, so the commands wait for the next leader.
             Leader::Me if sender.peers.contacts.own_health().yielding.is_some() => {
-                self.try_again(refuse_forwarded(groups, None))
+                self.try_again(refuse_forwarded(groups, None));
             }
             Leader::Me => self.in_flight.begin(size, sender.propose(groups)),
             Leader::Other(id, member) => {

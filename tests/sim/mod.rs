@@ -254,7 +254,7 @@ fn an_empty_store_advances_to_revision_1_while_members_crash() {
 /// The first declaration raises the format level; leaders are killed while they count what is stored.
 #[apply(concurrent_test!)]
 fn quota_usage_stays_exact_while_members_crash() {
-    let rounds = (0..44).flat_map(|round| {
+    let rounds = (0..72).flat_map(|round| {
         let (at, place, prefix) = (1_500 + 500 * round, round as usize % 3, round as usize % 4);
         let limit = Some(200 + 150 * (round % 4));
         let quota = |limit| Fault::Quota { place, prefix, limit, force: true };
@@ -264,7 +264,7 @@ fn quota_usage_stays_exact_while_members_crash() {
         };
         [(at, quota(None)), (at + 60, quota(limit)), (at + 70 + 10 * (round % 5), crash)]
     });
-    let plan = staged(24_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
+    let plan = staged(38_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
     // A slow disk makes counting take long.
     let report = run_through(&Plan { behaviour: DiskBehaviour { work: 100, ..plan.behaviour }, ..plan });
     let (counted, by_others, refused) = report.coverage.quotas;

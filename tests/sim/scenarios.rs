@@ -424,8 +424,10 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
     let mut scenario = Scenario::far(3, writers, &[0, 1]);
     let timers = Timers::for_rtt(Duration::from_millis(rtt));
     scenario.settings = Settings { timers, read_leases, geography: Geography::zoned(|| 0), ..scenario.settings };
-    // The cluster bootstraps with low latency. After the latency rises, allow a few round trips for new connections.
-    let measured = READY + 5 * rtt..READY + 17 * rtt + 300;
+    // The cluster bootstraps with low latency. After the latency rises, members take two windows of 2 s to measure it,
+    // and a few round trips for new connections.
+    let start = READY + 4_000 + 5 * rtt;
+    let measured = start..start + 12 * rtt + 300;
     let end = measured.end + 3 * rtt;
     let links = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to);
     let slow = links.map(|(from, to)| (READY, Fault::SlowLink { from, to, delay: (rtt - LOCAL_RTT) / 2, steps: end }));

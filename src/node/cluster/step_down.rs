@@ -93,9 +93,9 @@ impl Transfers {
         self.choose_target(&others).await
     }
 
-    /// Whether a member's disk is nearly full. As the leader it would transfer the leadership again, or exit.
-    pub(in crate::node) fn lacks_space(&self, id: NodeId) -> bool {
-        self.prober.recent_reply(id).is_some_and(|reply| reply.disk.is_short)
+    /// Whether a member is unfit, or its disk is nearly full. It would not stay the leader.
+    pub(in crate::node) fn is_impaired(&self, id: NodeId) -> bool {
+        self.prober.recent_reply(id).is_some_and(|reply| reply.disk.is_short) || self.peers.raft.is_unfit(id)
     }
 
     /// Whether a member answers a status request. A quarantined member does not, and must not become the leader.
@@ -109,12 +109,7 @@ impl Transfers {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
             let report = view::ask(&self.peers, *id, &member.peer_addr).await?;
             let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
-            Some(TransferTarget {
-                id: *id,
-                priority: member.priority,
-                lag,
-                is_impaired: self.lacks_space(*id) || self.peers.raft.is_unfit(*id),
-            })
+            Some(TransferTarget { id: *id, priority: member.priority, lag, is_impaired: self.is_impaired(*id) })
         });
         let targets: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         // This node's whole site may be stopping. Only a leader in the other site can then engage a witness.

@@ -97,8 +97,8 @@ impl Membership {
             let silent = now.saturating_duration_since(*last);
             let reachable = status.heard_from(id).is_some_and(|age| age < silence);
             let leaving = if leaves(&id) { state.leaving.entry(id).or_insert(now).elapsed() } else { Duration::ZERO };
-            let lacks_space = self.transfers.lacks_space(id);
-            MemberProgress { reachable, silent, matched: status.matched(id), leaving, lacks_space }
+            let is_impaired = self.transfers.is_impaired(id);
+            MemberProgress { reachable, silent, matched: status.matched(id), leaving, is_impaired }
         };
         let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, progress(*id))).collect();
         let view = LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence, witness: None };
@@ -115,11 +115,7 @@ impl Membership {
     ) {
         let election = self.peers.timers.election_max;
         let urgent = replaces_leader(roster, view);
-        let wanted = if urgent {
-            self.transfers.best_target().await
-        } else {
-            preferred_leader(roster, view).filter(|id| !self.raft().is_unfit(*id))
-        };
+        let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, view) };
         let Some(wanted) = wanted.filter(|_| !self.raft().is_irreplaceable_leader()) else {
             state.preferred = None;
             return;

@@ -58,8 +58,8 @@ pub(super) struct MemberProgress {
     pub(super) matched: Option<LogPosition>,
     /// How long this leader has known that the member is leaving.
     pub(super) leaving: Duration,
-    /// Whether its disk is nearly full.
-    pub(super) lacks_space: bool,
+    /// Whether it is unfit to lead, or its disk is nearly full.
+    pub(super) is_impaired: bool,
 }
 
 impl LeaderView {
@@ -207,7 +207,7 @@ pub(super) fn preferred_leader(roster: &Roster, view: &LeaderView) -> Option<Nod
         |id: NodeId| roster.members.values().any(|other| other.wish == DesiredRole::Vote { replaces: Some(id) });
     let others = roster.voters.iter().filter(|id| **id != view.me && view.is_up_to_date(**id) && !replaced(**id));
     let best = others
-        .filter(|id| !view.progress(**id).lacks_space)
+        .filter(|id| !view.progress(**id).is_impaired)
         .max_by_key(|id| (priority(id), std::cmp::Reverse(**id)))?;
     (Some(priority(best)) > mine).then_some(*best)
 }

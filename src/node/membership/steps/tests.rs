@@ -174,7 +174,7 @@ fn an_eligible_voter_with_a_higher_priority_is_the_preferred_leader() {
     assert_eq!(preferred_leader(&priorities(&[(4, 5)]), &view()), None, "a learner can't lead");
     let behind = MemberProgress { matched: Some(at(100)), ..view().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, behind)), None, "it lacks entries");
-    let full = MemberProgress { lacks_space: true, ..view().others[&id(3)] };
+    let full = MemberProgress { is_impaired: true, ..view().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(2, 1), (3, 5)]), &with(3, full)), Some(id(2)), "its disk is full");
     let mut replaced = priorities(&[(3, 5)]);
     replaced.members.get_mut(&id(4)).unwrap().wish = DesiredRole::Vote { replaces: Some(id(3)) };

@@ -39,7 +39,8 @@ pub(super) const HTTP_ANSWER: &str = "HTTP/1.1 421 Misdirected Request\r\nconten
 pub struct ListenerLimits {
     /// Connections in total.
     pub connections_max: usize,
-    /// Connections from one remote address. Members of one cluster on one machine share an address.
+    /// Connections from one remote address. Members of one cluster on one machine share an address, and each can
+    /// open more than 50.
     pub connections_per_ip_max: usize,
     /// The total bytes of large requests that are being read or handled on all connections; one frame is always
     /// allowed. A request over the limit waits, for up to `frame_timeout`. Small requests, such as heartbeats, are
@@ -47,7 +48,7 @@ pub struct ListenerLimits {
     pub request_bytes_max: usize,
     /// The time from accepting a connection to its complete hello.
     pub hello_timeout: Duration,
-    /// The time from the hello to the first byte of the first request. A caller connects only when it has a request.
+    /// The time from the hello to the first byte of the first request. A caller without one closes at once.
     pub first_request_timeout: Duration,
     /// The time from a response to the first byte of the next request. Longer than a caller keeps an idle connection.
     pub idle_timeout: Duration,
@@ -59,7 +60,7 @@ impl Default for ListenerLimits {
     fn default() -> Self {
         Self {
             connections_max: 1_024,
-            connections_per_ip_max: 256,
+            connections_per_ip_max: 512,
             request_bytes_max: 256 * 1024 * 1024,
             hello_timeout: Duration::from_secs(5),
             first_request_timeout: Duration::from_secs(10),

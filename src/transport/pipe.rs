@@ -1,8 +1,8 @@
 //! Pipelining: sends requests on one TCP connection without waiting for their responses.
 //!
 //! This saves a round trip per request, and needs no support from the listener. Responses arrive in request order. A
-//! pipe that is dropped with requests in flight closes its connection; an idle one returns it to the pool. The caller
-//! bounds the requests in flight. Nothing is retried.
+//! pipe that is dropped with requests in flight closes its connection; an idle one returns it to the pool, unless it
+//! asked for a fresh one. The caller bounds the requests in flight. Nothing is retried.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout_at;
 
 use super::frames::FramedConnection;
+use super::pool::Connection;
 use super::tcp::Peer;
 use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe};
 use crate::clock::{self, Instant};
@@ -27,6 +28,7 @@ struct InFlightRequest {
 pub(super) struct TcpPipe {
     peer: Arc<Peer>,
     channel: Channel,
+    connection: Connection,
     address: String,
     /// `None` after any error.
     frames: Option<FramedConnection>,
@@ -38,14 +40,22 @@ pub(super) struct TcpPipe {
 impl TcpPipe {
     pub(super) fn new(
         peer: Arc<Peer>,
-        channel: Channel,
-        address: &str,
+        (address, channel, connection): (&str, Channel, Connection),
         frames: FramedConnection,
         slot: OwnedSemaphorePermit,
         epoch: Instant,
     ) -> Self {
         let frames = Some(frames);
-        Self { peer, channel, address: address.to_owned(), frames, sent: VecDeque::new(), epoch, _slot: slot }
+        Self {
+            peer,
+            channel,
+            connection,
+            address: address.to_owned(),
+            frames,
+            sent: VecDeque::new(),
+            epoch,
+            _slot: slot,
+        }
     }
 
     /// Closes the pipe after an error, because responses can no longer be matched to requests.
@@ -113,7 +123,8 @@ impl Pipe for TcpPipe {
 
 impl Drop for TcpPipe {
     fn drop(&mut self) {
-        if let Some(frames) = self.frames.take().filter(|_| self.sent.is_empty()) {
+        if let Some(frames) = self.frames.take().filter(|_| self.sent.is_empty() && self.connection == Connection::Any)
+        {
             self.peer.pool(self.channel).put_back(frames);
         }
     }

@@ -388,7 +388,7 @@ impl TcpTransport {
             pool.metrics.failed(&error);
             error
         })?;
-        Ok(Box::new(TcpPipe::new(Arc::clone(&peer), channel, address, frames, slot, self.epoch)))
+        Ok(Box::new(TcpPipe::new(Arc::clone(&peer), (address, channel, connection), frames, slot, self.epoch)))
     }
 }
 

@@ -128,6 +128,17 @@ async fn both_other_members_accept_writes_while_calls_to_the_leader_are_blocked(
 }
 
 #[apply(concurrent_test!)]
+async fn a_leader_is_replaced_if_a_firewall_blocks_only_new_connections_to_it() {
+    let (mut cluster, links) = Links::start(&Settings::default()).await;
+    let load = start_load(&cluster).await;
+    let leader = cluster.leader().await;
+    links.block_new_connections(leader);
+    await_failover(&cluster, leader).await;
+    links.heal();
+    check_recovery(&mut cluster, load).await;
+}
+
+#[apply(concurrent_test!)]
 async fn a_leader_whose_fsync_hangs_is_replaced_and_reports_why_it_is_not_ready() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let disks = Disk::under(&mut cluster);

@@ -34,6 +34,8 @@ struct Conditions {
     links: Vec<(usize, usize)>,
     /// Connections that are cut both ways, as (caller, callee). Connections opened by the callee are unaffected.
     calls: Vec<(usize, usize)>,
+    /// The member to which no new connection can be made.
+    unconnectable: Option<usize>,
     /// The one-way delay.
     delay: Duration,
     /// `(n, stall)`: every nth chunk in each direction of a connection is stalled, which also delays later chunks.
@@ -104,6 +106,11 @@ impl Links {
         self.conditions.send_modify(|conditions| (conditions.links, conditions.calls) = (Vec::new(), calls.to_vec()));
     }
 
+    /// Blocks new connections to a member and keeps the open ones, as a stateful firewall does.
+    pub(crate) fn block_new_connections(&self, callee: usize) {
+        self.conditions.send_modify(|conditions| conditions.unconnectable = Some(callee));
+    }
+
     /// Cuts every link between two groups, both ways.
     pub(crate) fn part(&self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)]));
@@ -171,6 +178,9 @@ async fn relay(
             let (call, back) = ((caller, callee), (callee, caller));
             // A connection can be made only where both directions work, and takes a round trip.
             if !open(&mut conditions.clone(), call, call).await || !open(&mut conditions.clone(), back, call).await {
+                return;
+            }
+            if conditions.clone().wait_for(|conditions| conditions.unconnectable != Some(callee)).await.is_err() {
                 return;
             }
             let round_trip = conditions.borrow().delay * 2;

@@ -56,6 +56,7 @@ impl Monitor {
         let Failover { peers, leadership, log, timers, votes, .. } = &self.node;
         let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
+        let responding: BTreeSet<NodeId> = others.filter(|id| contacts.responds_in_time(*id)).collect();
         let is_serving = self.serving.tick() < timers.election_min;
         let disk = self.disk.tick(log.progress().pending_flushes(), timers);
         let report = HealthReport {
@@ -65,15 +66,14 @@ impl Monitor {
             } else {
                 disk
             },
-            reaches: others.filter(|id| contacts.responds_in_time(*id)).collect(),
+            reaches: responding.iter().copied().filter(|id| !contacts.blocks_connections(*id)).collect(),
             may_campaign: is_serving && self.node.may_lead(),
             has_witness_vote: has_witness_vote(&self.node),
         };
-        let distances = self.distances(&membership, &report.reaches);
-        let reports: BTreeMap<_, _> =
-            report.reaches.iter().filter_map(|id| Some((*id, contacts.report(*id)?))).collect();
+        let distances = self.distances(&membership, &responding);
+        let reports: BTreeMap<_, _> = responding.iter().filter_map(|id| Some((*id, contacts.report(*id)?))).collect();
         let is_replaceable = has_successor(&reports, &membership, witness_of(&membership));
-        let impairment = self.impairment(&report, &membership).filter(|_| is_replaceable);
+        let impairment = self.impairment(report.disk, &responding, &membership).filter(|_| is_replaceable);
         if is_replaceable && leadership.leader() == Leader::Me {
             self.decide(impairment, !has_successor(&reports, &membership, None));
         } else {
@@ -91,15 +91,21 @@ impl Monitor {
         contacts.set_own(health, report);
     }
 
-    fn impairment(&self, own: &HealthReport, membership: &StoredMembership) -> Option<Impairment> {
-        if own.disk == DiskHealth::Stalled {
+    fn impairment(
+        &self,
+        disk: DiskHealth,
+        responding: &BTreeSet<NodeId>,
+        membership: &StoredMembership,
+    ) -> Option<Impairment> {
+        if disk == DiskHealth::Stalled {
             return Some(Impairment::StalledDisk);
         }
         if self.serving.waited() >= self.node.timers.cut_off_after(false) {
             return Some(Impairment::HungServingThreads);
         }
         let peers = &self.node.peers;
-        let callers = own.reaches.iter().copied().filter(|id| peers.contacts.is_called_by(*id));
+        let is_reached_by = |id| peers.contacts.report(id).is_none_or(|report| report.reaches.contains(&peers.me));
+        let callers = responding.iter().copied().filter(|id| peers.contacts.is_called_by(*id) && is_reached_by(*id));
         // With the witness, each of two sites is a quorum. Neither is the better one if only their link has failed.
         let served = callers.chain([peers.me]).chain(witness_of(membership));
         (!is_quorum(membership, &served.collect())).then_some(Impairment::NotCalled)

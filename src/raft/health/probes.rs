@@ -3,6 +3,8 @@
 //! Voters probe each other. A learner and the leader probe each other too. A probe resets no election timer, does not
 //! wait for Raft's task, and has a connection of its own.
 
+use std::time::Duration;
+
 use futures::future::{join, join_all};
 
 use crate::clock;
@@ -14,10 +16,16 @@ use crate::raft::store::state_store::StateAccess;
 use crate::state::Level;
 use crate::types::{Member, NodeId};
 
+/// How often a new connection is tried. Each can cost a TLS handshake, and open connections serve meanwhile.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(5);
+
 pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: StateAccess) {
     loop {
         let (mut changes, members) = (leadership.subscribe(), probed_members(&leadership));
-        let probes = join_all(members.clone().into_iter().map(|(id, member)| keep_probing(&peers, &state, id, member)));
+        let mut probes = Vec::new();
+        for (id, member) in &members {
+            probes.push(join(keep_probing(&peers, &state, *id, member), keep_connecting(&peers, *id, member)));
+        }
         let changed = async {
             while probed_members(&leadership) == members {
                 changes.changed().await;
@@ -26,7 +34,7 @@ pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: St
         tokio::select! {
             biased;
             () = changed => {}
-            _ = join(probes, std::future::pending::<()>()) => {}
+            _ = join(join_all(probes), std::future::pending::<()>()) => {}
         }
     }
 }
@@ -38,7 +46,25 @@ fn probed_members(leadership: &Leadership) -> Vec<(NodeId, Member)> {
     data_members(&membership).filter(|(id, _)| is_probed(**id)).map(|(id, member)| (*id, member.clone())).collect()
 }
 
-async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: Member) {
+/// Detects a stateful firewall. It lets the probes' connection pass, but other calls need new ones.
+async fn keep_connecting(peers: &Peers, id: NodeId, member: &Member) {
+    let (contacts, timers) = (&peers.contacts, peers.contacts.timers());
+    while peers.transport.has_pipes() {
+        let was_blocked = contacts.blocks_connections(id);
+        tokio::time::sleep(if was_blocked { timers.probe_interval() } else { CONNECT_INTERVAL }).await;
+        let mut error = None;
+        if contacts.responds_in_time(id) {
+            error =
+                peers.connect(id, member, timers.election_max).await.err().filter(|_| contacts.responds_in_time(id));
+        }
+        contacts.set_blocks_connections(id, error.is_some());
+        if let Some(error) = error.filter(|_| !was_blocked) {
+            tracing::info!(member = member.name, %error, "can't open a new connection to a member");
+        }
+    }
+}
+
+async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: &Member) {
     let (timers, mut pipe) = (peers.contacts.timers(), None);
     loop {
         let next = clock::now() + timers.probe_interval();
@@ -48,10 +74,10 @@ async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: Me
         } else {
             Request::LeadershipStatus
         };
-        let mut result = peers.call_on(&mut pipe, id, &member, &request, timers.election_max).await;
+        let mut result = peers.call_on(&mut pipe, id, member, &request, timers.election_max).await;
         if matches!(result, Err(PeerError::Refused(_))) {
             // The member is of an older version.
-            result = peers.call_on(&mut pipe, id, &member, &Request::LeadershipStatus, timers.election_max).await;
+            result = peers.call_on(&mut pipe, id, member, &Request::LeadershipStatus, timers.election_max).await;
         }
         match result {
             Ok((Response::Health(report), took)) => peers.contacts.probed(id, took, Some(report)),

@@ -24,7 +24,7 @@ pub(in crate::raft) struct HealthReport {
     /// The candidate or leader that the member has voted for.
     pub(in crate::raft) vote: Option<LeaderId>,
     pub(in crate::raft) disk: DiskHealth,
-    /// The voters that respond to its calls in time.
+    /// The voters that respond to its calls in time, and accept its new connections.
     pub(in crate::raft) reaches: BTreeSet<NodeId>,
     pub(in crate::raft) may_campaign: bool,
     /// Whether the witness would vote for it.

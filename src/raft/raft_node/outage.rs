@@ -16,7 +16,7 @@ impl RaftNode {
     /// Whether a member would probably yield the leadership if it were transferred there.
     pub(crate) fn is_unfit(&self, id: NodeId) -> bool {
         let contacts = &self.0.server.read_index.peers.contacts;
-        contacts.has_worse_disk(id) || contacts.has_yielded_within(id, YIELD_MEMORY)
+        contacts.has_worse_disk(id) || contacts.blocks_connections(id) || contacts.has_yielded_within(id, YIELD_MEMORY)
     }
 
     /// Whether this node leads and sends heartbeats. With a witness, [`Self::leads`] holds seconds longer.

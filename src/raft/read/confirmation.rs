@@ -159,7 +159,7 @@ impl ReadIndexSource {
 
     fn voter_timeout(&self, voters: &[(NodeId, &Member)], selection: Selection, leader_took: Duration) -> Duration {
         let contacts = &self.peers.contacts;
-        let timeout = |id| match (selection, contacts.rtt(id)) {
+        let timeout = |id| match (selection, contacts.peak_rtt(id)) {
             (Selection::Needed, Some(rtt)) => (rtt.max(leader_took) * VOTER_TIMEOUT_FACTOR).max(VOTER_TIMEOUT_MIN),
             _ => contacts.call_timeout(id),
         };

@@ -75,6 +75,8 @@ struct Contact {
     missed_read: Option<Instant>,
     /// When it last reported that it yields the leadership.
     yielded: Option<Instant>,
+    /// Whether it responds on open connections, but a new one has failed.
+    blocks_connections: bool,
     rtt: RecentMin,
     /// The round trip of probes. It rises at once, and falls slowly.
     peak_rtt: Option<Duration>,
@@ -137,6 +139,14 @@ impl Contacts {
         self.update(id, |contact| contact.called = Some(clock::now()));
     }
 
+    pub(in crate::raft) fn set_blocks_connections(&self, id: NodeId, blocks_connections: bool) {
+        self.update(id, |contact| contact.blocks_connections = blocks_connections);
+    }
+
+    pub(in crate::raft) fn blocks_connections(&self, id: NodeId) -> bool {
+        self.read(id, |contact| Some(contact.blocks_connections)).unwrap_or(false)
+    }
+
     pub(super) fn note_yield(&self, id: NodeId) {
         self.update(id, |contact| contact.yielded = Some(clock::now()));
     }
@@ -173,6 +183,12 @@ impl Contacts {
             return Some(rtt);
         }
         self.read(id, |contact| contact.rtt.get())
+    }
+
+    /// The longest recent round trip to a member. It follows a slower link at once, and one stall has a limited effect.
+    pub(in crate::raft) fn peak_rtt(&self, id: NodeId) -> Option<Duration> {
+        let peak = self.read(id, |contact| contact.peak_rtt);
+        peak.map(|peak| peak.min(self.0.timers.election_min / 2)).max(self.rtt(id))
     }
 
     /// Replaces the measurements, so that a test does not depend on the machine's load.

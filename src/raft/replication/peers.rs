@@ -108,14 +108,25 @@ impl Peers {
         }
         let mut open = match pipe.take() {
             Some(open) => open,
-            // With TLS, connecting takes up to four round trips.
-            None => self.transport.pipe_fresh(&member.peer_addr, Channel::Control, began + timeout * 2).await?,
+            None => self.connect(to, &member, timeout).await?,
         };
         let sent = clock::now();
         open.send(self.encode(to, &member, request).await?, sent + timeout).await?;
         let response = open.answer(sent + timeout).await?;
         *pipe = Some(open);
         Ok((parse_response(&response)?, sent.elapsed()))
+    }
+
+    /// Opens a connection for calls that have this timeout.
+    pub(in crate::raft) async fn connect(
+        &self,
+        to: NodeId,
+        member: &Member,
+        timeout: Duration,
+    ) -> Result<Box<dyn Pipe>, CallError> {
+        // With TLS, connecting takes up to four round trips.
+        let deadline = clock::now() + timeout * 2;
+        self.transport.pipe_fresh(&self.located(to, member).peer_addr, Channel::Control, deadline).await
     }
 
     /// Asks a member for its vote and role. That resets no timer there, and does not wait for its Raft task.

@@ -153,7 +153,11 @@ impl PooledLine {
         let taken = self.take(peer, channel, is_fresh, by).await?;
         let pipe = self.line.pipe(peer, channel, by).await?;
         Ok(match taken {
-            Some(taken) => Box::new(PooledPipe { pipe, taken }),
+            Some(mut taken) => {
+                // A fresh pipe closes its connection.
+                taken.outstanding = usize::from(is_fresh);
+                Box::new(PooledPipe { pipe, taken })
+            }
             None => pipe,
         })
     }

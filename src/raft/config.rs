@@ -77,8 +77,8 @@ impl Timers {
 
     /// How long a leader is unfit before it yields. The others' reports are renewed meanwhile. A failover that needs
     /// the witness takes seconds, so a short stall is not worth one.
-    pub(super) fn yield_after(&self, needs_witness: bool) -> Duration {
-        self.probe_interval() + self.election_min / 2 + self.election_max * u32::from(needs_witness)
+    pub(super) fn yield_after(&self, rtt: Duration, needs_witness: bool) -> Duration {
+        self.probe_interval() + (rtt + TICK).max(PROBE_INTERVAL_MAX) + self.election_max * u32::from(needs_witness)
     }
 
     /// How long the other site is silent before a leader engages the witness. A site that is failing should not get to

@@ -61,6 +61,7 @@ use crate::telemetry::Metrics;
 use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
+use crate::transport::{PeerHandler, Transport};
 use crate::types::{BaseUrl, ListenUrl, Name};
 use crate::wire::SyncDeclaration;
 
@@ -216,6 +217,22 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
 pub fn simulated_api(node: Node, etcd: EtcdConfig, metrics: ApiMetrics) -> Api {
     let (config, options) = (ApiConfig::default(), ServiceOptions { etcd, ..ServiceOptions::default() });
     Api::with_service(Arc::new(Service::new(node, config.service(), options)), config, &[], metrics, String::new)
+}
+
+/// Opens a simulated node that runs Raft on `raft_runtime`, and serves on the caller's. Also returns its peer handler.
+///
+/// # Errors
+/// As [`Node::open`].
+#[doc(hidden)]
+pub fn simulated_node(
+    config: &NodeConfig,
+    transport: Arc<dyn Transport>,
+    raft_runtime: tokio::runtime::Handle,
+) -> Result<(Node, Arc<dyn PeerHandler>), StartError> {
+    let options = NodeOptions { raft_runtime: Some(raft_runtime), ..NodeOptions::default() };
+    let node = Node::open_with(options, config, transport)?;
+    let handler = node.peer_handler_for_raft_thread();
+    Ok((node, handler))
 }
 
 impl Server {

@@ -73,7 +73,7 @@ impl World {
         for op in self.clients.iter().filter_map(|client| client.busy.as_ref()) {
             let machine = &self.machines[op.place];
             // Count from the end of a pause: a paused process can't meet its deadline.
-            let asked = op.asked.max(machine.paused_until);
+            let asked = op.asked.max(machine.paused_until).max(machine.hung_until);
             if machine.runs() && self.now > asked + patience {
                 let what = format!("{op:?} is not answered after {} ms", self.now - op.asked);
                 return Err(Violation::new("every request is answered", what));

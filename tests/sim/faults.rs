@@ -70,6 +70,7 @@ impl World {
                     machine.suspended += if machine.is_suspended { *steps } else { 0 };
                 }
             }
+            Fault::HangServing { place, steps } => self.machines[*place].hung_until = self.now + steps,
             Fault::DiskFailure { place, .. } => self.machines[*place].fail_disk(),
             Fault::Damage { place, what, back_after } if strikes => self.damage(*place, *what, *back_after)?,
             Fault::Damage { .. } => {}

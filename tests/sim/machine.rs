@@ -32,7 +32,7 @@ use quorate::transport::PeerHandler;
 use quorate::types::{Member, WallTime};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
@@ -41,6 +41,7 @@ use crate::sim::measures::FastPaths;
 use crate::sim::network::{Load, MachineIndex, Outbox, Packet, address};
 use crate::sim::old_level::Advertising;
 use crate::sim::plan::MACHINES;
+use crate::sim::serving::{self, paused_runtime};
 use crate::sim::store::Store;
 use crate::sim::syncs::{self, Outside};
 
@@ -65,6 +66,8 @@ pub(crate) struct Settings {
     pub(crate) geography: Geography,
     pub(crate) read_leases: bool,
     pub(crate) local_reads: [bool; crate::sim::plan::MACHINES],
+    /// Whether each process has a [`serving`] runtime.
+    pub(crate) has_serving_runtime: bool,
 }
 
 /// The settings of the backup target.
@@ -121,6 +124,7 @@ struct Process {
     metrics: Metrics,
     /// Work that has its own threads on a real machine. Also dropped before the runtime.
     threads: LocalSet,
+    serving: Option<Runtime>,
     runtime: Runtime,
     epoch: Instant,
     /// The step at which the process started, plus the steps for which it was suspended.
@@ -178,6 +182,8 @@ pub(crate) struct Machine {
     pub(crate) paused_until: u64,
     /// Whether that pause is a suspend, in which the monotonic clock stops.
     pub(crate) is_suspended: bool,
+    /// The step until which its serving runtime hangs.
+    pub(crate) hung_until: u64,
     /// The steps of all suspends of this process, one in progress included.
     pub(crate) suspended: u64,
     /// See [`Geography::clock_rates`].
@@ -225,6 +231,7 @@ impl Machine {
             skew: 0,
             paused_until: 0,
             is_suspended: false,
+            hung_until: 0,
             suspended: 0,
             clock_rate: TRUE_RATE,
             back_at: None,
@@ -290,12 +297,18 @@ impl Machine {
     pub(crate) fn boot(&mut self, now: u64, settings: &Settings, outbox: &Outbox) -> Result<(), String> {
         assert!(self.process.is_none(), "one process at a time");
         let config = self.config(settings);
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+        let (serving, runtime) = (settings.has_serving_runtime.then(paused_runtime), paused_runtime());
+        serving.iter().for_each(|serving| serving::align(serving, &runtime));
         self.clock_rate = settings.geography.clock_rates[self.place];
         self.update_host(now);
         let _host = self.host.enter();
-        let inside = runtime.enter();
-        let node = Node::open(&config, outbox.transport(self.place)).map_err(|error| error.to_string())?;
+        let inside = serving.as_ref().unwrap_or(&runtime).enter();
+        let transport = outbox.transport(self.place);
+        let opened = match &serving {
+            Some(_) => quorate::server::simulated_node(&config, transport, runtime.handle().clone()),
+            None => Node::open(&config, transport).map(|node| (node.clone(), node.peer_handler())),
+        };
+        let (node, handler) = opened.map_err(|error| error.to_string())?;
         node.configure_verification(verification());
         if settings.read_leases {
             node.enable_read_leases();
@@ -306,7 +319,7 @@ impl Machine {
         let metrics = Metrics::new();
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());
         let (outcome, outside, registry) = (Arc::clone(&started), self.outside.clone(), metrics.clone());
-        runtime.spawn(async move {
+        serving.as_ref().unwrap_or(&runtime).spawn(async move {
             let result = starting.start(&config, &registry).await;
             let outside = outside.filter(|_| result.is_ok());
             *outcome.lock() = Some(result.map_err(|error| error.to_string()));
@@ -314,7 +327,7 @@ impl Machine {
                 Box::pin(syncs::run(starting, outside)).await;
             }
         });
-        let handler = Arc::new(Advertising { handler: node.peer_handler(), level: Arc::clone(&self.level) });
+        let handler = Arc::new(Advertising { handler, level: Arc::clone(&self.level) });
         let router = (self.outside.is_some() || self.is_mirrored).then(|| {
             let metrics = Metrics::new().register(ApiMetrics::register);
             let api = quorate::server::simulated_api(node.clone(), crate::sim::users::etcd_config(self.place), metrics);
@@ -330,6 +343,7 @@ impl Machine {
             router,
             metrics,
             threads,
+            serving,
             runtime,
             epoch,
             begun_at: now,
@@ -407,12 +421,12 @@ impl Machine {
     pub(crate) fn crash(&mut self, how: Crash) {
         let Some(process) = self.process.take() else { return };
         let _host = self.host.enter();
-        let Process { node, handler, router, metrics, threads, runtime, .. } = process;
+        let Process { node, handler, router, metrics, threads, serving, runtime, .. } = process;
         {
             let _inside = runtime.enter();
             drop((node, handler, router, metrics, threads));
         }
-        drop(runtime);
+        drop((serving, runtime));
         // Discard threads that were spawned but have not started.
         drop(self.host.take_threads());
         let (keep_log, keep_state) = match how {
@@ -522,8 +536,9 @@ impl Machine {
     pub(crate) fn within<T>(&self, work: impl FnOnce(&Node, &Runtime) -> T) -> Option<T> {
         let process = self.process.as_ref()?;
         let _host = self.host.enter();
-        let _inside = process.runtime.enter();
-        Some(work(&process.node, &process.runtime))
+        let runtime = process.serving.as_ref().unwrap_or(&process.runtime);
+        let _inside = runtime.enter();
+        Some(work(&process.node, runtime))
     }
 
     /// Gives a request to the process; `false` if there is none.
@@ -533,8 +548,8 @@ impl Machine {
         }
         let Some(process) = &self.process else { return false };
         let (handler, outbox, packet) = (Arc::clone(&process.handler), outbox.clone(), packet.clone());
-        self.within(|_, runtime| {
-            runtime.spawn(async move {
+        self.within(|_, _| {
+            process.runtime.spawn(async move {
                 let Load::Request(channel, request) = &packet.load else { return };
                 let answer = handler.handle(*channel, request.clone()).await;
                 outbox.answer(&packet, answer);
@@ -614,6 +629,9 @@ impl Machine {
             }
             tokio::time::sleep_until(until).await;
         });
+        if let Some(serving) = process.serving.as_ref().filter(|_| now >= self.hung_until) {
+            serving::run_until(serving, until);
+        }
         self.process = Some(process);
     }
 }

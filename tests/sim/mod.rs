@@ -20,6 +20,7 @@ mod processes;
 mod repair;
 mod requests;
 mod scenarios;
+mod serving;
 mod shrink;
 mod standby;
 mod store;

@@ -59,6 +59,8 @@ pub(crate) enum Fault {
     Pause { place: MachineIndex, steps: u64 },
     /// A machine is suspended: its process is paused, and its monotonic clock stops.
     Suspend { place: MachineIndex, steps: u64 },
+    /// The serving runtime of a process hangs, and Raft's runs on. Random plans never use this.
+    HangServing { place: MachineIndex, steps: u64 },
     /// All packets between `side` and the other machines are dropped.
     Partition { side: Vec<MachineIndex>, steps: u64 },
     /// All packets in one direction are dropped.
@@ -125,6 +127,7 @@ impl Fault {
             | Self::PowerCut { place, .. }
             | Self::Pause { place, .. }
             | Self::Suspend { place, .. }
+            | Self::HangServing { place, .. }
             | Self::SlowDisk { place, .. }
             | Self::DiskFailure { place, .. }
             | Self::Damage { place, .. }
@@ -312,6 +315,7 @@ impl Plan {
             geography: Geography::LOCAL,
             read_leases: false,
             local_reads: [false; MACHINES],
+            has_serving_runtime: false,
         };
         let far = near + random.random_range(0..6);
         let link_conditions =

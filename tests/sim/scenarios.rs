@@ -65,6 +65,7 @@ impl Scenario {
             geography: Geography::zoned(|| RTT / 2 - 2),
             read_leases: true,
             local_reads: Default::default(),
+            has_serving_runtime: false,
         };
         Self { settings, writers: writers.to_vec(), readers: readers.to_vec() }
     }

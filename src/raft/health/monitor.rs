@@ -115,16 +115,21 @@ impl Monitor {
     /// would otherwise interrupt every election.
     fn decide(&mut self, impairment: Option<Impairment>, needs_witness: bool) {
         let (vote, timers) = (self.node.leadership.vote(), self.node.timers);
-        self.unfit_for = if impairment.is_some() { self.unfit_for + TICK } else { Duration::ZERO };
+        let contacts = &self.node.peers.contacts;
+        self.unfit_for = match impairment {
+            Some(_) => self.unfit_for + TICK,
+            // The stalls of consecutive fsyncs add up.
+            None if contacts.own_disk() != DiskHealth::Fast => self.unfit_for,
+            None => Duration::ZERO,
+        };
+        let is_due = self.unfit_for >= timers.yield_after(contacts.distances().farthest, needs_witness);
         self.yielding = match (self.yielding.filter(|(yielded, _)| *yielded == vote), impairment) {
             (Some((_, time)), _) if time < timers.cut_off_after(needs_witness) => Some((vote, time + TICK)),
             (Some(_), _) => {
                 self.suspension.begin();
                 None
             }
-            (None, Some(impairment))
-                if self.unfit_for >= timers.yield_after(needs_witness) && !self.suspension.is_active() =>
-            {
+            (None, Some(impairment)) if is_due && !self.suspension.is_active() => {
                 let reason = match impairment {
                     Impairment::StalledDisk => "an fsync of the log has stalled; check this node's disk",
                     Impairment::HungServingThreads => "the threads that serve clients hang; restart this node",

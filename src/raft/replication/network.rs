@@ -105,8 +105,8 @@ impl PeerClient {
     /// Whether this append or heartbeat may be sent now (`quorum_watch`).
     pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
         let contacts = &self.peers.contacts;
-        // Entries are not repeated to a member that responds, so they can't postpone an election for long.
-        let responds = || contacts.has_responded_within(self.target, contacts.timers().failover_silence());
+        // Over a link that is too slow even for health probes, entries would only postpone an election.
+        let responds = || contacts.responds_in_time(self.target) || contacts.report(self.target).is_some();
         let may_send = match contacts.own_health().yielding {
             // openraft learns of a later vote only from the response.
             Some(own) => contacts.report(self.target).is_some_and(|report| report.vote > Some(own.leader_id)),

@@ -1,7 +1,9 @@
 //! The liveness invariant: while one member or site half works, every other member accepts writes within a limit.
 //!
-//! The table has each fault at each kind of member or site, in each layout, with and without local reads. All members
-//! have the default timers, and zones are 50 ms apart. A short run takes a sample. Serving threads are not simulated.
+//! The table has each fault at each kind of member or site, in each layout, with and without local reads. Zones are
+//! 50 ms apart. A short run takes a sample. `QUORATE_SIM_CELL` selects the cells whose printed name contains its text.
+
+use std::time::Duration;
 
 use quorate::raft::Timers;
 
@@ -16,8 +18,9 @@ use crate::sim::run_through;
 use crate::sim::store::StoreBehaviour;
 use crate::sim::witness::{ADDED, ARMED};
 
-/// A round trip or an fsync that is longer than the election timeout.
-const SLOW: u64 = 1_200;
+/// The default timers of `quorate serve` and of `quorate etcd`, as the round trip from which they are derived.
+const SERVE: Duration = Duration::from_millis(10);
+const ETCD: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HalfFailure {
@@ -28,12 +31,15 @@ enum HalfFailure {
     SlowLink,
     HangingDisk,
     SlowDisk,
+    HungServing,
 }
 
-use HalfFailure::{BlockedInbound, BlockedOutbound, Flapping, HangingDisk, OneLinkCut, SlowDisk, SlowLink};
+use HalfFailure::{
+    BlockedInbound, BlockedOutbound, Flapping, HangingDisk, HungServing, OneLinkCut, SlowDisk, SlowLink,
+};
 
-const FAILURES: [HalfFailure; 7] =
-    [BlockedInbound, BlockedOutbound, OneLinkCut, Flapping, SlowLink, HangingDisk, SlowDisk];
+const FAILURES: [HalfFailure; 8] =
+    [BlockedInbound, BlockedOutbound, OneLinkCut, Flapping, SlowLink, HangingDisk, SlowDisk, HungServing];
 
 #[derive(Debug, Clone, Copy)]
 struct Cell {
@@ -42,11 +48,16 @@ struct Cell {
     /// The member or site that fails. Machine 0 leads.
     faulty: &'static [MachineIndex],
     has_local_reads: bool,
+    timers: Duration,
 }
 
 impl Cell {
     fn has_witness(self) -> bool {
         self.voters.is_multiple_of(2)
+    }
+
+    fn election_timeout(self) -> u64 {
+        Timers::for_rtt(self.timers).election_max.as_millis() as u64
     }
 
     fn others(self) -> Vec<MachineIndex> {
@@ -60,6 +71,7 @@ impl Cell {
     }
 
     fn faults(self, steps: u64) -> Schedule {
+        let slow = self.election_timeout() + 200;
         let outbound = self.links().into_iter();
         let inbound = outbound.clone().map(|(from, to)| (to, from));
         let both = outbound.clone().chain(inbound.clone());
@@ -69,9 +81,10 @@ impl Cell {
             BlockedOutbound => outbound.map(|(from, to)| (ARMED, Fault::BlockCalls { from, to, steps })).collect(),
             OneLinkCut => both.map(|(from, to)| (ARMED, Fault::OneWay { from, to, steps })).collect(),
             Flapping => (ARMED..ARMED + steps).step_by(2_000).map(flap).collect(),
-            SlowLink => both.map(|(from, to)| (ARMED, Fault::SlowLink { from, to, delay: SLOW / 2, steps })).collect(),
+            SlowLink => both.map(|(from, to)| (ARMED, Fault::SlowLink { from, to, delay: slow / 2, steps })).collect(),
             HangingDisk => slow_disks(ARMED, self.faulty.iter().copied(), steps, steps),
-            SlowDisk => slow_disks(ARMED, self.faulty.iter().copied(), SLOW, steps),
+            SlowDisk => slow_disks(ARMED, self.faulty.iter().copied(), slow, steps),
+            HungServing => self.faulty.iter().map(|&place| (ARMED, Fault::HangServing { place, steps })).collect(),
         }
     }
 
@@ -80,7 +93,7 @@ impl Cell {
         let without = |end| (0..self.voters).filter(|place| *place != end).collect();
         match self.failure {
             OneLinkCut => vec![without(self.links()[0].0), without(self.links()[0].1)],
-            HangingDisk | SlowDisk => vec![self.others()],
+            HangingDisk | SlowDisk | HungServing => vec![self.others()],
             _ if 2 * self.faulty.len() == self.voters => vec![self.others(), self.faulty.to_vec()],
             _ => vec![self.others()],
         }
@@ -89,7 +102,8 @@ impl Cell {
     fn run(self, steps: u64) -> Measures {
         let mut scenario = Scenario::far(self.voters, &Vec::from_iter(0..self.voters), &[]);
         let (settings, mut faults) = (&mut scenario.settings, self.faults(steps));
-        settings.timers = Timers::default();
+        settings.timers = Timers::for_rtt(self.timers);
+        settings.has_serving_runtime = self.failure == HungServing;
         (settings.read_leases, settings.local_reads) = (self.has_local_reads, [self.has_local_reads; MACHINES]);
         faults.push((FORMED, Fault::ModelTcp { round_trip: RTT }));
         if self.has_witness() {
@@ -104,8 +118,14 @@ impl Cell {
     }
 
     fn is_live(self) -> bool {
-        let limit = if self.has_witness() { 10_000 } else { 3_000 };
-        let steps = limit + 3_500;
+        let limit = match (self.has_witness(), self.failure) {
+            (true, _) => 10_000,
+            // The delay of the link grows with the election timeout, and the last heartbeat arrives that much later.
+            (false, SlowLink) => 3 * self.election_timeout(),
+            (false, _) => 3_000,
+        };
+        // A leader with hung serving threads commits forwarded writes, and is replaced later.
+        let steps = limit + 3_500 + if self.failure == HungServing { 3 * self.election_timeout() } else { 0 };
         let measures = self.run(steps);
         let outage = |group: Vec<_>| {
             group.into_iter().map(|place| measures.longest_outage_at(place, ARMED..ARMED + steps)).max()
@@ -113,18 +133,22 @@ impl Cell {
         let outage = self.majorities().into_iter().filter_map(outage).min().unwrap();
         let elections = measures.elections_in(ARMED..ARMED + steps);
         println!("{self:?}: no write for {outage} steps, {elections} elections");
-        outage <= limit && (elections == 0 || self.faulty.contains(&0) || self.has_witness())
+        let is_hung = |leader| self.failure == HungServing && self.faulty.contains(&leader);
+        outage <= limit
+            && !measures.leader_at(ARMED + steps).is_some_and(is_hung)
+            && (elections == 0 || self.faulty.contains(&0) || self.has_witness())
     }
 }
 
 /// A short run has only the `sampled` failures of the first target, with local reads.
-fn check(voters: usize, targets: &[&'static [MachineIndex]], sampled: &[HalfFailure]) {
+fn check(timers: Duration, voters: usize, targets: &[&'static [MachineIndex]], sampled: &[HalfFailure]) {
     let mut failed = Vec::new();
     for (faulty, failure) in targets.iter().flat_map(|faulty| FAILURES.map(|failure| (*faulty, failure))) {
         for has_local_reads in [false, true] {
-            let cell = Cell { voters, failure, faulty, has_local_reads };
+            let cell = Cell { voters, failure, faulty, has_local_reads, timers };
             let is_sampled = has_local_reads && faulty == targets[0] && sampled.contains(&failure);
-            failed.extend((short_or_long(is_sampled, true) && !cell.is_live()).then_some(cell));
+            let is_selected = std::env::var("QUORATE_SIM_CELL").map(|text| format!("{cell:?}").contains(&text));
+            failed.extend((is_selected.unwrap_or(short_or_long(is_sampled, true)) && !cell.is_live()).then_some(cell));
         }
     }
     assert!(failed.is_empty(), "{failed:?}");
@@ -132,20 +156,25 @@ fn check(voters: usize, targets: &[&'static [MachineIndex]], sampled: &[HalfFail
 
 #[apply(concurrent_test!)]
 fn three_voters_serve_within_three_seconds_of_a_half_failure() {
-    check(3, &[&[0], &[1]], &[BlockedInbound, SlowLink, HangingDisk]);
+    check(SERVE, 3, &[&[0], &[1]], &[BlockedInbound, SlowLink, HangingDisk, HungServing]);
+}
+
+#[apply(concurrent_test!)]
+fn three_voters_with_etcds_timers_serve_soon_after_a_half_failure() {
+    check(ETCD, 3, &[&[0], &[1]], &[BlockedInbound, SlowLink]);
 }
 
 #[apply(concurrent_test!)]
 fn three_sites_serve_within_three_seconds_of_a_half_failure() {
-    check(5, &[&[0, 3], &[1, 4], &[0], &[1], &[2], &[3]], &[BlockedInbound]);
+    check(SERVE, 5, &[&[0, 3], &[1, 4], &[0], &[1], &[2], &[3]], &[BlockedInbound]);
 }
 
 #[apply(concurrent_test!)]
 fn two_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
-    check(2, &[&[0], &[1]], &[HangingDisk]);
+    check(SERVE, 2, &[&[0], &[1]], &[HangingDisk, SlowDisk]);
 }
 
 #[apply(concurrent_test!)]
 fn four_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
-    check(4, &[&[0, 2], &[1, 3], &[0], &[1], &[2]], &[HangingDisk]);
+    check(SERVE, 4, &[&[0, 2], &[1, 3], &[0], &[1], &[2]], &[HangingDisk]);
 }

@@ -206,7 +206,7 @@ pub trait Transport: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(CallError::Unreachable { peer: peer.to_owned(), reason })))
     }
 
-    /// Like [`Self::pipe`], on a connection that is opened for it and closed with it, so that other calls keep theirs.
+    /// Like [`Self::pipe`], on a connection that is opened for it and closed with it. Other calls keep theirs.
     fn pipe_fresh<'a>(
         &'a self,
         peer: &'a str,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::disk::DiskWatch;
-use super::report::{DiskHealth, HealthReport, has_successor};
+use super::report::{DiskHealth, HealthReport, for_new_connections, has_successor};
 use super::serving::ServingWatch;
 use crate::raft::batching::ServingRuntime;
 use crate::raft::config::TICK;
@@ -36,6 +36,8 @@ struct Monitor {
     serving: ServingWatch,
     /// How long this node has been an unfit leader.
     unfit_for: Duration,
+    /// The time since then.
+    fit_for: Duration,
     /// The leadership that this node yields, and for how long it has.
     yielding: Option<(Vote, Duration)>,
     /// The pause after it has yielded and no successor was elected.
@@ -43,8 +45,9 @@ struct Monitor {
 }
 
 pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
-    let (disk, unfit_for, yielding, suspension) = Default::default();
-    let mut monitor = Monitor { node, disk, serving: ServingWatch::new(serving), unfit_for, yielding, suspension };
+    let (disk, unfit_for, fit_for, yielding, suspension) = Default::default();
+    let mut monitor =
+        Monitor { node, disk, serving: ServingWatch::new(serving), unfit_for, fit_for, yielding, suspension };
     loop {
         monitor.tick();
         tokio::time::sleep(TICK).await;
@@ -56,7 +59,6 @@ impl Monitor {
         let Failover { peers, leadership, log, timers, votes, .. } = &self.node;
         let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
-        let responding: BTreeSet<NodeId> = others.filter(|id| contacts.responds_in_time(*id)).collect();
         let is_serving = self.serving.tick() < timers.election_min;
         let disk = self.disk.tick(log.progress().pending_flushes(), timers);
         let report = HealthReport {
@@ -66,14 +68,16 @@ impl Monitor {
             } else {
                 disk
             },
-            reaches: responding.iter().copied().filter(|id| !contacts.blocks_connections(*id)).collect(),
+            reaches: others.clone().filter(|id| contacts.responds_in_time(*id)).collect(),
             may_campaign: is_serving && self.node.may_lead(),
             has_witness_vote: has_witness_vote(&self.node),
+            unconnectable: others.filter(|id| contacts.blocks_connections(*id)).collect(),
         };
-        let distances = self.distances(&membership, &responding);
-        let reports: BTreeMap<_, _> = responding.iter().filter_map(|id| Some((*id, contacts.report(*id)?))).collect();
+        let distances = self.distances(&membership, &report.reaches);
+        let reports: BTreeMap<_, _> =
+            report.reaches.iter().filter_map(|id| Some((*id, contacts.report(*id)?))).collect();
         let is_replaceable = has_successor(&reports, &membership, witness_of(&membership));
-        let impairment = self.impairment(report.disk, &responding, &membership).filter(|_| is_replaceable);
+        let impairment = self.impairment(&report, &reports, &membership).filter(|_| is_replaceable);
         if is_replaceable && leadership.leader() == Leader::Me {
             self.decide(impairment, !has_successor(&reports, &membership, None));
         } else {
@@ -93,19 +97,22 @@ impl Monitor {
 
     fn impairment(
         &self,
-        disk: DiskHealth,
-        responding: &BTreeSet<NodeId>,
+        own: &HealthReport,
+        reports: &BTreeMap<NodeId, HealthReport>,
         membership: &StoredMembership,
     ) -> Option<Impairment> {
-        if disk == DiskHealth::Stalled {
+        if own.disk == DiskHealth::Stalled {
             return Some(Impairment::StalledDisk);
         }
         if self.serving.waited() >= self.node.timers.cut_off_after(false) {
             return Some(Impairment::HungServingThreads);
         }
         let peers = &self.node.peers;
-        let is_reached_by = |id| peers.contacts.report(id).is_none_or(|report| report.reaches.contains(&peers.me));
-        let callers = responding.iter().copied().filter(|id| peers.contacts.is_called_by(*id) && is_reached_by(*id));
+        let is_blocked = |id: &NodeId| {
+            reports.get(id).is_some_and(|report| report.unconnectable.contains(&peers.me))
+                && has_successor(&for_new_connections(reports), membership, None)
+        };
+        let callers = own.reaches.iter().copied().filter(|id| peers.contacts.is_called_by(*id) && !is_blocked(id));
         // With the witness, each of two sites is a quorum. Neither is the better one if only their link has failed.
         let served = callers.chain([peers.me]).chain(witness_of(membership));
         (!is_quorum(membership, &served.collect())).then_some(Impairment::NotCalled)
@@ -116,11 +123,12 @@ impl Monitor {
     fn decide(&mut self, impairment: Option<Impairment>, needs_witness: bool) {
         let (vote, timers) = (self.node.leadership.vote(), self.node.timers);
         let contacts = &self.node.peers.contacts;
-        self.unfit_for = match impairment {
-            Some(_) => self.unfit_for + TICK,
-            // The stalls of consecutive fsyncs add up.
-            None if contacts.own_disk() != DiskHealth::Fast => self.unfit_for,
-            None => Duration::ZERO,
+        // The stalls of consecutive fsyncs add up.
+        let is_between_stalls = contacts.own_disk() != DiskHealth::Fast && self.fit_for < timers.leader_silence();
+        (self.unfit_for, self.fit_for) = match impairment {
+            Some(_) => (self.unfit_for + TICK, Duration::ZERO),
+            None if is_between_stalls => (self.unfit_for, self.fit_for + TICK),
+            None => (Duration::ZERO, Duration::ZERO),
         };
         let is_due = self.unfit_for >= timers.yield_after(contacts.distances().farthest, needs_witness);
         self.yielding = match (self.yielding.filter(|(yielded, _)| *yielded == vote), impairment) {

@@ -14,6 +14,7 @@ use crate::raft::replication::messages::{Request, Response};
 use crate::raft::replication::peers::{PeerError, Peers};
 use crate::raft::store::state_store::StateAccess;
 use crate::state::Level;
+use crate::transport::CallError;
 use crate::types::{Member, NodeId};
 
 /// How often a new connection is tried. Each can cost a TLS handshake, and open connections serve meanwhile.
@@ -24,7 +25,7 @@ pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: St
         let (mut changes, members) = (leadership.subscribe(), probed_members(&leadership));
         let mut probes = Vec::new();
         for (id, member) in &members {
-            probes.push(join(keep_probing(&peers, &state, *id, member), keep_connecting(&peers, *id, member)));
+            probes.push(keep_probing(&peers, &state, *id, member));
         }
         let changed = async {
             while probed_members(&leadership) == members {
@@ -34,7 +35,7 @@ pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: St
         tokio::select! {
             biased;
             () = changed => {}
-            _ = join(join_all(probes), std::future::pending::<()>()) => {}
+            _ = join(join_all(probes), keep_connecting(&peers, &members)) => {}
         }
     }
 }
@@ -47,21 +48,37 @@ fn probed_members(leadership: &Leadership) -> Vec<(NodeId, Member)> {
 }
 
 /// Detects a stateful firewall. It lets the probes' connection pass, but other calls need new ones.
-async fn keep_connecting(peers: &Peers, id: NodeId, member: &Member) {
-    let (contacts, timers) = (&peers.contacts, peers.contacts.timers());
-    while peers.transport.has_pipes() {
-        let was_blocked = contacts.blocks_connections(id);
-        tokio::time::sleep(if was_blocked { timers.probe_interval() } else { CONNECT_INTERVAL }).await;
-        let mut error = None;
-        if contacts.responds_in_time(id) {
-            error =
-                peers.connect(id, member, timers.election_max).await.err().filter(|_| contacts.responds_in_time(id));
+async fn keep_connecting(peers: &Peers, members: &[(NodeId, Member)]) {
+    if members.is_empty() || !peers.transport.has_pipes() {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(CONNECT_INTERVAL).await;
+        let mut checks = Vec::new();
+        for (id, member) in members {
+            checks.push(connect_error(peers, *id, member));
         }
-        contacts.set_blocks_connections(id, error.is_some());
-        if let Some(error) = error.filter(|_| !was_blocked) {
-            tracing::info!(member = member.name, %error, "can't open a new connection to a member");
+        // All results at once, so that a fault of this node or of DNS does not look like one of the leader.
+        for (error, (id, member)) in join_all(checks).await.into_iter().zip(members) {
+            if let Some(error) = error.as_ref().filter(|_| !peers.contacts.blocks_connections(*id)) {
+                tracing::warn!(member = member.name, %error, "a member responds, but new connections to it fail");
+            }
+            peers.contacts.set_blocks_connections(*id, error.is_some());
         }
     }
+}
+
+/// The error of a new connection, if two have failed while the member responds on open ones.
+async fn connect_error(peers: &Peers, id: NodeId, member: &Member) -> Option<CallError> {
+    let timers = peers.contacts.timers();
+    let responds = || peers.contacts.responds_in_time(id).then_some(());
+    responds()?;
+    peers.connect(id, member, timers.election_max).await.err()?;
+    // A member that has just stopped counts as responding for this long.
+    tokio::time::sleep(timers.failover_silence()).await;
+    responds()?;
+    let error = peers.connect(id, member, timers.election_max).await.err()?;
+    responds().map(|()| error)
 }
 
 async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: &Member) {

@@ -24,11 +24,20 @@ pub(in crate::raft) struct HealthReport {
     /// The candidate or leader that the member has voted for.
     pub(in crate::raft) vote: Option<LeaderId>,
     pub(in crate::raft) disk: DiskHealth,
-    /// The voters that respond to its calls in time, and accept its new connections.
+    /// The voters that respond to its calls in time.
     pub(in crate::raft) reaches: BTreeSet<NodeId>,
     pub(in crate::raft) may_campaign: bool,
     /// Whether the witness would vote for it.
     pub(in crate::raft) has_witness_vote: bool,
+    /// The voters that respond only on connections that are open already.
+    pub(in crate::raft) unconnectable: BTreeSet<NodeId>,
+}
+
+/// The reports as they would be without the connections that are open already.
+pub(super) fn for_new_connections(reports: &BTreeMap<NodeId, HealthReport>) -> BTreeMap<NodeId, HealthReport> {
+    let reduced =
+        |report: &HealthReport| HealthReport { reaches: &report.reaches - &report.unconnectable, ..report.clone() };
+    reports.iter().map(|(id, report)| (*id, reduced(report))).collect()
 }
 
 /// Whether one of the reporting voters could be elected by the others, and then commit and serve with them.
@@ -43,4 +52,29 @@ pub(super) fn has_successor(
         let supporters = linked.map(|(id, _)| *id).chain([*candidate]).chain(witness.filter(|_| own.has_witness_vote));
         is_quorum(membership, &supporters.collect())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Member;
+
+    #[test]
+    fn a_successor_for_a_blocked_leader_must_be_able_to_connect_to_its_quorum() {
+        let [leader, first, second] = [1, 2, 3].map(NodeId::new);
+        let members: BTreeMap<_, _> = [leader, first, second].map(|id| (id, Member::default())).into();
+        let voters = members.keys().copied().collect();
+        let membership = StoredMembership::new(None, openraft::Membership::new(vec![voters], members).unwrap());
+        for (unconnectable, expected) in [(vec![leader], true), (vec![leader, second], false)] {
+            let report = |other| HealthReport {
+                reaches: [leader, other].into(),
+                may_campaign: true,
+                unconnectable: unconnectable.iter().copied().collect(),
+                ..HealthReport::default()
+            };
+            let reports = [(first, report(second)), (second, report(first))].into();
+            assert!(has_successor(&reports, &membership, None));
+            assert_eq!(has_successor(&for_new_connections(&reports), &membership, None), expected);
+        }
+    }
 }

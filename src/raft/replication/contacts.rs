@@ -75,12 +75,14 @@ struct Contact {
     missed_read: Option<Instant>,
     /// When it last reported that it yields the leadership.
     yielded: Option<Instant>,
-    /// Whether it responds on open connections, but a new one has failed.
+    /// Whether it responds on open connections, but new ones fail.
     blocks_connections: bool,
     rtt: RecentMin,
     /// The round trip of probes. It rises at once, and falls slowly.
     peak_rtt: Option<Duration>,
-    report: Option<(HealthReport, Instant)>,
+    /// When it last responded to a probe.
+    probed: Option<Instant>,
+    report: Option<HealthReport>,
 }
 
 impl Contacts {
@@ -131,7 +133,7 @@ impl Contacts {
         self.responded(id, took);
         self.update(id, |contact| {
             contact.peak_rtt = Some(took.max(contact.peak_rtt.unwrap_or_default() * 3 / 4));
-            contact.report = report.map(|report| (report, clock::now()));
+            (contact.probed, contact.report) = (Some(clock::now()), report);
         });
     }
 
@@ -170,6 +172,10 @@ impl Contacts {
 
     pub(in crate::raft) fn responds_in_time(&self, id: NodeId) -> bool {
         self.is_recent(self.read(id, |contact| contact.last_timely))
+    }
+
+    pub(super) fn responds_to_probes(&self, id: NodeId) -> bool {
+        self.is_recent(self.read(id, |contact| contact.probed))
     }
 
     pub(in crate::raft) fn is_called_by(&self, id: NodeId) -> bool {
@@ -213,8 +219,7 @@ impl Contacts {
 
     /// The last report of a member, if it is recent.
     pub(in crate::raft) fn report(&self, id: NodeId) -> Option<HealthReport> {
-        let (report, at) = self.read(id, |contact| contact.report.clone())?;
-        self.is_recent(Some(at)).then_some(report)
+        self.read(id, |contact| contact.report.clone().filter(|_| self.is_recent(contact.probed)))
     }
 
     /// Whether a member's disk has stalled while this node's is fast.

@@ -106,7 +106,7 @@ impl PeerClient {
     pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
         let contacts = &self.peers.contacts;
         // Over a link that is too slow even for health probes, entries would only postpone an election.
-        let responds = || contacts.responds_in_time(self.target) || contacts.report(self.target).is_some();
+        let responds = || contacts.responds_in_time(self.target) || contacts.responds_to_probes(self.target);
         let may_send = match contacts.own_health().yielding {
             // openraft learns of a later vote only from the response.
             Some(own) => contacts.report(self.target).is_some_and(|report| report.vote > Some(own.leader_id)),

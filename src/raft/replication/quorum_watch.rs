@@ -1,9 +1,9 @@
 //! The leader's check that a quorum responds to it (ADR 24).
 //!
 //! A leader that receives no responses may still be heard, and each heartbeat or append would postpone the election of
-//! another. So while its quorum is *silent*, it sends no heartbeat, sends entries only to members that respond, and
-//! reports to other members that it does not lead. It pings the voters instead, which postpones nothing, and resumes
-//! as soon as a quorum responds. A leader that yields (`health::monitor`) is silent too.
+//! another. So while its quorum is *silent*, it sends no heartbeat, sends entries only to members that respond within
+//! an election timeout, and reports that it does not lead. It pings the voters instead, which postpones nothing, and
+//! resumes as soon as a quorum responds. A leader that yields (`health::monitor`) is silent too.
 //!
 //! All of this only withholds messages, which is always safe.
 

@@ -345,8 +345,8 @@ impl Node {
         };
         status.leader = self.leader();
         status.term = raft_status.term();
-        status.last_log_index = raft_status.last_log_index().map(LogIndex::new);
-        // Raft's metrics lag slightly, but an applied entry is always committed.
+        // Raft's metrics lag while it waits for the disk, but an applied entry is always in the log and committed.
+        status.last_log_index = raft_status.last_log_index().map(LogIndex::new).max(index(applied.position));
         status.committed_index = index(raft_status.committed().max(applied.position));
         status.applied_index = index(applied.position);
         status.snapshot_index = index(raft_status.snapshot());

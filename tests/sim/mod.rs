@@ -315,6 +315,12 @@ fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_across_the_upgr
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: Some(3_000) }, Level::NEWEST);
 }
 
+/// In this seed, a paused leader resumes with a slow disk, and applies an entry before Raft's metrics show it.
+#[apply(concurrent_test!)]
+fn the_reported_end_of_the_log_is_never_before_the_commit_index() {
+    run_through(&Plan::draw(7_255, 8_000));
+}
+
 #[apply(concurrent_test!)]
 fn the_invariants_hold_in_every_seed() {
     let asked = RunOptions::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));

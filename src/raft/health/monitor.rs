@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::disk::DiskWatch;
-use super::report::{DiskHealth, HealthReport, for_new_connections, has_successor};
+use super::report::{DiskHealth, HealthReport, for_new_connections, has_successor, infer_reports};
 use super::serving::ServingWatch;
 use crate::raft::batching::ServingRuntime;
 use crate::raft::config::TICK;
@@ -71,11 +71,16 @@ impl Monitor {
             reaches: others.clone().filter(|id| contacts.responds_in_time(*id)).collect(),
             may_campaign: is_serving && self.node.may_lead(),
             has_witness_vote: has_witness_vote(&self.node),
-            unconnectable: others.filter(|id| contacts.blocks_connections(*id)).collect(),
+            unconnectable: others.clone().filter(|id| contacts.blocks_connections(*id)).collect(),
         };
         let distances = self.distances(&membership, &report.reaches);
-        let reports: BTreeMap<_, _> =
+        let mut reports: BTreeMap<_, _> =
             report.reaches.iter().filter_map(|id| Some((*id, contacts.report(*id)?))).collect();
+        // A guess must not depose a leader that still commits the others' writes, however slowly.
+        if report.disk != DiskHealth::Stalled && is_serving {
+            let unreached = others.filter(|id| !report.reaches.contains(id) && !contacts.is_called_by(*id));
+            infer_reports(&mut reports, unreached);
+        }
         let is_replaceable = has_successor(&reports, &membership, witness_of(&membership));
         let impairment = self.impairment(&report, &reports, &membership).filter(|_| is_replaceable);
         if is_replaceable && leadership.leader() == Leader::Me {

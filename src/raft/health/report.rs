@@ -33,6 +33,15 @@ pub(in crate::raft) struct HealthReport {
     pub(in crate::raft) unconnectable: BTreeSet<NodeId>,
 }
 
+/// Adds a report for each `unreached` voter. Assumes that its disk is fast, and that it can call its callers.
+pub(super) fn infer_reports(reports: &mut BTreeMap<NodeId, HealthReport>, unreached: impl Iterator<Item = NodeId>) {
+    for id in unreached {
+        let callers = reports.iter().filter(|(_, report)| report.reaches.contains(&id));
+        let reaches = callers.map(|(caller, _)| *caller).collect();
+        reports.insert(id, HealthReport { reaches, ..HealthReport::default() });
+    }
+}
+
 /// The reports as they would be without the connections that are open already.
 pub(super) fn for_new_connections(reports: &BTreeMap<NodeId, HealthReport>) -> BTreeMap<NodeId, HealthReport> {
     let reduced =

@@ -32,6 +32,8 @@ enum HalfFailure {
     HangingDisk,
     SlowDisk,
     HungServing,
+    /// Inbound calls are blocked, and the responses of two members too. It is not in the table.
+    PartlyCut,
 }
 
 use HalfFailure::{
@@ -79,6 +81,10 @@ impl Cell {
         match self.failure {
             BlockedInbound => inbound.map(|(from, to)| (ARMED, Fault::BlockCalls { from, to, steps })).collect(),
             BlockedOutbound => outbound.map(|(from, to)| (ARMED, Fault::BlockCalls { from, to, steps })).collect(),
+            HalfFailure::PartlyCut => {
+                let cuts = inbound.clone().take(2).map(|(from, to)| (ARMED, Fault::OneWay { from, to, steps }));
+                cuts.chain(inbound.map(|(from, to)| (ARMED, Fault::BlockCalls { from, to, steps }))).collect()
+            }
             OneLinkCut => both.map(|(from, to)| (ARMED, Fault::OneWay { from, to, steps })).collect(),
             Flapping => (ARMED..ARMED + steps).step_by(2_000).map(flap).collect(),
             SlowLink => both.map(|(from, to)| (ARMED, Fault::SlowLink { from, to, delay: slow / 2, steps })).collect(),
@@ -167,6 +173,14 @@ fn three_voters_with_etcds_timers_serve_soon_after_a_half_failure() {
 #[apply(concurrent_test!)]
 fn three_sites_serve_within_three_seconds_of_a_half_failure() {
     check(SERVE, 5, &[&[0, 3], &[1, 4], &[0], &[1], &[2], &[3]], &[BlockedInbound]);
+}
+
+#[apply(concurrent_test!)]
+fn a_blocked_leader_yields_although_it_hears_from_only_two_of_four_followers() {
+    assert!(
+        Cell { voters: 5, failure: HalfFailure::PartlyCut, faulty: &[0], has_local_reads: false, timers: SERVE }
+            .is_live()
+    );
 }
 
 #[apply(concurrent_test!)]

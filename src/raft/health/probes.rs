@@ -61,7 +61,11 @@ async fn keep_connecting(peers: &Peers, members: &[(NodeId, Member)]) {
         // All results at once, so that a fault of this node or of DNS does not look like one of the leader.
         for (error, (id, member)) in join_all(checks).await.into_iter().zip(members) {
             if let Some(error) = error.as_ref().filter(|_| !peers.contacts.blocks_connections(*id)) {
-                tracing::warn!(member = member.name, %error, "a member responds, but new connections to it fail");
+                tracing::warn!(
+                    member = member.name,
+                    %error,
+                    "a member responds, but new connections to it fail; check the firewall and DNS for its peer address"
+                );
             }
             peers.contacts.set_blocks_connections(*id, error.is_some());
         }

@@ -360,6 +360,13 @@ impl Cluster {
         }
     }
 
+    /// The commit index in Raft's metrics would not do: it can still be before the last acknowledged write.
+    async fn wait_for_unapplied_entry(&self, id: u64) {
+        let node = self.node(id);
+        let applied = node.reader().applied().position.map(|position| position.index.get());
+        until("the log has an entry that is not applied", || node.status().last_log_index() > applied).await;
+    }
+
     /// Waits for a read barrier of a member that may have been a leader without a quorum a moment ago.
     async fn barrier(&self, id: u64) {
         let deadline = soon(30_000);

@@ -302,6 +302,7 @@ async fn a_lost_response_is_an_unknown_outcome() {
     assert!(is_unknown(&lost.await.unwrap()));
     cluster.network.heal_all();
     cluster.write(follower, "after").await;
+    cluster.barrier(leader).await;
     assert_eq!(cluster.value(leader, "lost").as_deref(), Some(&b"v"[..]), "the write was applied nevertheless");
     cluster.stop_all().await;
 }

@@ -88,11 +88,7 @@ async fn writes_queued_after_uncommitted_entries_are_rejected_when_the_quorum_is
         let node = node.clone();
         async move { node.submit(put("in-log", "v"), soon(AT_ONCE.as_millis() as u64)).await }
     });
-    until("the write is in the log", || {
-        let status = node.status();
-        status.last_log_index() > status.committed().map(|position| position.index.get())
-    })
-    .await;
+    cluster.wait_for_unapplied_entry(leader).await;
     cluster.isolate(leader);
     assert!(matches!(node.submit(put("behind", "v"), soon(LONG_MS)).await, Err(ProposeError::NoQuorum)));
     assert!(!in_log.is_finished(), "the queued write fails before the appended one does");

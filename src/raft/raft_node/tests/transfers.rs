@@ -114,11 +114,7 @@ async fn after_a_failed_transfer_the_leader_resends_the_entries_that_a_candidate
         let node = node.clone();
         async move { node.submit(put("in-log", "v"), soon(60_000)).await }
     });
-    until("only the leader has the entry", || {
-        let status = node.status();
-        status.last_log_index() > status.committed().map(|position| position.index.get())
-    })
-    .await;
+    cluster.wait_for_unapplied_entry(leader).await;
     cluster.network.cut(&address(leader), &address(follower));
     let moved = node.transfer_leadership(NodeId::new(follower), soon(300)).await;
     assert_eq!(moved, Err(LeaderTransferError::Unknown));
@@ -129,7 +125,9 @@ async fn after_a_failed_transfer_the_leader_resends_the_entries_that_a_candidate
     cluster.write(follower, "after").await;
     cluster.write(leader, "and-here").await;
     // The caller may get an unknown outcome, but the write was not lost.
-    drop(in_log.await.unwrap());
+    let outcome = in_log.await.unwrap();
+    assert!(matches!(outcome, Ok(Ok(_)) | Err(ProposeError::Unknown(_))), "{outcome:?}");
+    cluster.barrier(follower).await;
     assert!(cluster.value(follower, "in-log").is_some());
     cluster.stop_all().await;
 }

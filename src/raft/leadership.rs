@@ -284,12 +284,19 @@ impl Leadership {
     /// silent for longer than `silence`. openraft keeps reporting the old leader until a new one is elected, which
     /// never happens without a quorum.
     pub(super) fn leader_heard(&self, silence: Duration) -> Leader {
-        // After a restart, the vote on disk names a leader that this process has not heard from.
-        let silent = self.since(&self.heard_ms).is_none_or(|heard| heard > silence);
         let outage = *self.outage.borrow();
-        match self.leader() {
-            Leader::Other(..) if silent || outage.cut_off => Leader::None,
+        match self.live_leader(silence) {
+            Leader::Other(..) if outage.cut_off => Leader::None,
             Leader::Me if outage.lost_quorum => Leader::None,
+            leader => leader,
+        }
+    }
+
+    /// The leader, unless it has been silent for longer than `silence`. It may be unable to serve this node.
+    pub(super) fn live_leader(&self, silence: Duration) -> Leader {
+        match self.leader() {
+            // After a restart, the vote on disk names a leader that this process has not heard from.
+            Leader::Other(..) if self.since(&self.heard_ms).is_none_or(|heard| heard > silence) => Leader::None,
             leader => leader,
         }
     }

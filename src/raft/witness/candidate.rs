@@ -82,8 +82,8 @@ impl Candidate<'_> {
 
     fn needs_leader(&self) -> bool {
         let Failover { leadership, timers, peers, .. } = self.node;
-        leadership.leader() != Leader::Me
-            && leadership.leader_heard(timers.failover_silence()) == Leader::None
+        // A member that can't call the leader is cut off, but that leader still serves its own site.
+        leadership.live_leader(timers.failover_silence()) == Leader::None
             && is_voter(&leadership.membership(), peers.me)
             && self.node.may_campaign.load(Ordering::Relaxed)
             && !leadership.rejects_data()

@@ -132,6 +132,8 @@ impl Cell {
         };
         // A leader with hung serving threads commits forwarded writes, and is replaced later.
         let steps = limit + 3_500 + if self.failure == HungServing { 3 * self.election_timeout() } else { 0 };
+        // A member behaves differently once it counts as cut off, so a long run continues well after that.
+        let steps = steps + short_or_long(0, limit);
         let measures = self.run(steps);
         let outage = |group: Vec<_>| {
             group.into_iter().map(|place| measures.longest_outage_at(place, ARMED..ARMED + steps)).max()
@@ -186,6 +188,15 @@ fn a_blocked_leader_yields_although_it_hears_from_only_two_of_four_followers() {
 #[apply(concurrent_test!)]
 fn two_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
     check(SERVE, 2, &[&[0], &[1]], &[HangingDisk, SlowDisk]);
+}
+
+#[apply(concurrent_test!)]
+fn a_follower_that_cannot_call_the_leader_does_not_depose_it_with_the_witness() {
+    let (faulty, steps) = (&[1], 20_000);
+    let measures =
+        Cell { voters: 2, failure: BlockedOutbound, faulty, has_local_reads: false, timers: SERVE }.run(steps);
+    assert_eq!(measures.elections_in(ARMED..ARMED + steps), 0);
+    assert!(measures.longest_outage_at(0, ARMED..ARMED + steps) < 1_000);
 }
 
 #[apply(concurrent_test!)]

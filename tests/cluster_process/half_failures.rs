@@ -11,8 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster_process::disk::{Disk, Fault};
 use crate::cluster_process::links::Links;
 use crate::cluster_process::load::{Load, put};
+use crate::cluster_process::operator::quorate;
 use crate::cluster_process::probes;
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http, without_elections};
 use crate::cluster_process::recorder::Answer;
 use crate::cluster_process::witness::{add, redundant, until, with_witness};
 
@@ -132,10 +133,53 @@ async fn a_leader_is_replaced_if_a_firewall_blocks_only_new_connections_to_it() 
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let load = start_load(&cluster).await;
     let leader = cluster.leader().await;
-    links.block_new_connections(leader);
+    links.block_new_connections(&[((leader + 1) % 3, leader), ((leader + 2) % 3, leader)]);
     await_failover(&cluster, leader).await;
     links.heal();
     check_recovery(&mut cluster, load).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_leader_that_can_open_no_new_connection_is_replaced() {
+    let (mut cluster, links) = Links::start(&Settings::default()).await;
+    let load = start_load(&cluster).await;
+    let leader = cluster.leader().await;
+    links.block_new_connections(&[(leader, (leader + 1) % 3), (leader, (leader + 2) % 3)]);
+    await_failover(&cluster, leader).await;
+    links.heal();
+    check_recovery(&mut cluster, load).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_leader_whose_large_packets_are_lost_is_replaced() {
+    let (mut cluster, links) = Links::start(&Settings::default()).await;
+    let load = start_load(&cluster).await;
+    let leader = cluster.leader().await;
+    links.drop_large_packets(leader);
+    await_failover(&cluster, leader).await;
+    links.heal();
+    check_recovery(&mut cluster, load).await;
+}
+
+#[apply(concurrent_test!)]
+async fn priority_skips_a_voter_that_can_call_no_other_member() {
+    without_elections(None, || async {
+        let (cluster, links) = Links::start(&Settings::default()).await;
+        let leader = cluster.leader().await;
+        let (blocked, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
+        links.cut_calls(&[(blocked, leader), (blocked, healthy)]);
+        probes::until(&cluster.nodes[blocked].client_addr, "/readyz", 503, "").await;
+        for (member, priority) in [(blocked, 9), (healthy, 5)] {
+            let command = format!("member set {} --priority {priority}", cluster.nodes[member].name);
+            quorate(&cluster.nodes[leader], "", &command).map_err(|(_, error)| error)?;
+        }
+        await_successor(&cluster, leader).await;
+        let logs = cluster.nodes[leader].logs();
+        let transfer_to = |id: u64| format!("preferred voter to={id} ");
+        assert!(!logs.contains(&transfer_to(cluster.nodes[blocked].status().await.unwrap().id)), "{logs}");
+        if logs.contains(&transfer_to(cluster.nodes[healthy].status().await.unwrap().id)) { Ok(()) } else { Err(logs) }
+    })
+    .await;
 }
 
 #[apply(concurrent_test!)]

@@ -27,6 +27,8 @@ const CHUNKS_MAX: usize = 4_096;
 
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 
+const PATH_MTU: usize = 1_400;
+
 /// The current delay and faults of the network.
 #[derive(Clone, Debug, Default)]
 struct Conditions {
@@ -34,8 +36,10 @@ struct Conditions {
     links: Vec<(usize, usize)>,
     /// Connections that are cut both ways, as (caller, callee). Connections opened by the callee are unaffected.
     calls: Vec<(usize, usize)>,
-    /// The member to which no new connection can be made.
-    unconnectable: Option<usize>,
+    /// The pairs that can make no new connection, as (caller, callee).
+    unconnectable: Vec<(usize, usize)>,
+    /// The member whose packets above [`PATH_MTU`] are lost.
+    wrong_mtu: Option<usize>,
     /// The one-way delay.
     delay: Duration,
     /// `(n, stall)`: every nth chunk in each direction of a connection is stalled, which also delays later chunks.
@@ -106,9 +110,14 @@ impl Links {
         self.conditions.send_modify(|conditions| (conditions.links, conditions.calls) = (Vec::new(), calls.to_vec()));
     }
 
-    /// Blocks new connections to a member and keeps the open ones, as a stateful firewall does.
-    pub(crate) fn block_new_connections(&self, callee: usize) {
-        self.conditions.send_modify(|conditions| conditions.unconnectable = Some(callee));
+    /// Blocks new connections, as (caller, callee). Keeps the open ones, as a stateful firewall does.
+    pub(crate) fn block_new_connections(&self, calls: &[(usize, usize)]) {
+        self.conditions.send_modify(|conditions| conditions.unconnectable = calls.to_vec());
+    }
+
+    /// Stalls each connection on which this member sends a large packet.
+    pub(crate) fn drop_large_packets(&self, sender: usize) {
+        self.conditions.send_modify(|conditions| conditions.wrong_mtu = Some(sender));
     }
 
     /// Cuts every link between two groups, both ways.
@@ -180,7 +189,7 @@ async fn relay(
             if !open(&mut conditions.clone(), call, call).await || !open(&mut conditions.clone(), back, call).await {
                 return;
             }
-            if conditions.clone().wait_for(|conditions| conditions.unconnectable != Some(callee)).await.is_err() {
+            if conditions.clone().wait_for(|conditions| !conditions.unconnectable.contains(&call)).await.is_err() {
                 return;
             }
             let round_trip = conditions.borrow().delay * 2;
@@ -231,6 +240,10 @@ async fn pump(
             let stall = conditions.borrow().stalls.filter(|(each, _)| count % each == 0);
             if let Some((_, stall)) = stall {
                 sleep(stall).await;
+            }
+            let fits = |conditions: &Conditions| chunk.len() <= PATH_MTU || conditions.wrong_mtu != Some(link.0);
+            if conditions.wait_for(fits).await.is_err() {
+                return;
             }
             if !open(&mut conditions, link, call).await || to.write_all(&chunk).await.is_err() {
                 return;

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::calls::are_calls_blocked;
 use super::disk::DiskWatch;
-use super::report::{DiskHealth, HealthReport, for_new_connections, has_successor, infer_reports};
+use super::report::{DiskHealth, HealthReport, has_successor, infer_reports};
 use super::serving::ServingWatch;
 use crate::raft::batching::ServingRuntime;
 use crate::raft::config::TICK;
@@ -27,7 +28,7 @@ enum Impairment {
     StalledDisk,
     /// Forwarded writes still commit, but lease keepalives and admin requests fail at all members.
     HungServingThreads,
-    NotCalled,
+    BlockedCalls,
 }
 
 struct Monitor {
@@ -113,14 +114,7 @@ impl Monitor {
             return Some(Impairment::HungServingThreads);
         }
         let peers = &self.node.peers;
-        let is_blocked = |id: &NodeId| {
-            reports.get(id).is_some_and(|report| report.unconnectable.contains(&peers.me))
-                && has_successor(&for_new_connections(reports), membership, None)
-        };
-        let callers = own.reaches.iter().copied().filter(|id| peers.contacts.is_called_by(*id) && !is_blocked(id));
-        // With the witness, each of two sites is a quorum. Neither is the better one if only their link has failed.
-        let served = callers.chain([peers.me]).chain(witness_of(membership));
-        (!is_quorum(membership, &served.collect())).then_some(Impairment::NotCalled)
+        are_calls_blocked(peers.me, &peers.contacts, own, reports, membership).then_some(Impairment::BlockedCalls)
     }
 
     /// Decides for a leader that could be replaced. It goes on yielding if the impairment ends, because a slow disk
@@ -146,7 +140,9 @@ impl Monitor {
                 let reason = match impairment {
                     Impairment::StalledDisk => "an fsync of the log has stalled; check this node's disk",
                     Impairment::HungServingThreads => "the threads that serve clients hang; restart this node",
-                    Impairment::NotCalled => "no quorum can call this node; check its peer address and firewalls",
+                    Impairment::BlockedCalls => {
+                        "calls between this node and a quorum fail; check peer addresses, firewalls and the MTU"
+                    }
                 };
                 tracing::warn!(reason, "stopping heartbeats, so that another member is elected");
                 Some((vote, Duration::ZERO))

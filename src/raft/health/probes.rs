@@ -14,11 +14,13 @@ use crate::raft::replication::messages::{Request, Response};
 use crate::raft::replication::peers::{PeerError, Peers};
 use crate::raft::store::state_store::StateAccess;
 use crate::state::Level;
-use crate::transport::CallError;
 use crate::types::{Member, NodeId};
 
 /// How often a new connection is tried. Each can cost a TLS handshake, and open connections serve meanwhile.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The size of the request on a new connection. It fills a jumbo frame, so it is lost on a path with a wrong MTU.
+const CHECK_BYTES: usize = 9_000;
 
 pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: StateAccess) {
     loop {
@@ -35,7 +37,7 @@ pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: St
         tokio::select! {
             biased;
             () = changed => {}
-            _ = join(join_all(probes), keep_connecting(&peers, &members)) => {}
+            _ = join(join_all(probes), keep_connecting(&peers, &state, &members)) => {}
         }
     }
 }
@@ -47,8 +49,8 @@ fn probed_members(leadership: &Leadership) -> Vec<(NodeId, Member)> {
     data_members(&membership).filter(|(id, _)| is_probed(**id)).map(|(id, member)| (*id, member.clone())).collect()
 }
 
-/// Detects a stateful firewall. It lets the probes' connection pass, but other calls need new ones.
-async fn keep_connecting(peers: &Peers, members: &[(NodeId, Member)]) {
+/// Detects a stateful firewall and a wrong MTU. Both let probes and heartbeats pass, but stop replication.
+async fn keep_connecting(peers: &Peers, state: &StateAccess, members: &[(NodeId, Member)]) {
     if members.is_empty() || !peers.transport.has_pipes() {
         return std::future::pending().await;
     }
@@ -56,7 +58,7 @@ async fn keep_connecting(peers: &Peers, members: &[(NodeId, Member)]) {
         tokio::time::sleep(CONNECT_INTERVAL).await;
         let mut checks = Vec::new();
         for (id, member) in members {
-            checks.push(connect_error(peers, *id, member));
+            checks.push(connect_error(peers, state, *id, member));
         }
         // All results at once, so that a fault of this node or of DNS does not look like one of the leader.
         for (error, (id, member)) in join_all(checks).await.into_iter().zip(members) {
@@ -64,37 +66,55 @@ async fn keep_connecting(peers: &Peers, members: &[(NodeId, Member)]) {
                 tracing::warn!(
                     member = member.name,
                     %error,
-                    "a member responds, but new connections to it fail; check the firewall and DNS for its peer address"
+                    "a member responds, but new connections or large packets fail; check firewalls, DNS and the MTU"
                 );
             }
-            peers.contacts.set_blocks_connections(*id, error.is_some());
+            peers.contacts.note_connection_check(*id, error.is_some());
         }
     }
 }
 
 /// The error of a new connection, if two have failed while the member responds on open ones.
-async fn connect_error(peers: &Peers, id: NodeId, member: &Member) -> Option<CallError> {
+async fn connect_error(peers: &Peers, state: &StateAccess, id: NodeId, member: &Member) -> Option<PeerError> {
     let timers = peers.contacts.timers();
     let responds = || peers.contacts.responds_in_time(id).then_some(());
     responds()?;
-    peers.connect(id, member, timers.election_max).await.err()?;
+    check_connection(peers, state, id, member).await.err()?;
     // A member that has just stopped counts as responding for this long.
     tokio::time::sleep(timers.failover_silence()).await;
     responds()?;
-    let error = peers.connect(id, member, timers.election_max).await.err()?;
+    let error = check_connection(peers, state, id, member).await.err()?;
     responds().map(|()| error)
+}
+
+/// Sends a padded probe on a new connection. Any response shows that it has arrived, even a rejection.
+async fn check_connection(peers: &Peers, state: &StateAccess, id: NodeId, member: &Member) -> Result<(), PeerError> {
+    let timeout = peers.contacts.timers().election_max;
+    let mut pipe = peers.connect(id, member, timeout).await?;
+    // Every version ignores the bytes after a request.
+    let mut request = Vec::from(peers.encode(id, member, &probe_request(peers, state)).await?);
+    request.resize(CHECK_BYTES, 0);
+    // That leaves time for retransmissions.
+    let deadline = clock::now() + timeout * 2;
+    pipe.send(request.into(), deadline).await?;
+    pipe.answer(deadline).await?;
+    Ok(())
+}
+
+fn probe_request(peers: &Peers, state: &StateAccess) -> Request {
+    // Below that level, a member may run the first version, which gets only requests that it can read.
+    if *state.levels().borrow() >= Level::LOCAL_READS {
+        Request::Health { yielding: peers.contacts.own_health().yielding }
+    } else {
+        Request::LeadershipStatus
+    }
 }
 
 async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: &Member) {
     let (timers, mut pipe) = (peers.contacts.timers(), None);
     loop {
         let next = clock::now() + timers.probe_interval();
-        // Below that level, a member may run the first version, which gets only requests that it can read.
-        let request = if *state.levels().borrow() >= Level::LOCAL_READS {
-            Request::Health { yielding: peers.contacts.own_health().yielding }
-        } else {
-            Request::LeadershipStatus
-        };
+        let request = probe_request(peers, state);
         let mut result = peers.call_on(&mut pipe, id, member, &request, timers.election_max).await;
         if matches!(result, Err(PeerError::Refused(_))) {
             // The member is of an older version.

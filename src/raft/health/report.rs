@@ -29,7 +29,7 @@ pub(in crate::raft) struct HealthReport {
     pub(in crate::raft) may_campaign: bool,
     /// Whether the witness would vote for it.
     pub(in crate::raft) has_witness_vote: bool,
-    /// The voters that respond only on connections that are open already.
+    /// The voters that respond to probes, but not to a large request on a new connection.
     pub(in crate::raft) unconnectable: BTreeSet<NodeId>,
 }
 

@@ -75,8 +75,10 @@ struct Contact {
     missed_read: Option<Instant>,
     /// When it last reported that it yields the leadership.
     yielded: Option<Instant>,
-    /// Whether it responds on open connections, but new ones fail.
+    /// Whether it responds to probes, but the last connection check has failed.
     blocks_connections: bool,
+    /// The consecutive failed checks since the other voters last had that fault too.
+    failed_checks: u32,
     rtt: RecentMin,
     /// The round trip of probes. It rises at once, and falls slowly.
     peak_rtt: Option<Duration>,
@@ -137,12 +139,23 @@ impl Contacts {
         });
     }
 
-    pub(super) fn note_call(&self, id: NodeId) {
+    pub(in crate::raft) fn note_call(&self, id: NodeId) {
         self.update(id, |contact| contact.called = Some(clock::now()));
     }
 
-    pub(in crate::raft) fn set_blocks_connections(&self, id: NodeId, blocks_connections: bool) {
-        self.update(id, |contact| contact.blocks_connections = blocks_connections);
+    pub(in crate::raft) fn note_connection_check(&self, id: NodeId, has_failed: bool) {
+        self.update(id, |contact| {
+            contact.blocks_connections = has_failed;
+            contact.failed_checks = if has_failed { contact.failed_checks.saturating_add(1) } else { 0 };
+        });
+    }
+
+    pub(in crate::raft) fn reset_failed_checks(&self, id: NodeId) {
+        self.update(id, |contact| contact.failed_checks = 0);
+    }
+
+    pub(in crate::raft) fn failed_checks(&self, id: NodeId) -> u32 {
+        self.read(id, |contact| Some(contact.failed_checks)).unwrap_or(0)
     }
 
     pub(in crate::raft) fn blocks_connections(&self, id: NodeId) -> bool {

@@ -20,13 +20,14 @@ pub(super) fn are_calls_blocked(
     reports: &BTreeMap<NodeId, HealthReport>,
     membership: &StoredMembership,
 ) -> bool {
-    let witness = witness_of(membership);
-    let others_connect = has_successor(&for_new_connections(reports), membership, witness);
-    if !others_connect && has_successor(reports, membership, witness) {
+    let (witness, checked) = (witness_of(membership), for_new_connections(reports));
+    let others_fail = reports.values().any(|report| !report.unconnectable.is_empty());
+    if others_fail && !has_successor(&checked, membership, None) {
         for id in &own.unconnectable {
             contacts.reset_failed_checks(*id);
         }
     }
+    let others_connect = has_successor(&checked, membership, witness);
     let fails_inbound = |id: &NodeId| reports.get(id).is_some_and(|report| report.unconnectable.contains(&me));
     let fails_outbound = |id: &NodeId| contacts.failed_checks(*id) >= OWN_FAILED_CHECKS_MIN;
     let is_blocked = |id: &NodeId| others_connect && (fails_inbound(id) || fails_outbound(id));
@@ -90,17 +91,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_fault_that_all_voters_share_blocks_none_at_its_start_or_its_end() {
-        let mut voter = Voter::among(3);
-        assert!(!voter.is_blocked_after_failed_check(), "the others have not checked yet");
-        let healthy = voter.reports.clone();
-        for report in voter.reports.values_mut() {
-            report.unconnectable.clone_from(&report.reaches);
+        for count in 2..=5 {
+            let mut voter = Voter::among(count);
+            voter.own.has_witness_vote = false;
+            assert!(!voter.is_blocked_after_failed_check(), "the others have not checked yet");
+            let healthy = voter.reports.clone();
+            for report in voter.reports.values_mut() {
+                report.unconnectable.clone_from(&report.reaches);
+            }
+            assert!(!voter.is_blocked_after_failed_check());
+            assert!(!voter.is_blocked_after_failed_check());
+            voter.reports = healthy;
+            assert!(!voter.is_blocked_after_failed_check(), "this check may have begun during the fault");
+            assert!(voter.is_blocked_after_failed_check());
         }
-        assert!(!voter.is_blocked_after_failed_check());
-        assert!(!voter.is_blocked_after_failed_check());
-        voter.reports = healthy;
-        assert!(!voter.is_blocked_after_failed_check(), "this check may have begun during the fault");
-        assert!(voter.is_blocked_after_failed_check());
     }
 
     #[tokio::test(start_paused = true)]

@@ -39,7 +39,7 @@ use harness::Load;
 
 /// Modules of `cluster_process` whose tests check a time limit, or run five members under load.
 const TIMED: &[&str] =
-    &["crashes", "cuts", "far", "full_disk", "local_reads", "open_files", "partitions", "syncs", "zones"];
+    &["crashes", "cut_off", "cuts", "far", "full_disk", "local_reads", "open_files", "partitions", "syncs", "zones"];
 
 fn main() -> std::process::ExitCode {
     harness::run(|name| match name.split("::").collect::<Vec<_>>()[..] {

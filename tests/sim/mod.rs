@@ -62,6 +62,18 @@ struct RunOptions {
 }
 
 impl RunOptions {
+    /// A verbose run also prints the nodes' logs that `QUORATE_SIM_LOG` selects.
+    fn from_environment() -> Self {
+        let options = Self::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
+        if options.verbose
+            && let Ok(filter) = std::env::var("QUORATE_SIM_LOG")
+        {
+            // An earlier run of this process may have installed it.
+            let _ = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).try_init();
+        }
+        options
+    }
+
     /// Reads the options from environment variables. The error names an invalid one.
     fn read(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let number = |name: &str, default: u64| match variable(name) {
@@ -131,7 +143,7 @@ fn passes(seed: u64, steps: u64) -> Report {
 }
 
 fn run_through(plan: &Plan) -> Report {
-    match run(plan, Options::default()) {
+    match run(plan, Options { verbose: RunOptions::from_environment().verbose, planted: None }) {
         Ok(report) => report,
         Err(failure) => {
             print_failure(plan, *failure, false);
@@ -323,17 +335,7 @@ fn the_reported_end_of_the_log_is_never_before_the_commit_index() {
 
 #[apply(concurrent_test!)]
 fn the_invariants_hold_in_every_seed() {
-    let asked = RunOptions::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
-    if asked.verbose
-        && let Ok(filter) = std::env::var("QUORATE_SIM_LOG")
-    {
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .without_time()
-            .with_ansi(false)
-            .with_writer(std::io::stdout)
-            .init();
-    }
+    let asked = RunOptions::from_environment();
     let (mut failed, mut used) = (Vec::new(), FastPaths::default());
     let is_default = asked.from == 0 && std::env::var_os("QUORATE_SIM_SEEDS").is_none();
     let is_selected = |seed: &u64| !is_default || short_or_long(SHORT_RUN_SEEDS.contains(seed), true);

@@ -3,6 +3,7 @@
 //! The invariants check their safety. The assertions here check their speed, and that each run has reached the state
 //! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
 
+mod compaction;
 mod distance;
 mod early_commit;
 mod elections;
@@ -123,7 +124,10 @@ fn hold(kind: RequestKind, from: MachineIndex, to: &[MachineIndex], steps: Range
 #[apply(concurrent_test!)]
 fn a_write_at_one_follower_and_a_read_at_another_each_take_one_round_trip() {
     let calm = READY..READY + 700;
-    let measures = Scenario::far(3, &[1, 1, 1], &[2]).without_leases().run(calm.end, Vec::new());
+    // Every read must find an entry that the leader has only just flushed, so the writers are spread over a round trip.
+    let starts: Vec<u64> = (0..8).map(|nth| READY - 150 + 8 * nth).collect();
+    let scenario = Scenario::far(3, &[1; 8], &[2]).without_leases();
+    let measures = scenario.run_with_starts(&starts, calm.end, Vec::new()).measures;
     assert!(latency(&measures.writes, 1, calm.clone(), 50) < ONE_ROUND_TRIP);
     assert!(latency(&measures.reads, 2, calm, 75) < ONE_ROUND_TRIP);
 }
@@ -253,6 +257,20 @@ fn a_read_lease_expires_while_the_leader_is_suspended() {
 #[apply(concurrent_test!)]
 fn a_read_lease_is_safe_across_a_leadership_transfer_and_the_restart_of_a_voter() {
     check_lease(&[Episode::UnnoticedTransfer, Episode::PromiserRestarts]);
+}
+
+/// The lease rests on machine 2 alone. No write is in flight at its restart, because reads would wait for that entry.
+#[apply(concurrent_test!)]
+fn a_restarted_voter_neither_votes_nor_campaigns_while_its_promise_may_last() {
+    let [restart, released, end] = [800, 1_500, 2_000].map(|steps| READY + steps);
+    let faults = [
+        resets(READY, 0, [1], end - READY),
+        resets(restart, 0, [2], end - restart),
+        vec![(restart, Fault::Kill { place: 2, back_after: 1 })],
+    ];
+    let measures = Scenario::local(&[2], &[0]).run_with_starts(&[restart + 5], end, faults.concat()).measures;
+    assert!(measures.reads.iter().any(|read| read.sent > restart + 100 && read.answered < released));
+    assert!(measures.elections_in(READY..released) == 0 && measures.elections_in(released..end) > 0);
 }
 
 #[apply(concurrent_test!)]

@@ -74,8 +74,10 @@ fn a_write_at_a_follower_takes_one_and_a_half_round_trips() {
 
 #[apply(concurrent_test!)]
 fn a_reader_waits_for_an_entry_whose_commit_it_has_not_heard_of() {
-    let late = vec![(GRANTED, Fault::SlowLink { from: 0, to: 2, delay: 20, steps: 800 })];
-    let measures = Scenario::local(&[0], &[2]).run_readers(GRANTED, GRANTED + 800, late);
+    let slow = |from, delay| (GRANTED, Fault::SlowLink { from, to: 2, delay, steps: 800 });
+    // With a timely flush notice of the other reader, machine 2 would commit each entry as it arrives.
+    let measures = Scenario::local(&[0], &[2]).run_readers(GRANTED, GRANTED + 800, vec![slow(0, 20), slow(1, 100)]);
+    assert!(latency(&measures.reads, 2, GRANTED..GRANTED + 800, 100) >= 15);
     assert!(measures.writes.len() >= 5 && latency(&measures.reads, 2, GRANTED..GRANTED + 800, 0) <= LOCAL);
 }
 

@@ -1,7 +1,8 @@
 //! Directed runs in which writes are in flight during a failure. The invariants reject a wrong outcome.
 
-use super::{READY, Scenario};
+use super::{READY, Scenario, hold};
 use crate::sim::episodes::slow_disks;
+use crate::sim::network::holds::RequestKind::PreVote;
 use crate::sim::plan::Fault;
 use crate::sim::run_through;
 
@@ -33,4 +34,29 @@ fn a_write_is_not_rejected_because_its_second_attempt_finds_no_leader() {
     let measures = Scenario::local(&[1], &[]).without_leases().run(killed + steps, faults.concat());
     assert_eq!(measures.elections_in(killed..killed + 1_500), 0);
     assert!(measures.elections_in(killed..u64::MAX) > 0);
+}
+
+/// The first write waits in the queue of machine 1 until its deadline. That machine is elected afterwards.
+#[apply(concurrent_test!)]
+fn a_write_that_was_rejected_without_a_leader_is_not_proposed_by_the_next() {
+    let [sent, expired, elected, end] = [800, 2_300, 2_400, 3_200].map(|steps| READY + steps);
+    let faults = [
+        vec![(READY + 5, Fault::Kill { place: 0, back_after: end })],
+        hold(PreVote, 1, &[2], READY..elected),
+        hold(PreVote, 2, &[1], READY..end),
+    ];
+    let measures = Scenario::local(&[1], &[]).without_leases().run_with_starts(&[sent], end, faults.concat()).measures;
+    assert_eq!((measures.elections_in(READY..elected), measures.leader_at(end)), (0, Some(1)));
+    // A client repeats a write with an unknown outcome, and drops a rejected one.
+    assert!(measures.writes[0].sent >= expired, "{:?}", measures.writes[0]);
+}
+
+/// The leader responds before the client's deadline, and the followers flush the entry after it.
+#[apply(concurrent_test!)]
+fn a_forwarded_write_that_times_out_at_the_leader_is_not_reported_as_rejected() {
+    let [sent, expired, end] = [5, 1_505, 2_200].map(|steps| READY + steps);
+    let faults = slow_disks(READY, [1, 2], 1_700, 100);
+    let measures = Scenario::local(&[1], &[]).without_leases().run_with_starts(&[sent], end, faults).measures;
+    assert_eq!(measures.elections_in(READY..end), 0);
+    assert!(measures.writes[0].sent == sent && measures.writes[0].answered > expired, "{:?}", measures.writes[0]);
 }

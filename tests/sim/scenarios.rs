@@ -11,6 +11,7 @@ mod large_txns;
 mod liveness;
 mod local_reads;
 mod outcomes;
+mod restarts;
 mod stale_reads;
 mod witness;
 

@@ -108,16 +108,16 @@ fn a_follower_does_not_combine_the_flush_notices_of_two_leaders_of_one_term() {
     assert!(measures.writes[0].answered < notified);
 }
 
-/// Machine 2 lags, and its vote arrives after machine 1 has won. Machine 1 is replaced without noticing it. It then
-/// repeats its search of the log of machine 2, and answers these appends from the vote while a read waits.
+/// The vote of machine 2 arrives after machine 1 has won. Machine 1 is replaced without noticing it. It then repeats
+/// its search of the log of machine 2, and answers these appends from the vote while a read waits. Machine 2 must not
+/// lag, because a voter with a shorter log gets a real append.
 #[apply(concurrent_test!)]
 fn an_append_that_is_answered_from_a_vote_confirms_no_read() {
     let [transfer, replaced, read, end] = [50, 250, 400, 800].map(|steps| READY + steps);
     let reset = |at, from, to, steps| (at, Fault::Reset { from, to, steps });
     let faults = [
         no_campaigns(&[2], end),
-        hold(Append, 0, &[2], READY..replaced),
-        vec![(READY + 5, Fault::FirstRevision { place: 0 }), (transfer, Fault::Transfer { to: 1 })],
+        vec![(transfer, Fault::Transfer { to: 1 })],
         hold(Vote, 1, &[2], READY..transfer + 100),
         hold(Append, 1, &[2], transfer..read + 20),
         hold(Heartbeat, 1, &[2], transfer..transfer + 120),

@@ -6,17 +6,14 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::notifier::Announcement;
 use super::outcomes::{EarlyOutcomes, Ticket};
-use super::{EarlyCommit, RTT_MIN};
+use super::{EarlyCommit, RTT_MIN, relays};
 use crate::raft::health::report::DiskHealth;
-use crate::raft::quorum::{data_members, is_joint, is_quorum, voters};
+use crate::raft::quorum::{data_members, is_joint, is_quorum};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
 use crate::state::command::{Command, Operation};
-use crate::types::{Member, NodeId};
-
-/// Up to this many voters, the leader and one follower are a quorum.
-const DIRECT_VOTERS_MAX: usize = 3;
+use crate::types::NodeId;
 
 /// The flush notices for the newest leader that any notice has named.
 #[derive(Debug, Clone, Default)]
@@ -139,7 +136,8 @@ impl EarlyCommit {
                 let membership = self.0.raft.with_raft_state(|state| state.membership_state.effective().clone());
                 let Ok(membership) = membership.await else { return };
                 if relayed.replace(own) < Some(own) && self.0.local.grantor() != Some(leader) {
-                    let recipients = relay_recipients(&membership, self.0.leadership.me(), leader.leader_id.node_id);
+                    let me = self.0.leadership.me();
+                    let recipients = relays::recipients(&self.0.contacts, &membership, me, leader.leader_id.node_id);
                     self.0.notifier.announce(Announcement { leader, flushed: own, recipients, readers: Vec::new() });
                 }
                 notices.add(self.0.leadership.me(), leader, own);
@@ -166,25 +164,13 @@ impl EarlyCommit {
     }
 }
 
-/// The followers to which this follower sends flush notices: those that it reaches no later than the leader does.
-fn relay_recipients(membership: &StoredMembership, me: NodeId, leader: NodeId) -> BTreeMap<NodeId, Member> {
-    let voters = voters(membership);
-    if voters.len() <= DIRECT_VOTERS_MAX {
-        return BTreeMap::new();
-    }
-    let zone = |id| membership.membership().get_node(&id).map(|member| &member.zone);
-    let followers = voters.into_iter().filter(|(id, _)| *id != me && *id != leader);
-    let reached = followers.filter(|(id, _)| zone(me) == zone(leader) || zone(me) == zone(*id));
-    reached.map(|(id, member)| (id, member.clone())).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
     use crate::raft::types::Membership;
-    use crate::types::Term;
+    use crate::types::{Member, Term};
 
     fn leader(node: u64) -> Vote {
         Vote::new_committed(Term::new(3), NodeId::new(node))
@@ -194,10 +180,10 @@ mod tests {
         LogId { leader_id: leader(node).leader_id, index }
     }
 
-    /// Members 1 to 6, two in each zone, as of entry 5.
+    /// Members 1 to 6, as of entry 5.
     fn membership(configs: &[&[u64]]) -> StoredMembership {
         let ids = |config: &&[u64]| config.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
-        let member = |id: u64| (NodeId::new(id), Member { zone: id.div_ceil(2).to_string(), ..Member::default() });
+        let member = |id: u64| (NodeId::new(id), Member::default());
         let members: BTreeMap<_, _> = (1..=6).map(member).collect();
         StoredMembership::new(Some(entry(1, 5)), Membership::new(configs.iter().map(ids).collect(), members).unwrap())
     }
@@ -252,16 +238,5 @@ mod tests {
         notices.add(NodeId::new(5), leader(1), entry(1, 9));
         notices.add(NodeId::new(3), leader(2), entry(1, 8));
         assert_eq!(notices.flushed, BTreeMap::from([(NodeId::new(2), entry(2, 9))]));
-    }
-
-    #[test]
-    fn a_follower_sends_flush_notices_to_other_zones_only_if_it_is_in_the_leaders_zone() {
-        let recipients = |voters: &[u64], me, leader| -> Vec<u64> {
-            let recipients = relay_recipients(&membership(&[voters]), NodeId::new(me), NodeId::new(leader));
-            recipients.keys().map(|id| id.get()).collect()
-        };
-        assert_eq!(recipients(&[1, 2, 3, 4, 5], 2, 1), [3, 4, 5]);
-        assert_eq!(recipients(&[1, 2, 3, 4, 5], 3, 5), [4]);
-        assert!(recipients(&[1, 2, 3], 2, 1).is_empty());
     }
 }

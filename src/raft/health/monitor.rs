@@ -62,6 +62,7 @@ impl Monitor {
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
         let is_serving = self.serving.tick() < timers.election_min;
         let disk = self.disk.tick(log.progress().pending_flushes(), timers);
+        let reached = others.clone().filter(|id| contacts.responds_in_time(*id));
         let report = HealthReport {
             vote: Some(leadership.vote().leader_id),
             disk: if disk == DiskHealth::Fast && (leadership.rejects_data() || votes.has_reused_ids()) {
@@ -69,10 +70,11 @@ impl Monitor {
             } else {
                 disk
             },
-            reaches: others.clone().filter(|id| contacts.responds_in_time(*id)).collect(),
+            reaches: reached.clone().collect(),
             may_campaign: is_serving && self.node.may_lead(),
             has_witness_vote: has_witness_vote(&self.node),
             unconnectable: others.clone().filter(|id| contacts.blocks_connections(*id)).collect(),
+            rtts: reached.filter_map(|id| Some((id, contacts.rtt(id)?))).collect(),
         };
         let distances = self.distances(&membership, &report.reaches);
         let mut reports: BTreeMap<_, _> =

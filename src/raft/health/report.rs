@@ -1,6 +1,7 @@
 //! What a member reports about its health, and whether the reports show a member that could lead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,8 @@ pub(in crate::raft) struct HealthReport {
     pub(in crate::raft) has_witness_vote: bool,
     /// The voters that respond to probes, but not to a large request on a new connection.
     pub(in crate::raft) unconnectable: BTreeSet<NodeId>,
+    /// The shortest recent round trip to each voter in `reaches`.
+    pub(in crate::raft) rtts: BTreeMap<NodeId, Duration>,
 }
 
 /// Adds a report for each `unreached` voter. Assumes that its disk is fast, and that it can call its callers.

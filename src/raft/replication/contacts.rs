@@ -232,7 +232,20 @@ impl Contacts {
 
     /// The last report of a member, if it is recent.
     pub(in crate::raft) fn report(&self, id: NodeId) -> Option<HealthReport> {
-        self.read(id, |contact| contact.report.clone().filter(|_| self.is_recent(contact.probed)))
+        self.read_report(id, |report| Some(report.clone()))
+    }
+
+    fn read_report<T>(&self, id: NodeId, field: impl FnOnce(&HealthReport) -> Option<T>) -> Option<T> {
+        self.read(id, |contact| contact.report.as_ref().filter(|_| self.is_recent(contact.probed)).and_then(field))
+    }
+
+    /// The round trip that another member has measured; `None` if its calls or connection checks fail.
+    pub(in crate::raft) fn reported_rtt(&self, from: NodeId, to: NodeId) -> Option<Duration> {
+        self.read_report(from, |report| report.rtts.get(&to).copied().filter(|_| !report.unconnectable.contains(&to)))
+    }
+
+    pub(in crate::raft) fn has_fast_disk(&self, id: NodeId) -> bool {
+        self.read_report(id, |report| Some(report.disk)) == Some(DiskHealth::Fast)
     }
 
     /// Whether a member's disk has stalled while this node's is fast.

@@ -658,6 +658,23 @@ mod tests {
     }
 
     #[test]
+    fn the_bytes_of_the_health_messages_are_frozen() {
+        let request = encode_request(ENVELOPE, &Request::Health { yielding: Some(vote()) }).unwrap();
+        assert_eq!(request[5..], [21, 1, 3, 1, 1]);
+        let report = HealthReport {
+            vote: Some(vote().leader_id),
+            disk: crate::raft::health::report::DiskHealth::Stalled,
+            reaches: [NodeId::new(4)].into(),
+            may_campaign: true,
+            has_witness_vote: false,
+            unconnectable: [NodeId::new(5)].into(),
+            rtts: [(NodeId::new(6), Duration::new(7, 8))].into(),
+        };
+        let response = encode_response(&Response::Health(report)).unwrap();
+        assert_eq!(response[HEAD_BYTES..], [16, 1, 3, 1, 2, 1, 4, 1, 0, 1, 5, 1, 6, 7, 8]);
+    }
+
+    #[test]
     fn stage_times_in_a_forward_response_are_backward_and_forward_compatible() {
         let response = Response::Forward(Err(ForwardRefusal::Unknown("why".into())));
         let times = StageTimes::default().with(Stage::Queue, Duration::ZERO).with(Stage::Fsync, Duration::from_secs(2));

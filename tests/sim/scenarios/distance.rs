@@ -1,13 +1,14 @@
-//! Directed runs in which the links become longer than the timers were set for.
+//! Directed runs over long links that no setting describes.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use quorate::raft::Timers;
 
-use super::{FORMED, LOCAL_RTT, READY, Scenario};
+use super::{FORMED, LOCAL_RTT, ONE_ROUND_TRIP, READY, Scenario, hold};
 use crate::sim::geography::Geography;
 use crate::sim::measures::{Measures, latency};
+use crate::sim::network::holds::RequestKind::FlushNotice;
 use crate::sim::plan::{Fault, Plan};
 use crate::sim::run_through;
 
@@ -45,4 +46,20 @@ fn a_cluster_with_etcds_election_timeout_starts_and_keeps_its_leader_at_a_round_
     let measures = run_through(&plan).measures;
     assert_eq!(measures.elections_in(6_000..u64::MAX), 0, "{:?}", measures.elections);
     assert!(latency(&measures.writes, 0, calm, 100) < 700);
+}
+
+/// etcd's flags set no zones. Machines 0 and 3 share a site, as do 1 and 4.
+#[apply(concurrent_test!)]
+fn five_voters_without_zones_commit_early_and_send_no_flush_notice_that_would_come_too_late() {
+    let mut scenario = Scenario::far(5, &[1, 2], &[]).without_leases();
+    scenario.settings.geography.zones.fill("");
+    let (steps, detours) = (READY + 500..READY + 1_000, [(2, 1), (2, 4), (1, 2), (4, 2)]);
+    let holds = detours.map(|(from, to)| hold(FlushNotice, from, &[to], steps.clone()));
+    let measures = scenario.run(steps.end, holds.concat());
+    for place in [1, 2] {
+        assert!(latency(&measures.writes, place, steps.clone(), 90) < ONE_ROUND_TRIP);
+    }
+    for (from, to) in detours {
+        assert!(!measures.holds.have_delayed(FlushNotice, from, to), "machine {from} notified machine {to}");
+    }
 }

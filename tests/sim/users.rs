@@ -217,7 +217,8 @@ impl World {
     fn set_up(&mut self, level: Level, active: bool) {
         self.machines.iter().for_each(|machine| machine.advertise_level(level));
         let place = self.users.random.random_range(0..MACHINES);
-        let needs_raise = self.checks.level() < level;
+        // A raise that the faults have prevented must not keep a sync paused after them.
+        let needs_raise = active && self.checks.level() < level;
         let sync = syncs::missing(self.checks.mirrors(), !active || self.now.is_multiple_of(5 * SETUP_INTERVAL))
             .filter(|_| !needs_raise);
         let token = if active && !needs_raise { self.new_token() } else { None };
@@ -226,7 +227,7 @@ impl World {
             // Ignore the results: the invariants see them in the committed log.
             runtime.spawn(async move {
                 let deadline = Node::deadline_in(TIMEOUT);
-                if needs_raise && active {
+                if needs_raise {
                     drop(node.raise_level(level, deadline).await);
                 }
                 if let Some(change) = token {

@@ -67,6 +67,9 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
+/// The longest extra wait before a leader yields to a successor that needs the witness.
+const SHORT_STALL_MAX: Duration = Duration::from_secs(1);
+
 /// The time that a member is given for its requests to the witness's store.
 const STORE_TIME: Duration = Duration::from_secs(2);
 
@@ -78,7 +81,8 @@ impl Timers {
     /// How long a leader is unfit before it yields. The others' reports are renewed meanwhile. A failover that needs
     /// the witness takes seconds, so a short stall is not worth one.
     pub(super) fn yield_after(&self, rtt: Duration, needs_witness: bool) -> Duration {
-        self.probe_interval() + (rtt + TICK).max(PROBE_INTERVAL_MAX) + self.election_max * u32::from(needs_witness)
+        let short_stall = self.election_max.min(SHORT_STALL_MAX);
+        self.probe_interval() + (rtt + TICK).max(PROBE_INTERVAL_MAX) + short_stall * u32::from(needs_witness)
     }
 
     /// How long the other site is silent before a leader engages the witness. A site that is failing should not get to

@@ -139,6 +139,11 @@ fn retention_timers_and_limits_keep_etcds_units() {
 }
 
 #[test]
+fn the_default_election_timeout_is_etcds() {
+    assert_eq!(resolve("--name n1").rtt, resolve("--election-timeout 1000").rtt);
+}
+
+#[test]
 fn a_node_with_discovery_or_an_existing_cluster_never_bootstraps_alone() {
     for line in ["--discovery-srv example.com", "--initial-cluster-state existing"] {
         assert_eq!(resolve(line).initial_cluster, None, "{line}");

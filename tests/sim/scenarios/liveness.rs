@@ -168,8 +168,11 @@ fn three_voters_serve_within_three_seconds_of_a_half_failure() {
 }
 
 #[apply(concurrent_test!)]
-fn three_voters_with_etcds_timers_serve_soon_after_a_half_failure() {
+fn voters_with_etcds_timers_serve_soon_after_a_half_failure() {
     check(ETCD, 3, &[&[0], &[1]], &[BlockedInbound, SlowLink]);
+    check(ETCD, 5, &[&[0, 3]], &[]);
+    check(ETCD, 2, &[&[0], &[1]], &[]);
+    check(ETCD, 4, &[&[0, 2]], &[SlowDisk]);
 }
 
 #[apply(concurrent_test!)]

@@ -136,13 +136,18 @@ fn roll_back(cluster: &mut Cluster, copy: PathBuf) {
     cluster.nodes[0].start();
 }
 
+/// The witness's objects. The store first writes each under a temporary name, which a kill may leave behind.
+fn records(cluster: &Cluster) -> Vec<PathBuf> {
+    files(&folder(cluster, "witness")).into_iter().filter(|path| path.extension() == Some("json".as_ref())).collect()
+}
+
 /// Waits until the floor in the witness's record is an entry of the current term.
 async fn floor_is_current(cluster: &Cluster) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let floor = format!("\"floor\":{{\"term\":{},", cluster.converged().await.term);
         let has_floor = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(&floor));
-        if files(&folder(cluster, "witness")).iter().any(has_floor) {
+        if records(cluster).iter().any(has_floor) {
             return;
         }
         assert!(Instant::now() < deadline, "no record has {floor}");
@@ -157,7 +162,7 @@ async fn floor_passes(cluster: &Cluster, index: Option<u64>) {
         let record = fs::read_to_string(path).ok()?;
         record.split_once("\"index\":")?.1.split([',', '}']).next()?.parse::<u64>().ok()
     };
-    while files(&folder(cluster, "witness")).iter().filter_map(floor).max() <= index {
+    while records(cluster).iter().filter_map(floor).max() <= index {
         assert!(Instant::now() < deadline, "no floor is after {index:?}");
         sleep(POLL).await;
     }

@@ -21,6 +21,7 @@
 #include <unistd.h>
 
 #define BLOCK 4096
+#define INODES_MAX 4096
 
 #if defined(__x86_64__)
 #define SECOND_ARGUMENT(context) (context)->uc_mcontext.gregs[REG_RSI]
@@ -33,8 +34,20 @@
 static const char *root;
 static long blocks;
 
-/* A file with several names counts once. */
-static long used_blocks(int parent, const char *name) {
+/* Adds an inode to a hash set, and returns whether it is new. */
+static int is_new(ino_t *seen, ino_t inode) {
+    for (size_t tries = 0; tries < INODES_MAX; tries++) {
+        ino_t *slot = &seen[(inode + tries) % INODES_MAX];
+        if (*slot == inode) return 0;
+        if (*slot != 0) continue;
+        *slot = inode;
+        return 1;
+    }
+    abort();
+}
+
+/* A file with several names counts once. Its link count may change during the walk. */
+static long used_blocks(int parent, const char *name, ino_t *seen) {
     int fd = openat(parent, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd < 0) return 0;
     DIR *directory = fdopendir(fd);
@@ -42,8 +55,10 @@ static long used_blocks(int parent, const char *name) {
     struct stat status;
     for (struct dirent *entry; (entry = readdir(directory)) != NULL;) {
         if (entry->d_name[0] == '.' || fstatat(fd, entry->d_name, &status, 0) != 0 || status.st_nlink == 0) continue;
-        used += S_ISDIR(status.st_mode) ? used_blocks(fd, entry->d_name)
-                                        : (status.st_size + BLOCK - 1) / BLOCK / (long)status.st_nlink;
+        if (S_ISDIR(status.st_mode))
+            used += used_blocks(fd, entry->d_name, seen);
+        else if (is_new(seen, status.st_ino))
+            used += (status.st_size + BLOCK - 1) / BLOCK;
     }
     closedir(directory);
     return used;
@@ -51,7 +66,8 @@ static long used_blocks(int parent, const char *name) {
 
 static long free_blocks(void) {
     int before = errno;
-    long used = used_blocks(AT_FDCWD, root);
+    ino_t seen[INODES_MAX] = {0};
+    long used = used_blocks(AT_FDCWD, root, seen);
     errno = before;
     return used < blocks ? blocks - used : 0;
 }

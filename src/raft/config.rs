@@ -67,7 +67,8 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// The longest extra wait before a leader yields to a successor that needs the witness.
+/// The longest extra wait before a leader yields to a successor that needs the witness, unless the election timeout
+/// is longer.
 const SHORT_STALL_MAX: Duration = Duration::from_secs(1);
 
 /// The time that a member is given for its requests to the witness's store.
@@ -81,7 +82,7 @@ impl Timers {
     /// How long a leader is unfit before it yields. The others' reports are renewed meanwhile. A failover that needs
     /// the witness takes seconds, so a short stall is not worth one.
     pub(super) fn yield_after(&self, rtt: Duration, needs_witness: bool) -> Duration {
-        let short_stall = self.election_max.min(SHORT_STALL_MAX);
+        let short_stall = self.election_max.min(SHORT_STALL_MAX).max(self.election_min);
         self.probe_interval() + (rtt + TICK).max(PROBE_INTERVAL_MAX) + short_stall * u32::from(needs_witness)
     }
 

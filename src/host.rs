@@ -5,6 +5,7 @@
 //! and no other thread runs. The monotonic clock is in `clock`.
 
 pub mod files;
+pub(crate) mod io_fault;
 pub(crate) mod memory;
 pub(crate) mod page_cache;
 pub(crate) mod reload;

@@ -64,7 +64,16 @@ const MODULES: &[Module] = &[
     Module { name: "encryption", may_use: &["codec", "host"], crates: &[] },
     Module {
         name: "storage",
-        may_use: &["types", "codec", "host::page_cache", "host::removal", "clock", "encryption"],
+        may_use: &[
+            "types",
+            "codec",
+            "host::disk_space",
+            "host::io_fault",
+            "host::page_cache",
+            "host::removal",
+            "clock",
+            "encryption",
+        ],
         crates: &["sled"],
     },
     Module {
@@ -88,7 +97,7 @@ const MODULES: &[Module] = &[
         may_use: &["types", "host", "net", "clock", "tls", "telemetry"],
         crates: &["tokio_util::codec"],
     },
-    Module { name: "state", may_use: &["types", "codec", "encryption", "storage"], crates: &[] },
+    Module { name: "state", may_use: &["types", "codec", "host::io_fault", "encryption", "storage"], crates: &[] },
     Module {
         name: "raft",
         may_use: &[

@@ -5,7 +5,7 @@
 //!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
 //!   and when an idle node has a log that is several times as large as that snapshot.
 //! - Values that a snapshot shares with the state do not count as its size. Such a snapshot is also replaced when it
-//!   keeps many files that the state has removed. A sole voter's garbage collection is limited until then.
+//!   keeps many files that the state has removed. Garbage collection is limited until then.
 //! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
 //! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is
 //!   kept, and the log is purged up to it.
@@ -108,10 +108,12 @@ struct DiskCheck {
     sizes: DataSizes,
     /// The bytes that had been appended to the log or copied by `apply` before the measurement.
     added: u64,
+    /// Whether the node should free all that it can.
+    is_tight: bool,
 }
 
 fn pressure_of(disk: Option<&DiskCheck>, is_short: bool, snapshot_age: Duration) -> Pressure {
-    match disk.is_some_and(|disk| disk.usage.is_tight()) {
+    match disk.is_some_and(|disk| disk.is_tight) {
         true if is_short && snapshot_age >= retention::NEEDED_WHILE_SHORT => Pressure::Overdue,
         true => Pressure::Tight,
         false => Pressure::None,
@@ -197,7 +199,7 @@ impl LogKeeper {
 
     /// If a purge is about to free space, waits for one more measurement, because a low disk rejects writes.
     fn report_disk(&self, disk: Option<DiskCheck>, is_purging: bool, was_freeing: &mut bool) {
-        if let Some(DiskCheck { usage, sizes, added }) = disk {
+        if let Some(DiskCheck { usage, sizes, added, .. }) = disk {
             *was_freeing = !*was_freeing && usage.is_tight() && is_purging;
             if !*was_freeing {
                 self.state.snapshots.disk.set(usage, sizes, added);
@@ -257,10 +259,11 @@ impl LogKeeper {
                 DataSizes { log, state: state + snapshots.retained_value_bytes(), rows, overlay, next_snapshot };
             let data_dir = space::data_dir_of(snapshots.dir());
             let mut usage = DiskUsage::measure(&data_dir, sizes)?;
-            if usage.is_tight() && snapshots.keep_only_newest() {
+            let is_tight = |usage: DiskUsage| usage.is_tight() || snapshots.disk.is_catch_up_blocked();
+            if is_tight(usage) && snapshots.keep_only_newest() {
                 usage = DiskUsage::measure(&data_dir, sizes)?;
             }
-            Some(DiskCheck { usage, sizes, added })
+            Some(DiskCheck { usage, sizes, added, is_tight: is_tight(usage) })
         };
         host::blocking(measure).await.ok()?
     }
@@ -351,6 +354,7 @@ async fn remove_leftovers(receiver: Arc<Mutex<Receiver>>, state: StateAccess) {
         // This lock is held for the whole installation of a snapshot.
         let mut receiver = receiver.lock().await;
         let applied = state.applied().borrow().position;
+        state.snapshots.disk.note_applied(applied);
         if let Err(error) = receiver.remove_outdated(applied).await {
             tracing::warn!(%error, "can't remove a partially received snapshot");
         }

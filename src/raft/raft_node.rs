@@ -5,6 +5,7 @@
 
 mod auth;
 mod committed;
+mod corrupt_log;
 mod open;
 mod outage;
 mod peers;

@@ -1,10 +1,11 @@
-//! Keeps a checkpoint within the free disk space, because a failed write is fatal.
+//! Keeps a checkpoint or a load within the free disk space, because a failed write is fatal.
 //!
 //! What a row takes on disk is known only after a flush. So each row is charged a high estimate, and once those add up
 //! to the free space, the engine is flushed and the space is measured again. A checkpoint thus waits only if the disk
 //! is really full. That matters for deletes, which are what frees it.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::storage::{Batch, Engine, Error, Write};
 
@@ -78,5 +79,44 @@ impl<'a> DiskBudget<'a> {
             section.commit(std::mem::replace(&mut batch, rest))?;
         }
         Ok(())
+    }
+}
+
+/// Returns whether this many more bytes may be written.
+pub(crate) type HasSpace<'a> = &'a (dyn Fn(u64) -> bool + Sync);
+
+/// Ends a load before it fills the disk. It measures before each write, because the snapshot's file may grow meanwhile.
+pub(super) struct LoadBudget<'a> {
+    has_space: HasSpace<'a>,
+    /// A high estimate of what the next flush writes.
+    unflushed: AtomicU64,
+}
+
+impl<'a> LoadBudget<'a> {
+    pub(super) fn new(has_space: HasSpace<'a>) -> Self {
+        Self { has_space, unflushed: AtomicU64::new(0) }
+    }
+
+    /// Fails unless this many bytes fit beside the unflushed rows.
+    pub(super) fn check(&self, bytes: u64) -> Result<(), Error> {
+        if (self.has_space)(bytes + self.unflushed.load(Ordering::Relaxed)) {
+            return Ok(());
+        }
+        Err(Error::Io { action: "load a snapshot".to_owned(), source: io::ErrorKind::StorageFull.into() })
+    }
+
+    pub(super) fn commit(&self, engine: &dyn Engine, batch: Batch) -> Result<(), Error> {
+        let bytes = batch.iter().map(|write| Placement::Appended.cost(write, 0)).sum();
+        // The estimate takes at most half of the free space, so that it does not fail the long values.
+        if !(self.has_space)(2 * (bytes + self.unflushed.load(Ordering::Relaxed))) {
+            self.flush(engine)?;
+            self.check(bytes)?;
+        }
+        self.unflushed.fetch_add(bytes, Ordering::Relaxed);
+        engine.commit(batch)
+    }
+
+    pub(super) fn flush(&self, engine: &dyn Engine) -> Result<(), Error> {
+        engine.flush().inspect(|()| self.unflushed.store(0, Ordering::Relaxed))
     }
 }

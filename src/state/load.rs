@@ -15,10 +15,11 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::checkpoint::{BatchWriter, LayerError, RecordRow, write_pointers, write_rows};
+use super::disk_budget::{HasSpace, LoadBudget};
 use super::history;
 use super::internal;
 use super::level::Level;
-use super::long_values::{FileTable, UsageDeltas, ValueWriter};
+use super::long_values::{FileTable, UsageDeltas, VALUE_OVERHEAD_BYTES, ValueWriter};
 use super::machine::may_lack_newest_record;
 use super::record::{Change, VersionedRecord};
 use super::rows::{FILE_VALUE_BYTES_MIN, FileRef, LocatedRecord, Pointer, encode_pointer};
@@ -125,7 +126,7 @@ pub fn fill<E>(
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<(), LoadError<E>> {
     let hashed = |record: VersionedRecord| LocatedRecord { hash: record.hash(), record, file_ref: None };
-    fill_hashed(engine, applied, records.map(|record| record.map(hashed)))
+    fill_hashed(engine, applied, &|_| true, records.map(|record| record.map(hashed)))
 }
 
 /// Like [`fill`], with the state in a snapshot. Each record is hashed only once.
@@ -133,37 +134,41 @@ pub(crate) fn fill_from(
     engine: &dyn Engine,
     reader: &mut SnapshotReader<impl Read>,
 ) -> Result<(), LoadError<SnapshotError>> {
-    fill_linking(engine, reader, None)
+    fill_linking(engine, reader, None, &|_| true)
 }
 
 /// Like [`fill_from`]. Given the `folder` of a shared snapshot in the engine's own data directory, its value files are
 /// hard-linked instead of copied, if possible. They then need no disk space. Every value is still verified.
+///
+/// Fails with an error of a full disk before a write that `has_space` does not allow.
 pub(crate) fn fill_linking(
     engine: &dyn Engine,
     reader: &mut SnapshotReader<impl Read>,
     folder: Option<&Path>,
+    has_space: HasSpace<'_>,
 ) -> Result<(), LoadError<SnapshotError>> {
     let is_linked = folder.zip(engine.values()).is_some_and(|(folder, values)| values.adopt(folder).is_ok());
     let in_engine = |found: LocatedRecord| LocatedRecord { file_ref: found.file_ref.filter(|_| is_linked), ..found };
     let applied = reader.meta().applied();
-    fill_hashed(engine, &applied, std::iter::from_fn(|| Some(reader.next_hashed()?.map(in_engine))))
+    fill_hashed(engine, &applied, has_space, std::iter::from_fn(|| Some(reader.next_hashed()?.map(in_engine))))
 }
 
 fn fill_hashed<E>(
     engine: &dyn Engine,
     applied: &Applied,
+    has_space: HasSpace<'_>,
     records: impl Iterator<Item = Result<LocatedRecord, E>>,
 ) -> Result<(), LoadError<E>> {
     let all = Scan { start: Bound::Unbounded, end: Bound::Unbounded, order: Order::Ascending, limit: 1, bytes_max: 1 };
     if !engine.scan(all)?.is_empty() {
         return Err(LoadError::NotEmpty);
     }
-    let section = Section::new(engine, internal::SECTION);
+    let (section, budget) = (Section::new(engine, internal::SECTION), LoadBudget::new(has_space));
     let mut records = records.peekable();
     let mut next = |is_internal| {
         records.next_if(|next| next.as_ref().map_or(true, |next| next.record.is_internal() == is_internal))
     };
-    let (users, added) = fill_space(engine, applied.level, std::iter::from_fn(|| next(false)))?;
+    let (users, added) = fill_space(engine, applied.level, &budget, std::iter::from_fn(|| next(false)))?;
     let mut fault = Revision::ZERO;
     let internal = match next(true) {
         Some(first) => {
@@ -171,7 +176,7 @@ fn fill_hashed<E>(
             let records = std::iter::once(first).chain(rest).inspect(|record| {
                 fault = record.as_ref().ok().and_then(|next| next.record.fault_revision()).unwrap_or(fault);
             });
-            fill_space(&section, applied.level, records)?.0
+            fill_space(&section, applied.level, &budget, records)?.0
         }
         None => SpaceTotals::default(),
     };
@@ -215,16 +220,17 @@ struct SpaceTotals {
 fn fill_space<E>(
     engine: &dyn Engine,
     level: Level,
+    budget: &LoadBudget<'_>,
     records: impl Iterator<Item = Result<LocatedRecord, E>>,
 ) -> Result<(SpaceTotals, UsageDeltas), LoadError<E>> {
     thread::scope(|scope| {
         let (ready, waiting) = mpsc::sync_channel(CHUNKS_WAITING);
         let (with_file_refs, chunks) = mpsc::sync_channel(CHUNKS_WAITING);
         let (full, rows) = mpsc::sync_channel(BATCHES_WAITING);
-        let writing = scope.spawn(move || write(engine, &rows));
+        let writing = scope.spawn(move || write(engine, budget, &rows));
         let encoding = scope.spawn(move || encode_rows(engine, level, &chunks, &full));
         let value_writer =
-            scope.spawn(move || write_long_values(ValueWriter::new(engine, level), &waiting, &with_file_refs));
+            scope.spawn(move || write_long_values(ValueWriter::new(engine, level), budget, &waiting, &with_file_refs));
         let read = read(records, &ready);
         drop(ready);
         // Joined from the last stage to the first, because the error of a stage is why the earlier ones stopped.
@@ -286,13 +292,18 @@ fn read<E>(
 /// Writes the long values of chunks to files, until the receiver is gone. Returns the usage added.
 fn write_long_values(
     mut value_writer: ValueWriter<'_>,
+    budget: &LoadBudget<'_>,
     chunks: &Receiver<Chunk>,
     ready: &SyncSender<Chunk>,
 ) -> Result<UsageDeltas, Error> {
     for mut chunk in chunks {
         chunk.iter().filter_map(|loaded| loaded.file_ref).for_each(|linked| value_writer.changes.add(&linked.location));
         let long = chunk.iter().filter_map(|loaded| Some((owner(loaded.id()), loaded.long_value()?.clone())));
-        let locations = value_writer.append(&long.collect::<Vec<_>>())?;
+        let long: Vec<_> = long.collect();
+        if !long.is_empty() {
+            budget.check(long.iter().map(|(_, value)| value.len() as u64 + VALUE_OVERHEAD_BYTES).sum())?;
+        }
+        let locations = value_writer.append(&long)?;
         for (location, loaded) in locations.into_iter().zip(chunk.iter_mut().filter(|one| one.long_value().is_some())) {
             loaded.file_ref = Some(FileRef { location, hash: loaded.hash });
         }
@@ -417,16 +428,16 @@ impl PendingPointers<'_> {
 }
 
 /// Commits the batches that it receives, and flushes the engine periodically.
-fn write(engine: &dyn Engine, rows: &Receiver<WriterMessage>) -> Result<(), Error> {
+fn write(engine: &dyn Engine, budget: &LoadBudget<'_>, rows: &Receiver<WriterMessage>) -> Result<(), Error> {
     let (mut chunks, mut unflushed) = (0, 0);
     for rows in rows {
         match rows {
-            WriterMessage::Batch(batch) => engine.commit(batch)?,
+            WriterMessage::Batch(batch) => budget.commit(engine, batch)?,
             WriterMessage::Chunk => {
                 chunks += 1;
                 unflushed += 1;
                 if unflushed >= (chunks / FLUSH_DIVISOR).clamp(CHUNKS_PER_FLUSH.0, CHUNKS_PER_FLUSH.1) {
-                    engine.flush()?;
+                    budget.flush(engine)?;
                     unflushed = 0;
                 }
             }

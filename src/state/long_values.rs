@@ -34,13 +34,16 @@ use crate::storage::{
 const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
 
 /// The most bytes that a file stores beside a value, with encryption.
-const VALUE_OVERHEAD_BYTES: u64 = 128;
+pub(super) const VALUE_OVERHEAD_BYTES: u64 = 128;
 
 /// The format byte of a file's usage record.
 const USAGE_FORMAT: u8 = 1;
 
 /// Garbage is collected from a file only if that frees this many bytes, because it costs a flush.
 const WASTE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1024 * 1024 };
+
+/// On a nearly full disk, it is enough to free the allowed garbage divided by this.
+const WASTE_DIVISOR: u64 = 64;
 
 /// Garbage collection is urgent once it could free this much, and the live bytes divided by [`URGENT_WASTE_DIVISOR`].
 const URGENT_WASTE_BYTES_MIN: u64 = if cfg!(test) { 1024 } else { 256 * 1024 * 1024 };
@@ -144,12 +147,21 @@ impl UpdatedUsage {
     }
 }
 
+/// Where the search for the live values of a file continues.
+#[derive(Debug, Clone, Copy)]
+enum Cursor {
+    /// At this offset of the file.
+    Offset(u64),
+    /// At this record, because a header in the file is corrupt. That search reads all records.
+    Record(RecordId),
+}
+
 /// The usage of all value files, as stored in the engine. Only the holder of the store's `durable` lock changes it.
 #[derive(Debug, Default)]
 pub(super) struct FileTable {
     files: BTreeMap<u64, FileUsage>,
-    /// The file whose garbage is being collected, and the offset reached.
-    walk: Option<(u64, u64)>,
+    /// The file whose garbage is being collected, and how far.
+    walk: Option<(u64, Cursor)>,
     /// The files that are log chunks, at the last check. The log extends and unlinks them without notice.
     linked: BTreeMap<u64, LinkedFile>,
     /// The garbage that all files together may hold, in percent of the live bytes. Without a budget, each file is
@@ -157,6 +169,10 @@ pub(super) struct FileTable {
     budget_percent: Option<u64>,
     /// The bytes of files that may still be removed before collection is limited; `None` for any number.
     removable_bytes: Option<u64>,
+    /// A snapshot links the files up to this one, so collecting them frees nothing until it is replaced.
+    last_in_snapshot: Option<u64>,
+    /// The garbage for which the disk has space, in bytes.
+    garbage_bytes_max: Option<u64>,
     /// How much the files have grown while they exceeded that budget. Deletes add garbage but no overrun.
     overrun_bytes: u64,
     /// The bytes of values that were replaced since compaction last had no work, less those that it has freed. It also
@@ -204,8 +220,7 @@ impl FileTable {
             let before = self.files.insert(file, used).unwrap_or_default();
             self.overrun_bytes += used.bytes.saturating_sub(before.bytes);
         }
-        self.overrun_bytes =
-            self.budget_percent.map_or(0, |percent| self.excess_bytes(percent).min(self.overrun_bytes));
+        self.overrun_bytes = self.budget().map_or(0, |percent| self.excess_bytes(percent).min(self.overrun_bytes));
     }
 
     /// Like [`Self::note`], for a checkpoint that has added `bytes` of values.
@@ -217,7 +232,7 @@ impl FileTable {
     /// By how many percent the files have outgrown their allowed overrun. Above zero, writes should slow down.
     pub(super) fn garbage_lag_percent(&self) -> u32 {
         let may_lag = self.overrun_bytes > OVERRUN_BYTES_MIN || self.compaction_debt > DEBT_BYTES_MIN;
-        let Some(percent) = self.budget_percent.filter(|_| may_lag) else { return 0 };
+        let Some(percent) = may_lag.then(|| self.budget()).flatten() else { return 0 };
         let budget = self.live_bytes() * percent / 100;
         let excess_debt = self.compaction_debt.saturating_sub(DEBT_BYTES_MIN.max(budget / DEBT_DIVISOR));
         let allowed = OVERRUN_BYTES_MIN.max(budget / OVERRUN_DIVISOR);
@@ -226,7 +241,15 @@ impl FileTable {
 
     /// Whether compaction must not pause, because its debt could soon slow writes down.
     pub(super) fn is_compaction_urgent(&self) -> bool {
-        self.budget_percent.is_some() && self.compaction_debt > DEBT_BYTES_MIN / 2
+        self.compaction_debt > DEBT_BYTES_MIN / 2 && self.budget().is_some()
+    }
+
+    /// The garbage budget in percent of the live bytes, lowered to what the disk has space for. It is never zero,
+    /// because the preamble of a file counts as garbage.
+    fn budget(&self) -> Option<u64> {
+        let by_space =
+            self.garbage_bytes_max.map(|bytes| (bytes.saturating_mul(100) / self.live_bytes().max(1)).max(1));
+        by_space.filter(|percent| *percent < self.budget_percent.unwrap_or(100)).or(self.budget_percent)
     }
 
     /// The bytes of all values that a record refers to.
@@ -261,11 +284,13 @@ impl FileTable {
     /// The number, live bytes and garbage bytes of each file with garbage. Files that the log still uses are excluded,
     /// because moving their values would free nothing.
     fn with_garbage(&self) -> impl Iterator<Item = (u64, u64, u64)> {
-        self.files.iter().filter_map(|(file, used)| {
+        let waste_min =
+            self.garbage_bytes_max.map_or(u64::MAX, |bytes| bytes / WASTE_DIVISOR).clamp(1, WASTE_BYTES_MIN);
+        self.files.iter().filter_map(move |(file, used)| {
             let own =
                 self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
             let waste = own.saturating_sub(used.live);
-            (used.live > 0 && waste >= WASTE_BYTES_MIN).then_some((*file, used.live, waste))
+            (used.live > 0 && waste >= waste_min).then_some((*file, used.live, waste))
         })
     }
 
@@ -277,14 +302,15 @@ impl FileTable {
 
     /// The files of [`Self::with_garbage`] that are due for collection.
     fn collectable(&self) -> impl Iterator<Item = (u64, u64, u64)> {
-        let percent = match self.budget_percent {
+        let percent = match self.budget() {
             None => 100,
             Some(percent) if self.excess_bytes(percent) > 0 => percent,
             Some(_) => CHEAP_GARBAGE_PERCENT,
         };
         // Collecting a file that is less than half live saves space even before its old copy is gone.
         let percent = if self.is_limited() { percent.max(100) } else { percent };
-        self.with_garbage().filter(move |(_, live, waste)| waste * 100 > live * percent)
+        let last_paused = self.last_in_snapshot.filter(|_| self.is_limited());
+        self.with_garbage().filter(move |(file, live, waste)| Some(*file) > last_paused && waste * 100 > live * percent)
     }
 
     fn is_limited(&self) -> bool {
@@ -299,12 +325,16 @@ impl FileTable {
     /// The collectable file that frees the most for each byte moved, among those with at most `bytes_max` to move.
     fn next_to_collect(&self, bytes_max: u64) -> Option<u64> {
         let fitting = self.collectable().filter(|(_, live, _)| *live <= bytes_max);
-        fitting.min_by_key(|(_, live, waste)| (u128::from(*live) << 64) / u128::from(*waste)).map(|(file, ..)| file)
+        // A search of all records would start again after another file.
+        let searched = self.walk.filter(|(_, cursor)| matches!(cursor, Cursor::Record(_))).map(|(file, _)| file);
+        fitting
+            .min_by_key(|(file, live, waste)| (Some(*file) != searched, (u128::from(*live) << 64) / u128::from(*waste)))
+            .map(|(file, ..)| file)
     }
 
     /// Whether so much garbage waits that its collection must neither pause nor wait for the engine to shrink.
     pub(super) fn is_collection_urgent(&self) -> bool {
-        if let Some(percent) = self.budget_percent {
+        if let Some(percent) = self.budget() {
             return self.excess_bytes(percent) > self.live_bytes() / URGENT_EXCESS_DIVISOR;
         }
         let waste: u64 = self.collectable().map(|(.., waste)| waste).sum();

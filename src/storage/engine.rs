@@ -7,6 +7,7 @@ use rustix::io::Errno;
 
 use super::spill::Spill;
 use super::values::Values;
+use crate::host::io_fault;
 
 /// The most writes in one batch. An engine may hold locks for the duration of a batch, which blocks readers.
 pub const BATCH_OPERATIONS_MAX: usize = 512;
@@ -51,12 +52,16 @@ const RESOURCE_ERRORS: [Errno; 9] = [
 ];
 
 impl Error {
-    /// Whether a failed read has found stored data corrupt. That includes data that the disk can't read.
-    pub(crate) fn is_corruption(&self) -> bool {
-        match self {
-            Self::Io { source, .. } => Errno::from_io_error(source) == Some(Errno::IO),
-            error => matches!(error, Self::Damaged(_)),
+    /// Classifies the error of a read: data that the disk can't return is corrupt.
+    pub(crate) fn on_read(self) -> Self {
+        match &self {
+            Self::Io { source, .. } if io_fault::is_unreadable(source) => Self::Damaged(self.to_string()),
+            _ => self,
         }
+    }
+
+    pub(crate) fn is_no_space(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if io_fault::is_no_space(source))
     }
 
     /// Whether the machine lacks file descriptors, memory, disk space or permissions. Such an error says nothing about

@@ -18,7 +18,6 @@ mod verified;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, IoSlice, Write as _};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,7 +30,7 @@ pub(super) use self::shared::write_value_file;
 pub(crate) use self::verified::VerifiedValues;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
-use crate::host::{page_cache, removal};
+use crate::host::{disk_space, io_fault, page_cache, removal};
 
 /// The name of the subdirectory in the store's directory.
 const NAME: &str = "values";
@@ -41,6 +40,9 @@ const PREAMBLE: [u8; PREAMBLE_BYTES as usize] = *b"QVAL\x01\0\0\0";
 
 /// A file of this size takes no more values.
 const FILE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Nor does a file of the disk's size divided by this. Garbage collection must copy it within the reserved disk space.
+const DISK_DIVISOR: u64 = 64;
 
 /// Values are written and fsynced in steps of this size, because the log's fsyncs on the same disk wait for them.
 const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
@@ -71,6 +73,7 @@ pub(super) struct ValueFiles {
     /// The files that are open for reading, by number; at most `open_max`.
     open: RwLock<BTreeMap<u64, Arc<OpenFile>>>,
     open_max: usize,
+    file_bytes: u64,
 }
 
 /// A file that is open to be read.
@@ -134,8 +137,16 @@ impl ValueFiles {
             failed: None,
             sync_every: SYNC_EVERY_BYTES,
         });
-        let files =
-            Self { directory: store.join(NAME), writing, open: RwLock::default(), open_max: open_value_files_max() };
+        let disk_share = disk_space(store).map(|disk| disk.size / DISK_DIVISOR);
+        let file_bytes =
+            disk_share.filter(|bytes| (PREAMBLE_BYTES + 1..FILE_BYTES).contains(bytes)).unwrap_or(FILE_BYTES);
+        let files = Self {
+            directory: store.join(NAME),
+            writing,
+            open: RwLock::default(),
+            open_max: open_value_files_max(),
+            file_bytes,
+        };
         linked::remove_orphaned_heads(&files.directory)
             .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
         if let Some((last, _)) = files.files()?.last_key_value() {
@@ -215,11 +226,11 @@ impl WriterState {
     }
 
     /// Writes values until the file is full or one sync step is reached, but at least one.
-    fn write(current: &mut CurrentFile, values: &[(ValueOwner, Bytes)]) -> io::Result<Vec<Location>> {
+    fn write(current: &mut CurrentFile, file_bytes: u64, values: &[(ValueOwner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
         let begin = current.end;
         for (owner, value) in values {
-            if current.end >= FILE_BYTES.min(begin + SYNC_EVERY_BYTES) {
+            if current.end >= file_bytes.min(begin + SYNC_EVERY_BYTES) {
                 break;
             }
             let len = u32::try_from(value.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
@@ -289,7 +300,7 @@ impl Values for ValueFiles {
         let mut locations: Vec<Location> = Vec::with_capacity(values.len());
         while locations.len() < values.len() {
             // After a failure the end of the file is unknown, so the next value starts a new file.
-            let mut current = match writing.current.take().filter(|current| current.end < FILE_BYTES) {
+            let mut current = match writing.current.take().filter(|current| current.end < self.file_bytes) {
                 Some(current) => current,
                 None => {
                     let number = writing.next;
@@ -305,7 +316,7 @@ impl Values for ValueFiles {
                 synced.map_err(|source| self.error("sync", current.number, source))?;
                 current.synced = current.end;
             }
-            let written = WriterState::write(&mut current, &values[locations.len()..]);
+            let written = WriterState::write(&mut current, self.file_bytes, &values[locations.len()..]);
             locations.extend(written.map_err(|source| self.error("write to", current.number, source))?);
             writing.current = Some(current);
         }
@@ -386,7 +397,7 @@ impl Values for ValueFiles {
         let length = opened.file.metadata().map_err(error)?.len();
         while found.len() < limit && offset + HEAD_BYTES <= length {
             let mut head = [0; HEAD];
-            opened.file.read_exact_at(&mut head, offset).map_err(error)?;
+            io_fault::read_past_bad_sectors(&opened.file, &mut head, offset).map_err(error)?;
             let Some((owner, len)) = decode_head(&head) else { break };
             let location = Location { file, offset, len };
             offset = location.end();

@@ -180,8 +180,8 @@ pub trait Values: Send + Sync {
     /// [`Error`], local and fatal.
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error>;
 
-    /// Up to `limit` values of a file from an offset on, in order. Stops where a crash truncated the file. Nothing is
-    /// appended to this file afterwards.
+    /// Up to `limit` values of a file from an offset on, in order. Stops where a crash truncated the file, and may
+    /// omit the values from a corrupt header on. Nothing is appended to this file afterwards.
     ///
     /// # Errors
     /// [`Error`], local and fatal.

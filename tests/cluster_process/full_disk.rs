@@ -2,10 +2,12 @@
 //!
 //! `small_disk.c` limits the size of a data directory.
 
+mod large_values;
+
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 
 use rand::SeedableRng;
 use rand::distr::{Alphanumeric, SampleString};
@@ -38,21 +40,14 @@ async fn start(small: usize) -> Cluster {
 
 async fn start_with(small: usize, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(&Settings::flags(flags)).await;
-    let (source, library) = (cluster.dir.path().join("small_disk.c"), cluster.dir.path().join("small_disk.so"));
-    fs::write(&source, include_str!("small_disk.c")).unwrap();
-    let compiled =
-        Command::new("cc").args(["-O1", "-shared", "-fPIC", "-o"]).args([&library, &source]).output().unwrap();
-    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
-    for node in &mut cluster.nodes[..small] {
-        let variables = [
-            ("LD_PRELOAD", library.display().to_string()),
-            ("SMALL_DISK", node.dir.display().to_string()),
-            ("SMALL_DISK_BYTES", DISK_BYTES.to_string()),
-        ];
-        node.settings.env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
-    }
+    cluster.nodes[..small].iter_mut().for_each(|node| set_disk_size(node, DISK_BYTES as u64));
     cluster.start_all().await;
     cluster
+}
+
+fn set_disk_size(node: &mut Member, bytes: u64) {
+    let variables = [("SMALL_DISK", node.dir.display().to_string()), ("SMALL_DISK_BYTES", bytes.to_string())];
+    node.preload(include_str!("small_disk.c"), variables);
 }
 
 async fn send(request: reqwest::RequestBuilder) -> (u16, Value) {
@@ -200,10 +195,15 @@ async fn a_follower_pauses_catch_up_while_puts_that_reuse_a_large_value_exceed_i
     cluster.converged().await;
 }
 
+fn used_bytes(dir: &Path) -> u64 {
+    let sizes = files(dir).into_iter().filter_map(|file| file.metadata().ok());
+    let by_inode: BTreeMap<_, _> = sizes.map(|file| (file.ino(), file.len().next_multiple_of(4096))).collect();
+    by_inode.values().sum()
+}
+
 /// Adds another file to a member's disk, so that about this many bytes stay free.
 fn leave_free(node: &Member, bytes: u64) -> PathBuf {
-    let sizes = files(&node.dir).into_iter().filter_map(|file| file.metadata().ok());
-    let used: u64 = sizes.map(|file| file.len().next_multiple_of(4096) / file.nlink()).sum();
+    let used = used_bytes(&node.dir);
     let other = node.dir.join("other");
     fs::File::create(&other).unwrap().set_len(DISK_BYTES as u64 - used - bytes).unwrap();
     other

@@ -61,6 +61,10 @@ async fn shared_value_files_survive_kills_log_purges_state_loss_and_corruption()
         fs::remove_dir_all(cluster.nodes[1].dir.join("state")).unwrap();
         // This corrupts the log too, unless it has just purged the file.
         is_corrupted = linked(&cluster.nodes[2], 2).last().map(|shared| flip(shared)).is_some();
+        if is_corrupted {
+            // A snapshot with its own copy of the value would repair the log.
+            fs::remove_dir_all(cluster.nodes[2].dir.join("snapshots")).unwrap();
+        }
         cluster.start_all().await;
         if is_corrupted {
             returned(&cluster, 2, old).await;

@@ -123,6 +123,18 @@ impl Member {
         self.child = Some(self.command().stderr(log).spawn().unwrap());
     }
 
+    /// Compiles a C library, and preloads it with these variables from the next start on.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn preload(&mut self, code: &str, variables: [(&str, String); 2]) {
+        let (source, library) = (self.dir.with_extension("c"), self.dir.with_extension("so"));
+        std::fs::write(&source, code).unwrap();
+        let compiled =
+            Command::new("cc").args(["-O1", "-shared", "-fPIC", "-o"]).args([&library, &source]).output().unwrap();
+        assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+        let variables = variables.into_iter().chain([("LD_PRELOAD", library.display().to_string())]);
+        self.settings.env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    }
+
     fn child(&mut self) -> &mut Child {
         self.child.as_mut().expect("the process was started")
     }

@@ -1,6 +1,8 @@
 //! Replica verification: rows of a stopped node are rewritten through its storage engine, so that no checksum notices.
 
 mod archives;
+#[cfg(target_os = "linux")]
+mod bad_sectors;
 mod local_reads;
 mod mirrors;
 mod no_majority;

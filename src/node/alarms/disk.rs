@@ -66,7 +66,11 @@ impl Disk {
 
     pub(super) fn causes(&mut self, gauge: &DiskGauge) -> Causes {
         let space = fullest_disk(&self.data_dir);
-        let cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
+        let mut cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
+        if let Some(cause) = cause.as_mut().filter(|_| gauge.is_catch_up_blocked()) {
+            cause.detail = format!("the leader's snapshot does not fit, so this member lags: {}", cause.detail);
+            cause.action = "free disk space or enlarge the disk: a catch-up needs free space for up to twice the data";
+        }
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()
     }
 

@@ -179,7 +179,7 @@ impl Directory {
 
     fn read_identity_file(&self) -> Result<Option<(Identity, Level, Lineage)>, DirectoryError> {
         let path = self.path.join("identity");
-        let bytes = match fs::read(&path) {
+        let bytes = match crate::host::io_fault::with_retry(|| fs::read(&path)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 parts::check_unclaimed(&self.path)?;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use crate::codec::framed::FrameError;
 use crate::encryption::KeyringError;
+use crate::host::io_fault;
 use crate::types::NodeId;
 
 /// Why a directory can't be used.
@@ -104,6 +105,7 @@ impl DirectoryError {
                 !matches!(source, FrameError::Newer { .. })
             }
             Self::LogGone { .. } | Self::NoIdentity(_) => true,
+            Self::Io { action: "read", source, .. } => io_fault::is_unreadable(source),
             Self::Io { .. }
             | Self::InUse(_)
             | Self::Encrypted(_)

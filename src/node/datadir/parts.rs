@@ -4,12 +4,13 @@
 //! Renaming it would fail, or would move the link and put the new files on the wrong disk. So its contents are copied.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::error::DirectoryError;
 use super::files::{exists, failed, names, sync};
+use crate::host::io_fault;
 use crate::raft::LOG_CHUNK_EXTENSION;
 
 /// The entries that hold a member's data. `identity` is moved last, so that a part missing after a crash is detected.
@@ -112,7 +113,7 @@ pub(super) fn save_copy(part: &Path, copy: &Path) -> Result<(), DirectoryError> 
     if exists(&partial)? {
         fs::remove_dir_all(&partial).map_err(failed("remove", &partial))?;
     }
-    if let Err(error) = copy_entries(part, &own_contents(part)?, &partial) {
+    if let Err(error) = copy_entries(part, &own_contents(part)?, &partial, true) {
         // The disk may be full.
         let _ = fs::remove_dir_all(&partial);
         return Err(error);
@@ -124,7 +125,7 @@ pub(super) fn save_copy(part: &Path, copy: &Path) -> Result<(), DirectoryError> 
 /// Durably replaces the node's files in a part with a copy of those in `source`. After a crash it must be repeated.
 pub(super) fn replace_contents(part: &Path, source: &Path) -> Result<(), DirectoryError> {
     clear(part)?;
-    copy_entries(source, &contents(source)?, part)
+    copy_entries(source, &contents(source)?, part, false)
 }
 
 /// Durably removes the node's files from a part.
@@ -136,25 +137,42 @@ pub(super) fn clear(part: &Path) -> Result<(), DirectoryError> {
     sync(part)
 }
 
-fn copy_entries(source: &Path, entries: &[String], target: &Path) -> Result<(), DirectoryError> {
+/// A lossy copy continues past bad sectors, which may be why the files are quarantined.
+fn copy_entries(source: &Path, entries: &[String], target: &Path, is_lossy: bool) -> Result<(), DirectoryError> {
     fs::create_dir_all(target).map_err(failed("create", target))?;
     for name in entries {
         let (from, to) = (source.join(name), target.join(name));
         if from.is_dir() {
-            copy_entries(&from, &names(&from)?, &to)?;
+            copy_entries(&from, &names(&from)?, &to, is_lossy)?;
         } else {
-            copy_file(&from, &to).map_err(failed("copy", &from))?;
+            copy_file(&from, &to, is_lossy).map_err(failed("copy", &from))?;
         }
     }
     sync(target)
 }
 
 /// Keeps the modification time, which the state store checks.
-fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
-    fs::copy(from, to)?;
+fn copy_file(from: &Path, to: &Path, is_lossy: bool) -> io::Result<()> {
+    match fs::copy(from, to) {
+        Err(error) if io_fault::is_unreadable(&error) && is_lossy => copy_readable(from, to)?,
+        copied => copied.map(drop)?,
+    }
     let copy = File::open(to)?;
     copy.set_modified(fs::metadata(from)?.modified()?)?;
     copy.sync_all()
+}
+
+fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
+    const STEP_BYTES: u64 = 256 * 1024;
+    tracing::warn!(file = %from.display(), "copying a file without its unreadable sectors");
+    let (source, mut copy, mut step) = (File::open(from)?, File::create(to)?, Vec::new());
+    let len = source.metadata()?.len();
+    for offset in (0..len).step_by(STEP_BYTES as usize) {
+        step.resize(STEP_BYTES.min(len - offset) as usize, 0);
+        io_fault::read_past_bad_sectors(&source, &mut step, offset)?;
+        copy.write_all(&step)?;
+    }
+    Ok(())
 }
 
 fn contents(folder: &Path) -> Result<Vec<String>, DirectoryError> {

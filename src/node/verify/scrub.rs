@@ -52,24 +52,18 @@ enum Fault {
     Corrupt(String),
 }
 
-/// Whether the disk failed the read, which counts as corruption.
-fn is_unreadable(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(libc::EIO)
-}
-
 impl From<storage::Error> for Fault {
     fn from(error: storage::Error) -> Self {
-        if error.is_corruption() {
-            Self::Corrupt(error.to_string())
-        } else {
-            Self::Incomplete(format!("stored data can't be read: {error}"))
+        match error.on_read() {
+            error @ storage::Error::Damaged(_) => Self::Corrupt(error.to_string()),
+            error => Self::Incomplete(format!("stored data can't be read: {error}")),
         }
     }
 }
 
 impl From<SnapshotError> for Fault {
     fn from(error: SnapshotError) -> Self {
-        let is_lost = |source: &io::Error| is_unreadable(source) || source.kind() == io::ErrorKind::NotFound;
+        let is_lost = |source: &io::Error| source.kind() == io::ErrorKind::NotFound;
         if error.is_damage() || matches!(&error, SnapshotError::Io { source, .. } if is_lost(source)) {
             Self::Corrupt(error.to_string())
         } else {

@@ -230,6 +230,11 @@ pub(super) fn append_record_bytes(record: &[u8]) -> Option<u64> {
     Some(RECORD_OVERHEAD_BYTES + len as u64)
 }
 
+/// The log id in the append record at the start of `record`. It is not verified.
+pub(super) fn append_record_position(record: &[u8]) -> Option<LogPosition> {
+    LogPosition::decode(record.get(4..)?).ok()
+}
+
 impl Encode for WalPayload {
     fn encode<W: Write>(&self, mut to: W) -> io::Result<usize> {
         to.write_all(&self.head())?;

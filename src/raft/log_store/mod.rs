@@ -46,6 +46,7 @@ mod journal;
 mod memory;
 mod metrics;
 mod origins;
+mod prefix;
 mod progress;
 mod scan;
 mod scrub;
@@ -73,6 +74,7 @@ pub(super) use deferred::DeferredReader;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
 pub(super) use origins::Origins;
+pub(super) use prefix::PrefixPurge;
 pub(super) use progress::LogProgress;
 pub(super) use scrub::LogScrub;
 

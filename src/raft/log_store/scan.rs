@@ -13,9 +13,9 @@
 //!
 //! # Corruption
 //!
-//! Anything else may affect acknowledged entries, and is left untouched for an operator:
+//! Anything else may affect acknowledged entries, and is left untouched unless a snapshot covers it (`prefix`):
 //!
-//! - a bad record followed by valid ones;
+//! - a bad record followed by valid ones, or an unreadable sector;
 //! - a complete bad record that does not end in zeros;
 //! - a bad record in an older chunk, or a gap between chunks;
 //! - a tail that looks torn, or is missing, before the end mark (`end_mark`).
@@ -41,7 +41,7 @@
 //! A valid record, and anything before one, is never changed.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use raft_log::codeq::Decode;
@@ -49,6 +49,7 @@ use raft_log::{RaftLogRecord, chunked_wal};
 
 use super::LogError;
 use super::codec::{self, CodecError, WalTypes};
+use crate::host::io_fault;
 
 /// Every record ends in a checksum of this many bytes, four of which are a CRC. So a complete record ends in this many
 /// zeros only once in four billion.
@@ -169,7 +170,7 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
     // previous chunk be torn too, because raft-log writes that record after it has synced the previous chunk.
     while let Some(Chunk { start, path }) = chunks.pop() {
         let file = sync_and_evict(&path)?;
-        let mut bytes = fs::read(&path).map_err(LogError::io("read", &path))?;
+        let mut bytes = read(&path)?;
         let Scan { valid_bytes, fault } = scan(&bytes);
         let reaches = start + valid_bytes;
         if let Some(missing) = lost_end(&path, valid_bytes, synced.saturating_sub(reaches), fault)? {
@@ -260,7 +261,7 @@ fn end_of(chunks: &[Chunk]) -> Result<Option<u64>, LogError> {
         if end.is_some_and(|end| end != chunk.start) {
             return Err(gap(&chunk.path));
         }
-        let bytes = fs::read(&chunk.path).map_err(LogError::io("read", &chunk.path))?;
+        let bytes = read(&chunk.path)?;
         let scan = scan(&bytes);
         match scan.fault {
             None => {}
@@ -314,8 +315,31 @@ pub(super) fn list(dir: &Path) -> Result<Vec<Chunk>, LogError> {
     Ok(chunks)
 }
 
+fn read(path: &Path) -> Result<Vec<u8>, LogError> {
+    let mut bytes = Vec::new();
+    let mut file = File::open(path).map_err(LogError::io("read", path))?;
+    match io_fault::with_retry(|| file.read_to_end(&mut bytes)) {
+        Ok(_) => Ok(bytes),
+        Err(error) if io_fault::is_unreadable(&error) => {
+            Err(Fault::Damaged(error.to_string()).at(path, bytes.len() as u64))
+        }
+        Err(error) => Err(LogError::io("read", path)(error)),
+    }
+}
+
+/// The length of a chunk without a torn tail. Only the records from the offset `from` on are examined.
+pub(super) fn len_without_torn_tail(bytes: &[u8], from: usize) -> usize {
+    match scan_from(bytes, from) {
+        Scan { valid_bytes, fault: Some(Fault::Torn) } => valid_bytes as usize,
+        _ => bytes.len(),
+    }
+}
+
 fn scan(bytes: &[u8]) -> Scan {
-    let mut valid = 0;
+    scan_from(bytes, 0)
+}
+
+fn scan_from(bytes: &[u8], mut valid: usize) -> Scan {
     while valid < bytes.len() {
         match decode(&bytes[valid..]) {
             Ok(len) => valid += len,
@@ -367,6 +391,11 @@ fn has_synced_vote(rest: &[u8]) -> bool {
 
 /// Decodes the record at the start of `bytes` and returns its length.
 fn decode(bytes: &[u8]) -> io::Result<usize> {
+    decode_record(bytes).map(|(_, len)| len)
+}
+
+/// The record at the start of `bytes`, and its length.
+pub(super) fn decode_record(bytes: &[u8]) -> io::Result<(RaftLogRecord<WalTypes>, usize)> {
     // A cheap check first, because the search for valid records calls this at every offset.
     if let [a, b, c, kind, ..] = bytes
         && ([*a, *b, *c] != [0; 3] || *kind >= RECORD_TYPES)
@@ -374,8 +403,8 @@ fn decode(bytes: &[u8]) -> io::Result<usize> {
         return Err(CodecError::Malformed("record type").into());
     }
     let mut rest = bytes;
-    RaftLogRecord::<WalTypes>::decode(&mut rest)?;
-    Ok(bytes.len() - rest.len())
+    let record = RaftLogRecord::<WalTypes>::decode(&mut rest)?;
+    Ok((record, bytes.len() - rest.len()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod crash;
 mod fixture;
 mod machine;
 mod memory;
+mod prefix;
 
 use std::path::Path;
 

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Inner, RaftNode};
+use super::{Inner, RaftNode, corrupt_log};
 use crate::clock;
 use crate::host;
 use crate::raft::batching::ServingRuntime;
@@ -25,7 +25,7 @@ use crate::raft::health;
 use crate::raft::idle;
 use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
 use crate::raft::leadership::Leadership;
-use crate::raft::log_store::{LogError, LogStore};
+use crate::raft::log_store::{LogError, LogMedium, LogStore};
 use crate::raft::maintenance::{Maintenance, watch_leadership};
 use crate::raft::metrics::{LatencyMetrics, ProposerMetrics, StateMetrics};
 use crate::raft::proposer::Proposer;
@@ -137,7 +137,7 @@ impl RaftNode {
         fatal: Fatal,
     ) -> Result<Self, OpenError> {
         let (cluster, me, timers) = (identity.cluster, identity.me, config.timers);
-        let (log, (store, state)) = open_stores(config, cluster, metrics, &fatal).await?;
+        let (log, (store, state)) = open_or_repair_stores(config, cluster, metrics, &fatal).await?;
         let forked_leader = ForkedLeader::open(config.data_dir.join("log"))?;
 
         let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
@@ -211,6 +211,22 @@ async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
     log.mark_end();
     log.find_enabling_entries().await?;
     Ok(log)
+}
+
+async fn open_or_repair_stores(
+    config: &RaftConfig,
+    cluster: ClusterId,
+    metrics: &Metrics,
+    fatal: &Fatal,
+) -> Result<(LogStore, (StateStore, StateAccess)), OpenError> {
+    let corruption = match open_stores(config, cluster, metrics, fatal).await {
+        Err(OpenError::Log(error)) if error.is_damage() && config.log.medium == LogMedium::Disk => error,
+        opened => return opened,
+    };
+    let (dir, generations) = (config.data_dir.clone(), generations(config));
+    let repairing = host::blocking(move || corrupt_log::repair(&dir, cluster, &generations, corruption));
+    repairing.await.map_err(io::Error::other)??;
+    open_stores(config, cluster, metrics, fatal).await
 }
 
 /// Opens the log and the state. If necessary, rebuilds the state from the newest snapshot and the log.

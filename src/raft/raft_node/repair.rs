@@ -23,12 +23,13 @@ use crate::raft::read::barrier::BarrierError;
 use crate::raft::store::copy_marker::CopyMarker;
 use crate::raft::store::generations::Generation;
 use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle};
-use crate::raft::store::space::{checkpoint_space, page_bytes};
+use crate::raft::store::space::{checkpoint_space, has_space_for_load, page_bytes};
 use crate::raft::store::startup::{StartedMachine, mark_if_corrupt};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::{AppliedTo, LogError};
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
+use crate::storage::Engine as _;
 use crate::types::LogPosition;
 
 /// How long a refill waits for the local log to reach the snapshot.
@@ -181,7 +182,8 @@ impl RaftNode {
 
 fn load_file(engine: &Generation, path: &Path) -> Result<(), LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(path).map_err(LoadError::Records)?.without_sha256();
-    state::load(engine, &reader.meta().applied(), &mut reader).map(drop)
+    state::fill_linking(engine, &mut reader, None, &|bytes| has_space_for_load(&engine.path, bytes))?;
+    Ok(engine.flush()?)
 }
 
 /// Applies entries to a machine that has no checkpoint thread yet.

@@ -273,7 +273,7 @@ async fn load_initial_state(
         };
         let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_unused_sha256();
         reader.copy_to(draft.unless_shareable(may_link));
-        let machine = match load_from(generation, &mut reader, None, &config) {
+        let machine = match load_from(generation, &mut reader, None, &|_| true, &config) {
             Err(LoadError::Records(error)) if !matches!(error, snapshot::SnapshotError::Io { .. }) => {
                 return Err(unusable(snapshot.path(), error.into()));
             }

@@ -18,8 +18,8 @@ use super::compression::MessageDecompressor;
 use super::forked_leader::ForkedLeader;
 use super::heartbeat;
 use super::messages::{
-    FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, SnapshotPart, decode_request,
-    encode_response, encode_timed_response,
+    FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
+    encode_timed_response,
 };
 use super::rejections::Rejections;
 use super::snapshot_transfer::Receiver;
@@ -203,13 +203,6 @@ impl PeerServer {
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })
-    }
-
-    async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
-        self.leadership.heard();
-        self.state.snapshots.disk.check_snapshot(self.state.snapshots.dir(), 0)?;
-        let received = self.receiver.lock().await.part(part).await.map_err(io::Error::other)?;
-        Ok(Response::SnapshotProgress { received })
     }
 
     async fn accept_transfer(&self, request: TransferLeaderRequest<TypeConfig>) -> io::Result<Response> {

@@ -1,4 +1,4 @@
-//! The handlers of the RPCs that begin and end a snapshot transfer.
+//! The handlers of the RPCs of a snapshot transfer.
 //!
 //! A snapshot is verified before it is installed. A broken connection does not abort an installation.
 
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use openraft::raft::SnapshotResponse;
 use tokio::sync::OwnedMutexGuard;
 
-use super::messages::{Response, SnapshotOffer};
+use super::messages::{Response, SnapshotOffer, SnapshotPart};
 use super::server::PeerServer;
 use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
 use crate::host;
@@ -29,8 +29,9 @@ impl PeerServer {
         if self.has_applied(&offer) {
             return Ok(Response::SnapshotProgress { received: offer.file_bytes });
         }
-        self.check_space(&offer)?;
-        let received = self.receiver.lock().await.begin(offer).await.map_err(io::Error::other)?;
+        let mut receiver = self.receiver.lock().await;
+        self.check_space(&mut receiver, &offer)?;
+        let received = receiver.begin(offer).await.map_err(io::Error::other)?;
         Ok(Response::SnapshotProgress { received })
     }
 
@@ -40,16 +41,31 @@ impl PeerServer {
         if self.has_applied(&offer) {
             return Ok(Response::SnapshotProgress { received: ALREADY_APPLIED });
         }
-        // The space that the load has taken so far must not be demanded again. Each part checks the disk reserve.
-        if !receiver.is_receiving(&offer) {
-            self.check_space(&offer)?;
-        }
+        self.check_space(&mut receiver, &offer)?;
         Ok(Response::SnapshotProgress { received: receiver.begin_stream(offer).await.map_err(io::Error::other)? })
     }
 
-    fn check_space(&self, offer: &SnapshotOffer) -> io::Result<()> {
+    fn check_space(&self, receiver: &mut Receiver, offer: &SnapshotOffer) -> io::Result<()> {
         let snapshots = &self.state.snapshots;
-        self.leadership.note_disk_check(snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes))
+        // The space that the load has taken so far must not be demanded again. Each part checks the disk reserve.
+        let fits = receiver.is_receiving(offer)
+            || !receiver.is_paused() && snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes).is_ok();
+        if !fits && receiver.abort_preload() {
+            return Err(io::Error::other("this member is freeing the disk space of an earlier transfer"));
+        }
+        self.leadership.note_disk_check(if fits { Ok(()) } else { Err(reject(snapshots, offer)) })
+    }
+
+    pub(super) async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
+        self.leadership.heard();
+        let (snapshots, mut receiver) = (&self.state.snapshots, self.receiver.lock().await);
+        if (receiver.is_out_of_space() || snapshots.disk.check_snapshot(snapshots.dir(), 0).is_err())
+            && let Some(offer) = receiver.offer()
+        {
+            receiver.abandon().await?;
+            return Err(reject(snapshots, &offer));
+        }
+        Ok(Response::SnapshotProgress { received: receiver.part(part).await.map_err(io::Error::other)? })
     }
 
     /// When this returns, the snapshot's state is durable here, which the leader relies on. The log is synced because
@@ -82,6 +98,11 @@ impl PeerServer {
     }
 }
 
+/// Records that a snapshot does not fit, and returns the error for the leader.
+fn reject(snapshots: &SnapshotStore, offer: &SnapshotOffer) -> io::Error {
+    snapshots.disk.block_catch_up(offer.meta.last_log_id.map(LogPosition::from))
+}
+
 async fn install(
     raft: openraft::Raft<TypeConfig, StateStore>,
     snapshots: Arc<SnapshotStore>,
@@ -89,10 +110,16 @@ async fn install(
     offer: SnapshotOffer,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let ReceivedFile { path: incoming, fingerprint, preload } = receiver.end(&offer).await.map_err(io::Error::other)?;
+    let out_of_space = preload.as_ref().map(|preload| preload.out_of_space.clone());
     let preloaded = match preload {
         Some(preload) => preload.finish().await,
         None => None,
     };
+    // Once the file has its final name, the node can't run without loading it.
+    if out_of_space.is_some_and(|token| token.is_cancelled()) {
+        receiver.abandon().await?;
+        return Err(reject(&snapshots, &offer));
+    }
     let (path, is_preloaded) = (incoming.clone(), preloaded.is_some());
     let adopt = move || match (preloaded, fingerprint) {
         (Some(state), _) => snapshots.adopt_preloaded(&path, fingerprint, state),

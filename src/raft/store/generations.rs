@@ -249,13 +249,23 @@ impl Generations {
         super::space::lacks_space_for_rebuild(&self.dir)
     }
 
-    /// Removes all generations if a new one may not fit beside them. Call it only if none is trusted or open.
+    /// Whether a state that is being loaded may grow by this many bytes.
+    pub(in crate::raft) fn has_space(&self, bytes: u64) -> bool {
+        super::space::has_space_for_load(&self.dir, bytes)
+    }
+
+    /// Removes all generations. Call it only if none is open, and the state can be rebuilt.
     pub(super) fn free_space_for_rebuild(&self) {
-        if self.lacks_space_for_rebuild() {
-            tracing::warn!("little disk space is free; removing the old state store before it is rebuilt");
-            for number in self.numbers().unwrap_or_default() {
-                remove(&self.dir.join(number.to_string()), &self.engines);
-            }
+        tracing::warn!("little disk space is free; removing the old state store before it is rebuilt");
+        for number in self.numbers().unwrap_or_default() {
+            remove(&self.dir.join(number.to_string()), &self.engines);
+        }
+    }
+
+    /// Makes startup rebuild the state.
+    pub(in crate::raft) fn distrust_newest(&self, reason: &storage::Error) {
+        if let Some(number) = self.numbers().unwrap_or_default().first() {
+            write_corruption_marker(&self.dir.join(number.to_string()), reason);
         }
     }
 
@@ -356,13 +366,15 @@ impl Generation {
         *self.integrity.lock() = Some((integrity.clone(), integrity.status().replacements));
     }
 
-    fn read_failed(&self, error: &storage::Error) {
-        self.mark_corrupt(error);
-        if error.is_corruption()
+    fn read_failed(&self, error: storage::Error) -> storage::Error {
+        let error = error.on_read();
+        self.mark_corrupt(&error);
+        if matches!(error, storage::Error::Damaged(_))
             && let Some((integrity, replacements)) = self.integrity.lock().take()
         {
-            integrity.note_corruption(replacements, error);
+            integrity.note_corruption(replacements, &error);
         }
+        error
     }
 
     /// Whether nothing was ever written into it.
@@ -409,11 +421,11 @@ impl Drop for Generation {
 
 impl Engine for Generation {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
-        self.engine().get(key).inspect_err(|error| self.read_failed(error))
+        self.engine().get(key).map_err(|error| self.read_failed(error))
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
-        self.engine().scan(scan).inspect_err(|error| self.read_failed(error))
+        self.engine().scan(scan).map_err(|error| self.read_failed(error))
     }
 
     fn commit(&self, batch: Batch) -> Result<(), storage::Error> {
@@ -476,7 +488,7 @@ impl Values for Generation {
             }
             value => Ok(value),
         });
-        read.inspect_err(|error| self.read_failed(error))
+        read.map_err(|error| self.read_failed(error))
     }
 
     fn read_ahead(&self, at: Location) -> bool {

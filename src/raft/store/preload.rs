@@ -3,8 +3,8 @@
 //! The records go to a temporary directory that startup never opens. It becomes a generation only when Raft installs
 //! the snapshot, after the whole file is verified as the announced one. Until then, the current state is untouched.
 //!
-//! This is only an optimization. If it fails for any reason, the complete file is verified and loaded as usual. A
-//! simulation has no thread that could wait for the file, so it always does that.
+//! A load that would fill the disk stops, and the snapshot is rejected. After any other failure, the complete file is
+//! verified and loaded as usual. A simulation has no thread that could wait for the file, so it always does that.
 
 use std::io::{self, Read};
 use std::pin::pin;
@@ -52,6 +52,8 @@ pub(in crate::raft) struct Preloader {
     /// Locked during a load, so that an aborted load releases its memory and files before the next one starts. `None`
     /// after an engine has failed: a failed engine keeps its files open until the process exits.
     generations: Arc<Mutex<Option<Generations>>>,
+    /// Cancelled if that failure was a full disk. All later snapshots are rejected then.
+    has_filled_disk: CancellationToken,
     tasks: TaskTracker,
     shutdown: CancellationToken,
 }
@@ -61,6 +63,8 @@ pub(in crate::raft) struct Preload {
     file: Arc<DataFile>,
     growing: GrowingFile,
     result: oneshot::Receiver<PreloadedState>,
+    /// Cancelled if the load has stopped for lack of disk space.
+    pub(in crate::raft) out_of_space: CancellationToken,
 }
 
 /// The complete and durable state of a verified snapshot. Dropping it removes its directory.
@@ -80,6 +84,7 @@ impl Preloader {
         let is_possible = generations.is_on_disk() && !host::is_simulated();
         is_possible.then(|| Self {
             generations: Arc::new(Mutex::new(Some(generations))),
+            has_filled_disk: CancellationToken::new(),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
         })
@@ -91,14 +96,23 @@ impl Preloader {
         let (generations, shutdown, abort) =
             (Arc::clone(&self.generations), self.shutdown.clone(), growing.abort_guard());
         let stream = EvictingReader { stream, file: Arc::clone(file), at: 0, evicted: 0 };
+        let out_of_space = self.has_filled_disk.child_token();
+        let (is_over_budget, has_filled_disk) = (out_of_space.clone(), self.has_filled_disk.clone());
         let work = move || {
             let mut generations = generations.lock();
             match load(generations.as_ref()?, stream, announced) {
                 // If the transfer is gone, the state is removed here.
                 Ok(state) => return loaded.send(state).ok(),
+                // Not an error of the system, so the load has stopped in time, and its engine is closed.
+                Err(LoadError::Engine(error)) if error.is_no_space() && !error.is_resource_error() => {
+                    is_over_budget.cancel();
+                }
                 Err(LoadError::Engine(error)) => {
                     tracing::warn!(%error, "can't load a snapshot during its transfer; restart this node to release the disk space of that attempt");
                     *generations = None;
+                    if error.is_no_space() {
+                        has_filled_disk.cancel();
+                    }
                 }
                 Err(error) => tracing::info!(%error, "stopped loading a snapshot during its transfer"),
             }
@@ -113,7 +127,7 @@ impl Preloader {
                 let _ = loading.await;
             }
         });
-        Preload { file: Arc::clone(file), growing, result }
+        Preload { file: Arc::clone(file), growing, result, out_of_space }
     }
 }
 
@@ -129,7 +143,7 @@ fn load(
     }
     let (directory, engine) = generations.open_temporary()?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
-    let filled = state::fill_from(&*engine, &mut reader);
+    let filled = state::fill_linking(&*engine, &mut reader, None, &|bytes| generations.has_space(bytes));
     // Flush even if the load failed. Closing the engine flushes too, but does not report a failure.
     let flushed = engine.flush();
     drop(engine);

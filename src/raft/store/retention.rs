@@ -80,6 +80,9 @@ const GARBAGE_PERCENT: u64 = 75;
 /// The same for a sole voter, which stores its garbage twice. Uniform updates then move 3.1 bytes for each byte.
 const COPIED_GARBAGE_PERCENT: u64 = 14;
 
+/// If no collection can end a lack of disk space, the garbage is still limited to the live values divided by this.
+pub(super) const FULL_DISK_GARBAGE_DIVISOR: u64 = 10;
+
 /// A sole voter's snapshot may keep the live values divided by this, beside one copy of the state's files.
 const SURPLUS_COPIES_DIVISOR: u64 = 32;
 
@@ -201,6 +204,12 @@ pub(in crate::raft) fn retained_bytes_max(configured: u64, value_bytes: u64, pre
         Pressure::None => (value_bytes / RETAINED_DIVISORS.0).saturating_add(configured.saturating_mul(LOG_SIZES_KEPT)),
         Pressure::Tight | Pressure::Overdue => value_bytes / RETAINED_DIVISORS.1,
     }
+}
+
+/// The bytes of files that the state may still collect before the snapshot that links them must be replaced. Until then,
+/// collection only takes disk space. One file is always allowed, for which the reserve has space.
+pub(in crate::raft) fn removable_linked_bytes(spare: u64, retained: u64) -> u64 {
+    spare.checked_sub(retained).map_or(0, |rest| (rest / 2).max(1))
 }
 
 /// Like [`retained_bytes_max`], for what a sole voter's snapshot keeps beside one copy of the state's files.

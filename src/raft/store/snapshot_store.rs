@@ -29,6 +29,7 @@ use super::retention::is_outgrown;
 use super::space::DiskGauge;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
+use crate::host::io_fault;
 use crate::raft::proposer::clocks::Clocks;
 use crate::raft::types::SnapshotMeta;
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader, SnapshotSummary, ValueFolder};
@@ -98,15 +99,12 @@ impl SnapshotStoreError {
 
     /// Whether a file could not be written because the disk is full. Nothing is corrupt, and space may be freed.
     pub(in crate::raft) fn is_full(&self) -> bool {
-        use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match self {
             Self::Dir { source, .. }
             | Self::Write(
                 snapshot::WriteError::Io { source, .. }
                 | snapshot::WriteError::Records(storage::Error::Io { source, .. }),
-            ) => {
-                matches!(source.kind(), StorageFull | QuotaExceeded | FileTooLarge)
-            }
+            ) => io_fault::is_no_space(source),
             Self::Write(_) | Self::File(_) | Self::Membership(_) | Self::OtherCluster { .. } => false,
         }
     }
@@ -376,13 +374,10 @@ impl SnapshotStore {
         self.files.lock().iter().any(SnapshotHandle::is_corrupt)
     }
 
-    /// Stops using the files that end before `position`, because the log no longer continues them. They stay on disk,
-    /// unless the store is large enough for shared snapshots.
+    /// Stops using the files that end before `position`, and removes them if a later one is not known to be corrupt.
     pub(in crate::raft) fn forget_before(&self, position: LogPosition) {
         let is_old = |file: &SnapshotHandle| file.meta().position < Some(position);
-        let files = self.all();
-        if files.iter().any(SnapshotHandle::is_shared) && !files.iter().all(is_old) {
-            drop(files);
+        if self.newest().is_some_and(|newest| !is_old(&newest)) {
             self.remove_unused(is_old);
         }
         self.files.lock().retain(|file| !is_old(file));

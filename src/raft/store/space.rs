@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::host::{self, DiskSpace};
 use crate::raft::config::RaftConfig;
 use crate::state::StateReader;
+use crate::types::LogPosition;
 
 /// The margin is the size of the disk divided by this, up to a limit.
 const MARGIN_DIVISOR: u64 = 16;
@@ -60,9 +61,11 @@ fn floor(disk: DiskSpace, overlay: u64) -> u64 {
     LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
 }
 
-/// The error for a full disk. Its text never varies, because the leader rate-limits identical rejections in its log.
+/// The reason for rejecting the leader's data. It never varies: the leader recognizes it, and rate-limits it in its log.
+pub(in crate::raft) const NO_SPACE: &str = "this member's disk is nearly full; free disk space on it";
+
 fn no_space() -> io::Error {
-    io::Error::new(io::ErrorKind::StorageFull, "this member's disk is nearly full; free disk space on it")
+    io::Error::new(io::ErrorKind::StorageFull, NO_SPACE)
 }
 
 /// Returns `None` for file systems that report a size of zero.
@@ -111,6 +114,11 @@ pub(crate) struct DiskUsage {
 impl DiskUsage {
     /// The disk of a data directory that has the least space beyond its reserve. Blocks on the disk.
     pub(in crate::raft) fn measure(data_dir: &Path, sizes: DataSizes) -> Option<Self> {
+        let disks = Self::by_device(data_dir, sizes).into_values();
+        disks.min_by_key(|disk| i128::from(disk.space.free) - i128::from(disk.reserve))
+    }
+
+    fn by_device(data_dir: &Path, sizes: DataSizes) -> BTreeMap<u64, Self> {
         let (complete, partial) = snapshot_bytes(&data_dir.join(SNAPSHOTS));
         // Deleting every key writes as many rows again, and compaction rewrites some before it frees any.
         let deletes = (sizes.rows + sizes.rows / 2).min(sizes.next_snapshot * ROWS_TIMES_MAX);
@@ -136,8 +144,23 @@ impl DiskUsage {
                 _ => {}
             }
         }
-        let disks = disks.into_values().map(|(disk, shared)| Self { reserve: disk.reserve + shared, ..disk });
-        disks.min_by_key(|disk| i128::from(disk.space.free) - i128::from(disk.reserve))
+        disks
+            .into_iter()
+            .map(|(device, (disk, shared))| (device, Self { reserve: disk.reserve + shared, ..disk }))
+            .collect()
+    }
+
+    /// The free space beyond the reserve.
+    pub(super) const fn spare(&self) -> u64 {
+        self.space.free.saturating_sub(self.reserve)
+    }
+
+    /// How much garbage the value files may hold, given how much the disk has now: half of the space that would be
+    /// spare without it. A margin is deducted, because writes resume only above the reserve. `None` if collecting all
+    /// garbage would not restore the reserve.
+    pub(super) fn garbage_bytes_max(&self, garbage: u64) -> Option<u64> {
+        let spare = self.space.free.saturating_add(garbage).checked_sub(self.reserve)?;
+        Some(spare.saturating_sub(margin(self.space)) / 2)
     }
 
     /// Whether not even the margin is free, so that this node should not lead: a leader can't reject entries.
@@ -200,6 +223,8 @@ pub(crate) struct DiskGauge {
     /// The bytes that `apply` has copied from the state. Counted here, because a snapshot can replace the state.
     copied_bytes: Arc<AtomicU64>,
     is_checkpoint_waiting: Arc<AtomicBool>,
+    /// The end of the leader's snapshot that did not fit, until this member has applied that far.
+    rejected_snapshot: Arc<Mutex<Option<LogPosition>>>,
     /// Cancelled once the first measurement has ended, with or without a result.
     pub(in crate::raft) first_measurement: CancellationToken,
 }
@@ -224,8 +249,12 @@ impl DiskGauge {
 
     pub(crate) fn report(&self) -> DiskReport {
         let report = self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report);
-        // While its checkpoint waits, this member can't apply deletes. So report that deleting keys would not help.
-        if self.is_checkpoint_waiting() { DiskReport { is_short: true, is_own_data: false, ..report } } else { report }
+        // This member then can't apply deletes. So report that deleting keys would not help.
+        if self.is_checkpoint_waiting() || self.is_catch_up_blocked() {
+            DiskReport { is_short: true, is_own_data: false, ..report }
+        } else {
+            report
+        }
     }
 
     pub(crate) fn usage(&self) -> Option<DiskUsage> {
@@ -251,6 +280,27 @@ impl DiskGauge {
 
     pub(super) fn set_checkpoint_waiting(&self, is_waiting: bool) {
         self.is_checkpoint_waiting.store(is_waiting, Ordering::Relaxed);
+    }
+
+    /// Whether this member lags because the leader's snapshot does not fit.
+    pub(crate) fn is_catch_up_blocked(&self) -> bool {
+        self.rejected_snapshot.lock().is_some()
+    }
+
+    /// Records that the snapshot up to `position` does not fit, and returns the error for the leader.
+    pub(in crate::raft) fn block_catch_up(&self, position: Option<LogPosition>) -> io::Error {
+        *self.rejected_snapshot.lock() = position;
+        no_space()
+    }
+
+    pub(in crate::raft) fn note_applied(&self, applied: Option<LogPosition>) {
+        self.rejected_snapshot.lock().take_if(|rejected| Some(*rejected) <= applied);
+    }
+
+    /// Measures the disk that holds the value files. Blocks on the disk.
+    pub(super) fn state_disk(&self, data_dir: &Path) -> Option<DiskUsage> {
+        let sizes = self.latest.lock().as_ref()?.sizes;
+        DiskUsage::by_device(data_dir, sizes).remove(&fs::metadata(data_dir.join(STATE)).ok()?.dev())
     }
 
     /// Fails if a snapshot in this folder must not grow by `bytes`.
@@ -290,6 +340,11 @@ pub(in crate::raft) fn page_bytes(folder: &Path) -> u64 {
 /// Whether the checkpoint of an overlay of this size is far from filling the disk.
 pub(super) fn has_ample_space(data_dir: &Path, overlay: u64) -> bool {
     disk_of(&data_dir.join(STATE)).is_none_or(|disk| disk.free >= margin(disk) + overlay * ROWS_TIMES_MAX)
+}
+
+/// Whether a state that is loaded into this folder may grow by `bytes`.
+pub(in crate::raft) fn has_space_for_load(folder: &Path, bytes: u64) -> bool {
+    disk_of(folder).is_none_or(|disk| disk.free >= floor(disk, 0).saturating_add(bytes))
 }
 
 /// Whether a second state store may not fit beside those in this folder.
@@ -346,6 +401,16 @@ mod tests {
                 (true, 0, false)
             ]
         );
+    }
+
+    #[test]
+    fn garbage_may_take_half_of_the_space_beyond_the_reserve_and_a_margin() {
+        let allowed = |(free, garbage): (u64, u64)| {
+            let usage =
+                DiskUsage { space: DiskSpace { free: free * MIB, size: 320 * MIB }, reserve: 80 * MIB, stored: 0 };
+            usage.garbage_bytes_max(garbage * MIB).map(|bytes| bytes / MIB)
+        };
+        assert_eq!([(200, 0), (70, 130), (70, 20), (70, 9)].map(allowed), [Some(50), Some(50), Some(0), None]);
     }
 
     #[test]

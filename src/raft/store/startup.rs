@@ -23,7 +23,7 @@ use crate::host;
 use crate::raft::log_store::LogStore;
 use crate::raft::types::LogId;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
-use crate::state::{self, Applied, LoadError, StateConfig, StateMachine};
+use crate::state::{self, Applied, HasSpace, LoadError, StateConfig, StateMachine};
 use crate::storage::{self, Engine as _};
 use crate::types::LogPosition;
 
@@ -97,7 +97,7 @@ impl UncheckedState {
 pub(in crate::raft) async fn open_machine(
     early: Option<UncheckedState>,
     generations: Generations,
-    snapshots: &SnapshotStore,
+    snapshots: &Arc<SnapshotStore>,
     log: &mut LogStore,
     config: StateConfig,
 ) -> Result<StartedMachine, StartupError> {
@@ -111,8 +111,8 @@ pub(in crate::raft) async fn open_machine(
         Ok(started) => with_newer_snapshot(started, &generations, snapshots, &config).await?,
         Err(reason) => {
             tracing::warn!(reason, "the state store can't be trusted; rebuilding it from snapshot and log");
-            let (candidates, unread) = (snapshots.all(), snapshots.unread(extent.purged.map(Into::into)));
-            host::blocking(move || rebuild(&generations, candidates, unread, &extent, &config))
+            let snapshots = Arc::clone(snapshots);
+            host::blocking(move || rebuild(&generations, &snapshots, &extent, &config))
                 .await
                 .map_err(|panic| StartupError::Log(panic.into()))??
         }
@@ -150,24 +150,54 @@ async fn check(
 async fn with_newer_snapshot(
     started: StartedMachine,
     generations: &Generations,
-    snapshots: &SnapshotStore,
+    snapshots: &Arc<SnapshotStore>,
     config: &StateConfig,
 ) -> Result<StartedMachine, StartupError> {
-    for snapshot in snapshots.all() {
-        if snapshot.meta().position <= started.machine.applied().position {
-            break;
-        }
-        let (generations, config) = (generations.clone(), config.clone());
+    let (position, mut old) = (started.machine.applied().position, Some(started));
+    for snapshot in newest_first(snapshots).take_while(|snapshot| snapshot.meta().position > position) {
+        let (generations, snapshots, config) = (generations.clone(), Arc::clone(snapshots), config.clone());
         let loading = host::blocking(move || {
-            load_snapshot(&generations, &snapshot, &config).inspect_err(|error| mark_if_corrupt(&snapshot, error))
+            let loaded = load_or_replace(&generations, &snapshots, &snapshot, &mut old, &config);
+            (loaded.inspect_err(|error| mark_if_corrupt(&snapshot, error)), old)
         });
         match loading.await.map_err(|panic| StartupError::Log(panic.into()))? {
-            Ok(newer) => return Ok(newer),
-            Err(LoadError::Engine(error)) => return Err(error.into()),
-            Err(_) => {}
+            (Ok(newer), _) => return Ok(newer),
+            (Err(LoadError::Engine(error)), _) => return Err(error.into()),
+            (Err(_), kept) => old = kept,
         }
     }
-    Ok(started)
+    old.ok_or_else(|| storage::Error::Damaged("a snapshot can't be loaded, although it was verified".into()).into())
+}
+
+/// The intact snapshots. Unlike a list, it does not keep the older ones from being removed.
+fn newest_first(snapshots: &SnapshotStore) -> impl Iterator<Item = SnapshotHandle> + Send {
+    let positions: Vec<_> = snapshots.all().iter().map(|file| file.meta().position).collect();
+    positions
+        .into_iter()
+        .filter_map(|position| snapshots.all().into_iter().find(|file| file.meta().position == position))
+}
+
+/// Loads a snapshot beside the `old` state. If it does not fit there, it replaces that state and the older snapshots,
+/// which may link the same value files.
+fn load_or_replace(
+    generations: &Generations,
+    snapshots: &SnapshotStore,
+    snapshot: &SnapshotHandle,
+    old: &mut Option<StartedMachine>,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    if generations.has_space(0) {
+        match load_within(generations, snapshot, &|bytes| generations.has_space(bytes), config) {
+            Err(LoadError::Engine(error)) if error.is_no_space() => {}
+            loaded => return loaded,
+        }
+    }
+    // If the snapshot is corrupt, the old state may be the only copy of the data.
+    state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
+    *old = None;
+    generations.free_space_for_rebuild();
+    snapshots.forget_before(snapshot.meta().position.unwrap_or_default());
+    load_snapshot(generations, snapshot, config)
 }
 
 /// Makes the log continue the state at the committed `position`. If the log ends before it, a power cut lost entries
@@ -252,24 +282,16 @@ fn show(id: Option<LogId>) -> String {
 /// Loads the newest intact snapshot that the log continues into a new generation.
 fn rebuild(
     generations: &Generations,
-    candidates: Vec<SnapshotHandle>,
-    mut unread: Option<String>,
+    snapshots: &SnapshotStore,
     extent: &LogExtent,
     config: &StateConfig,
 ) -> Result<StartedMachine, StartupError> {
-    for snapshot in candidates {
+    let mut unread = snapshots.unread(extent.purged.map(Into::into));
+    for snapshot in newest_first(snapshots) {
         if snapshot.raft_meta().last_log_id < extent.purged {
             break;
         }
-        let load = || {
-            if generations.lacks_space_for_rebuild() {
-                // If the snapshot is corrupt, the old state may be the only copy of the data.
-                state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
-                generations.free_space_for_rebuild();
-            }
-            load_snapshot(generations, &snapshot, config)
-        };
-        match load() {
+        match load_or_replace(generations, snapshots, &snapshot, &mut None, config) {
             Ok(started) => return Ok(started),
             Err(LoadError::Engine(error)) => return Err(error.into()),
             Err(error) => {
@@ -286,7 +308,9 @@ fn rebuild(
         // An unreadable snapshot may be intact, so it does not make the member unrecoverable.
         return Err(unread.map_or(StartupError::Unrecoverable { purged }, |why| StartupError::Unread { purged, why }));
     }
-    generations.free_space_for_rebuild();
+    if generations.lacks_space_for_rebuild() {
+        generations.free_space_for_rebuild();
+    }
     let generation = generations.open_fresh()?;
     Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
 }
@@ -297,9 +321,18 @@ pub(in crate::raft) fn load_snapshot(
     snapshot: &SnapshotHandle,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    load_within(generations, snapshot, &|_| true, config)
+}
+
+fn load_within(
+    generations: &Generations,
+    snapshot: &SnapshotHandle,
+    has_space: HasSpace<'_>,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
     let (generation, folder) = (generations.open_fresh()?, snapshot.folder().filter(|_| !snapshot.has_copies()));
-    load_from(Arc::clone(&generation), &mut reader, folder, config).inspect_err(|_| generation.discard())
+    load_from(Arc::clone(&generation), &mut reader, folder, has_space, config).inspect_err(|_| generation.discard())
 }
 
 /// As [`load_snapshot`], from a file that is open, into an empty generation. The files in `folder` are linked.
@@ -307,9 +340,10 @@ pub(in crate::raft) fn load_from(
     generation: Arc<Generation>,
     reader: &mut SnapshotReader,
     folder: Option<&Path>,
+    has_space: HasSpace<'_>,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    state::fill_linking(&*generation, reader, folder)?;
+    state::fill_linking(&*generation, reader, folder, has_space)?;
     generation.flush()?;
     let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
     Ok(StartedMachine { machine, generation })

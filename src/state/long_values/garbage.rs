@@ -1,13 +1,16 @@
 //! Garbage collection of value files: removes empty files, and moves the live values out of the emptiest ones.
 
+use std::ops::Bound::{Excluded, Included};
+
 use bytes::Bytes;
 
-use super::UsageDeltas;
+use super::{Cursor, UsageDeltas};
 use crate::state::reader::StateReader;
 use crate::state::rows::{decode_file_ref, relocate};
-use crate::state::schema::{StorageKey, decode_owner};
+use crate::state::schema::{StorageKey, decode_owner, decode_record_key, owner};
 use crate::state::store::Store;
-use crate::storage::{Engine, Error, Location, ValueOwner, Values, Write};
+use crate::state::version_chain::RecordId;
+use crate::storage::{Engine, Error, Location, Order, Scan, ValueOwner, Values, Write};
 use crate::types::Revision;
 
 /// The most values examined, and bytes moved, in one step. The last value may exceed the byte limit. Each value may add
@@ -23,9 +26,25 @@ impl StateReader {
         self.store.wake();
     }
 
-    /// Once files of this many bytes have been removed, only files that are less than half live are collected.
-    pub(crate) fn limit_garbage_collection(&self, removable_bytes: Option<u64>) {
-        self.store.compaction.lock().files.removable_bytes = removable_bytes;
+    /// Lowers that budget to the garbage for which the disk has space.
+    pub(crate) fn set_garbage_bytes_max(&self, bytes: Option<u64>) {
+        self.store.compaction.lock().files.garbage_bytes_max = bytes;
+        self.store.wake();
+    }
+
+    /// The live bytes of all value files, and the bytes that collecting them would free.
+    pub(crate) fn live_and_garbage_bytes(&self) -> (u64, u64) {
+        let files = &self.store.compaction.lock().files;
+        (files.live_bytes(), files.excess_bytes(0))
+    }
+
+    /// Once files of this many bytes have been removed, only files that are less than half live are collected, and none
+    /// up to the last one that a snapshot links.
+    pub(crate) fn limit_garbage_collection(&self, removable_bytes: Option<u64>, last_in_snapshot: Option<u64>) {
+        let mut compaction = self.store.compaction.lock();
+        compaction.files.removable_bytes = removable_bytes;
+        compaction.files.last_in_snapshot = last_in_snapshot;
+        drop(compaction);
         self.store.wake();
     }
 
@@ -72,13 +91,21 @@ impl Store {
             let Some(file) = compaction.files.next_to_collect(bytes_max) else {
                 return Ok(compaction.files.collectable().next().is_none());
             };
-            (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(0, |walk| walk.1))
+            (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(Cursor::Offset(0), |walk| walk.1))
         };
         let Some(values) = engine.values() else { return Ok(true) };
-        let (mut next, mut found, mut moved, mut bytes) = (from, Vec::new(), Vec::new(), 0);
-        let listed = values.list(file, from, STEP_VALUES.min(values_max))?;
+        let (mut found, mut moved, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let limit = STEP_VALUES.min(values_max);
+        let Candidates { listed, mut next } = match from {
+            Cursor::Offset(offset) => Candidates::in_file(values, file, offset, limit)?,
+            Cursor::Record(first) => Candidates::in_records(engine, file, first, durable, limit)?,
+        };
         for (owner, location) in &listed {
             if bytes >= STEP_BYTES {
+                next = Some(match from {
+                    Cursor::Offset(_) => Cursor::Offset(location.offset),
+                    Cursor::Record(_) => Cursor::Record(decode_owner(*owner)),
+                });
                 break;
             }
             if let Some((key, body)) = record_at(engine, owner, *location, durable)? {
@@ -88,7 +115,6 @@ impl Store {
                 moved.push((*owner, value));
                 found.push((key, body, *location));
             }
-            next = location.end();
         }
         let added = if moved.is_empty() { Vec::new() } else { values.append(&moved)? };
         let mut changes = UsageDeltas::default();
@@ -105,12 +131,47 @@ impl Store {
         let mut compaction = self.compaction.lock();
         let files = &mut compaction.files;
         files.note(usage);
-        files.walk = Some((file, next));
+        files.walk = next.map(|next| (file, next));
         let left = files.files.get(&file).map_or(0, |used| used.live);
-        if listed.is_empty() && left > 0 {
+        if next.is_none() && left > 0 {
             return Err(Error::Damaged(format!("{left} live bytes are missing from value file {file}")));
         }
         Ok(true)
+    }
+}
+
+/// Some values of a file that may be live.
+struct Candidates {
+    listed: Vec<(ValueOwner, Location)>,
+    /// `None` if there are no more.
+    next: Option<Cursor>,
+}
+
+impl Candidates {
+    fn in_file(values: &dyn Values, file: u64, offset: u64, limit: usize) -> Result<Self, Error> {
+        let listed = values.list(file, offset, limit)?;
+        // The file still has live values, so an empty list means that their headers were not found.
+        let next = listed.last().map_or(Cursor::Record(RecordId::default()), |(_, last)| Cursor::Offset(last.end()));
+        Ok(Self { listed, next: Some(next) })
+    }
+
+    fn in_records(
+        engine: &dyn Engine,
+        file: u64,
+        first: RecordId,
+        durable: Revision,
+        limit: usize,
+    ) -> Result<Self, Error> {
+        let [start, end] = [first, RecordId::first_of(durable.next())].map(|id| StorageKey::Record(id).encode());
+        let (start, end, order) = (Included(&start[..]), Excluded(&end[..]), Order::Ascending);
+        let mut candidates = Self { listed: Vec::new(), next: None };
+        for (key, body) in engine.scan(Scan { start, end, order, limit, bytes_max: usize::MAX })? {
+            let id = decode_record_key(&key)?;
+            let file_ref = decode_file_ref(&body)?.filter(|file_ref| file_ref.location.file == file);
+            candidates.listed.extend(file_ref.map(|file_ref| (owner(id), file_ref.location)));
+            candidates.next = Some(Cursor::Record(id.next()));
+        }
+        Ok(candidates)
     }
 }
 

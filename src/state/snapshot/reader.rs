@@ -25,6 +25,7 @@ use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
 use crate::codec::sha256::Sha256;
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
+use crate::host::io_fault;
 use crate::state::rows::{LocatedRecord, ShallowRecord};
 use crate::state::{Level, VersionedRecord};
 use crate::storage::{self, SharedValues};
@@ -77,7 +78,7 @@ impl SnapshotReader {
     /// # Errors
     /// [`SnapshotError`] if the file can't be opened, or does not begin as a snapshot that this program reads.
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
-        let file = DataFile::open(path)
+        let file = io_fault::with_retry(|| DataFile::open(path))
             .map_err(|source| failed(format!("open the snapshot {}", path.display()), 0, source))?;
         let mut reader = Self::from_stream(BufReader::with_capacity(READ_BUFFER_BYTES, file))?;
         reader.values = reader.folder.map(|folder| Box::new(SharedValues::new(folder.path(path, &reader.meta))));
@@ -232,7 +233,7 @@ impl<R: Read> SnapshotReader<R> {
             let why = "its values are in a folder beside it; give it by its path, or use 'quorate snapshot save'";
             return Err(self.source.failed(io::Error::other(why)));
         };
-        match resolve(values, shallow) {
+        match resolve(values, shallow).map_err(storage::Error::on_read) {
             Ok(record) => Ok(Some(LocatedRecord { record, hash, file_ref: Some(file_ref) })),
             Err(storage::Error::Io { action, source }) => Err(SnapshotError::Io { action, source }),
             Err(error) => {
@@ -550,7 +551,7 @@ impl<R: Read> Source<R> {
     fn fill(&mut self, out: &mut [u8]) -> Result<(), SnapshotError> {
         let mut done = 0;
         while done < out.len() {
-            match self.stream.read(&mut out[done..]) {
+            match io_fault::with_retry(|| self.stream.read(&mut out[done..])) {
                 Ok(0) => return Err(SnapshotError::Cut { at_byte: self.at }),
                 Ok(len) => {
                     self.at += len as u64;
@@ -566,7 +567,8 @@ impl<R: Read> Source<R> {
 
     /// Reads `len` bytes, or fewer if the stream ends before.
     fn read_up_to(&mut self, out: &mut Vec<u8>, len: usize) -> Result<(), SnapshotError> {
-        self.stream.by_ref().take(len as u64).read_to_end(out).map_err(|source| self.failed(source))?;
+        let mut stream = self.stream.by_ref().take(len as u64);
+        io_fault::with_retry(|| stream.read_to_end(out)).map_err(|source| self.failed(source))?;
         self.at += out.len() as u64;
         self.digest(out);
         Ok(())
@@ -597,7 +599,8 @@ impl<R: Read> Source<R> {
     /// Whether nothing follows, or only the zeros and the SHA-256 that end a file from `etcdctl snapshot save`.
     fn ends_here(&mut self) -> Result<bool, SnapshotError> {
         let (padding, mut rest) = (super::etcd_padding(self.at), Vec::new());
-        self.stream.by_ref().take(padding as u64 + 33).read_to_end(&mut rest).map_err(|source| self.failed(source))?;
+        let mut stream = self.stream.by_ref().take(padding as u64 + 33);
+        io_fault::with_retry(|| stream.read_to_end(&mut rest)).map_err(|source| self.failed(source))?;
         let Some((zeros, digest)) = rest.split_last_chunk::<32>() else { return Ok(rest.is_empty()) };
         let is_digest_right = |mut sha256: Sha256| {
             sha256.update(zeros);
@@ -614,6 +617,7 @@ impl<R: Read> Source<R> {
 fn failed(action: String, at_byte: u64, source: io::Error) -> SnapshotError {
     match source.downcast::<NotAuthentic>() {
         Ok(error) => SnapshotError::damaged(at_byte, error.to_string()),
+        Err(source) if io_fault::is_unreadable(&source) => SnapshotError::damaged(at_byte, source.to_string()),
         Err(source) => SnapshotError::Io { action, source },
     }
 }

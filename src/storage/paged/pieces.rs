@@ -93,7 +93,7 @@ impl PieceStore {
 
     pub(super) fn get(&self, key: PieceKey) -> Result<Option<Bytes>, Error> {
         let encoded = key.encode();
-        let stored = self.sled.short_call("read a page of", |db| db.get(&encoded))?;
+        let stored = self.sled.short_call("read a page of", |db| db.get(&encoded)).map_err(Error::on_read)?;
         stored.map(|stored| self.decrypt(&encoded, Bytes::from_owner(stored))).transpose()
     }
 

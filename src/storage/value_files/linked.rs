@@ -17,7 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::{HEAD, ValueFiles, ValueHead, decode_head, head, none_if_missing};
-use crate::host::page_cache;
+use crate::host::{io_fault, page_cache};
 use crate::storage::engine::Error;
 use crate::storage::values::{HEAD_BYTES, LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LoggedValue, ValueOwner};
 
@@ -60,7 +60,7 @@ pub(super) fn read_head(heads: &File, offset: u64, into: &mut [u8]) -> io::Resul
 /// The values that start at or after an offset of the chunk.
 pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Result<Vec<(ValueOwner, Location)>> {
     let mut slots = vec![0; heads.metadata()?.len().saturating_sub(slot(from)) as usize];
-    heads.read_exact_at(&mut slots, slot(from))?;
+    io_fault::read_past_bad_sectors(heads, &mut slots, slot(from))?;
     let value = |slot: &[u8]| {
         let (head, offset): (&ValueHead, _) = slot.split_first_chunk()?;
         let offset = Some(u64::from_le_bytes(offset.try_into().ok()?)).filter(|offset| *offset >= from)?;

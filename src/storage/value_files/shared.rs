@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::linked::{heads_of, slot};
 use super::{HEAD, OpenFile, PREAMBLE, SYNC_EVERY_BYTES, head, none_if_missing, open_value_files_max, read_value};
 use crate::encryption::{self, Keyring};
-use crate::host::removal;
+use crate::host::{io_fault, removal};
 use crate::storage::engine::Error;
 use crate::storage::values::{HEAD_BYTES, Location, ValueOwner, value_context};
 
@@ -134,7 +134,9 @@ fn detach(
     for offset in (start..end).step_by(COPY_STEP_BYTES as usize) {
         step.resize(COPY_STEP_BYTES.min(end - offset) as usize, 0);
         before_write(step.len())?;
-        source.read_exact_at(&mut step, offset).and_then(|()| copy.write_all_at(&step, offset)).map_err(error)?;
+        // A bad sector may be in garbage.
+        io_fault::read_past_bad_sectors(&source, &mut step, offset).map_err(error)?;
+        copy.write_all_at(&step, offset).map_err(error)?;
         if (offset - start + COPY_STEP_BYTES).is_multiple_of(2 * SYNC_EVERY_BYTES) {
             copy.sync_data().map_err(error)?;
         }
@@ -180,7 +182,7 @@ impl CachedFile {
             into[..len].copy_from_slice(&cached[..len]);
             (into, offset) = (&mut into[len..], offset + len as u64);
         }
-        self.file.read_exact_at(into, offset)
+        io_fault::with_retry(|| self.file.read_exact_at(into, offset))
     }
 
     /// The rest of the block that contains `offset`; empty if it is not cached and can't be loaded.

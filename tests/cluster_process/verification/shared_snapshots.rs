@@ -9,12 +9,12 @@ use crate::cluster_process::returning::returned;
 
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--value-cache-bytes", "1MiB"];
 
-fn value() -> String {
+pub(super) fn value() -> String {
     "long ".repeat(4_000)
 }
 
 /// Starts a cluster, and writes until [`KEY`] is neither in a log nor in a full snapshot.
-async fn with_shared_snapshots(members: usize, flags: &[&str]) -> Cluster {
+pub(super) async fn with_shared_snapshots(members: usize, flags: &[&str]) -> Cluster {
     let mut cluster = cluster_of(members, &[&FLAGS, flags].concat()).await;
     cluster.start_all().await;
     let first = &cluster.nodes[0];

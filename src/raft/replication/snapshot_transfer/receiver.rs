@@ -25,6 +25,12 @@ const STALL_MAX: Duration = Duration::from_secs(120);
 /// that disk.
 const SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
 
+/// After a transfer that did not fit on the disk, offers are rejected for this multiple of its duration, within these
+/// limits. The size of a state is known only once it is loaded.
+const RETRY_PAUSE_TIMES: u32 = 4;
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
+
 /// Why a part of a snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum ReceiveError {
@@ -52,6 +58,9 @@ pub(in crate::raft) struct Receiver {
     swept: bool,
     metrics: TransferMetrics,
     preloader: Option<Preloader>,
+    /// When the latest transfer began, and when the next one may begin.
+    began_at: Instant,
+    retry_at: Instant,
 }
 
 struct Incoming {
@@ -94,7 +103,16 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
 impl Receiver {
     /// `last_at_startup` is the last entry that this node had when it started.
     pub(in crate::raft) fn new(dir: &Path, last_at_startup: Option<LogPosition>, metrics: TransferMetrics) -> Self {
-        Self { dir: dir.to_owned(), current: None, last_at_startup, swept: false, metrics, preloader: None }
+        Self {
+            dir: dir.to_owned(),
+            current: None,
+            last_at_startup,
+            swept: false,
+            metrics,
+            preloader: None,
+            began_at: clock::now(),
+            retry_at: clock::now(),
+        }
     }
 
     /// Loads each snapshot while it is received.
@@ -138,6 +156,36 @@ impl Receiver {
         self.current.as_ref().is_some_and(|current| current.offer.sha256 == offer.sha256)
     }
 
+    /// The offer of the current transfer.
+    pub(in crate::raft) fn offer(&self) -> Option<SnapshotOffer> {
+        self.current.as_ref().map(|current| current.offer.clone())
+    }
+
+    /// Whether the current load has stopped for lack of disk space.
+    pub(in crate::raft) fn is_out_of_space(&self) -> bool {
+        let preload = self.current.as_ref().and_then(|current| current.preload.as_ref());
+        preload.is_some_and(|preload| preload.out_of_space.is_cancelled())
+    }
+
+    /// Whether offers are rejected, because a recent transfer did not fit.
+    pub(in crate::raft) fn is_paused(&self) -> bool {
+        clock::now() < self.retry_at
+    }
+
+    /// Returns whether there was a load. The next part of its transfer restarts it.
+    pub(in crate::raft) fn abort_preload(&mut self) -> bool {
+        self.current.as_mut().and_then(|current| current.preload.take()).is_some()
+    }
+
+    /// Frees the disk space of a transfer that does not fit, and postpones the next one.
+    pub(in crate::raft) async fn abandon(&mut self) -> io::Result<()> {
+        let pause = (self.began_at.elapsed() * RETRY_PAUSE_TIMES).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
+        tracing::error!(retry_in_seconds = pause.as_secs(), "the leader's snapshot does not fit; free disk space");
+        (self.current, self.retry_at) = (None, clock::now() + pause);
+        let dir = self.dir.clone();
+        run_blocking(move || remove_others(&dir, "")).await
+    }
+
     async fn open(
         &mut self,
         fingerprint: Fingerprint,
@@ -149,7 +197,7 @@ impl Receiver {
         {
             return Ok(current.received);
         }
-        (self.current, self.swept) = (None, true);
+        (self.current, self.swept, self.began_at) = (None, true, clock::now());
         let (dir, name) = (self.dir.clone(), incoming_name(&offer));
         let open = move || {
             remove_others(&dir, &name)?;
@@ -232,9 +280,12 @@ impl Receiver {
         let Some(current) = self.current.take_if(|current| complete(current)) else {
             return Err(ReceiveError::NotAnnounced);
         };
-        let file = current.file;
+        let Incoming { path, fingerprint, file, preload, received, .. } = current;
+        // A resumed transfer may have had no part left. Only a preload finds out whether the state fits.
+        let preload = preload.or_else(|| Some(self.preloader.as_ref()?.start(&file, fingerprint)));
+        let preload = preload.inspect(|preload| preload.extend_to(received));
         run_blocking(move || file.sync_all()).await?;
-        Ok(ReceivedFile { path: current.path, fingerprint: current.fingerprint, preload: current.preload })
+        Ok(ReceivedFile { path, fingerprint, preload })
     }
 }
 

@@ -20,6 +20,7 @@ use crate::raft::replication::messages::{Request, Response, SnapshotOffer, Snaps
 use crate::raft::replication::network::PeerClient;
 use crate::raft::replication::peers::{PeerError, unexpected};
 use crate::raft::store::snapshot_store::{ExportReader, SnapshotHandle};
+use crate::raft::store::space::NO_SPACE;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::transport::Channel;
 
@@ -104,7 +105,7 @@ pub(in crate::raft) async fn send(
         }
         Err(SendError::NotInstalled(error)) => {
             // The member may have rejected the file as corrupt, so verify the local copy.
-            if matches!(error, PeerError::Refused(_)) {
+            if matches!(&error, PeerError::Refused(reason) if reason != NO_SPACE) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;
             }
@@ -195,8 +196,10 @@ impl<'a> Transfer<'a> {
                 Err(SendError::Peer(error)) => error,
                 done => return done,
             };
-            // Give up if the member never accepted the transfer, or has been unreachable for too long.
-            if self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
+            // A held snapshot keeps this node from freeing its own disk, which may be just as full.
+            let is_full = matches!(&error, PeerError::Refused(reason) if reason == NO_SPACE);
+            // Also give up if the member never accepted the transfer, or has been unreachable for too long.
+            if is_full || self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
                 return Err(error.into());
             }
             tracing::debug!(%error, file_bytes = self.offer.file_bytes, sent = self.sent_to, "a snapshot transfer was interrupted");

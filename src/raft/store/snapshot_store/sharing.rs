@@ -18,7 +18,7 @@ use super::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
 use crate::host::{self, removal};
 use crate::raft::store::membership::decode_membership;
 use crate::raft::store::retention::{self, Pressure};
-use crate::raft::store::space::DiskUsage;
+use crate::raft::store::space::{DiskUsage, data_dir_of};
 use crate::state::snapshot::{SharedWriter, SnapshotMeta, ValueFolder, folder_index};
 use crate::state::{Applied, PinnedState, StateReader};
 use crate::types::LogIndex;
@@ -151,6 +151,11 @@ fn stale_bytes(folder: &Path, state_files: &BTreeMap<u64, u64>) -> u64 {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     let stale = files.filter(|file| number(file).is_some_and(|number| !state_files.contains_key(&number)));
     stale.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+}
+
+/// The highest number of a value file in a snapshot's folder.
+fn last_file(folder: &Path) -> Option<u64> {
+    fs::read_dir(folder).ok()?.flatten().filter_map(|file| file.file_name().to_str()?.parse().ok()).max()
 }
 
 fn has_one_voter(applied: &Applied) -> bool {
@@ -289,7 +294,7 @@ impl SnapshotStore {
 
     /// Measures what the snapshots take beside the state's files, and removes older ones that take too much. Returns
     /// whether the newest does, or is of the wrong kind for a sole voter, so that it should be replaced. Also sets the
-    /// state's garbage budget, and limits its collection while too many copies are stale. Blocks on the disk.
+    /// state's garbage budget, and limits its collection while the newest keeps too much. Blocks on the disk.
     pub(in crate::raft) fn review(&self, state: &StateReader, pressure: Pressure) -> bool {
         let Some(configured) = self.sharing.snapshot_log_bytes else { return false };
         let value_bytes = state.shareable_bytes();
@@ -301,12 +306,19 @@ impl SnapshotStore {
         }
         let is_copying = has_one_voter(&state.applied());
         self.sharing.is_copying.store(is_copying, Ordering::Relaxed);
-        // The larger budget trades disk space for fewer writes, so it needs free space.
-        let has_budget = self.is_sharing() && (is_copying || pressure == Pressure::None);
-        let log_bytes = if pressure == Pressure::None { configured } else { 0 };
-        state.set_garbage_budget(has_budget.then(|| retention::garbage_percent(log_bytes, value_bytes, is_copying)));
+        state.set_garbage_budget(
+            self.is_sharing().then(|| retention::garbage_percent(configured, value_bytes, is_copying)),
+        );
+        let disk = self.disk.state_disk(&data_dir_of(&self.dir));
         let copied = if is_copying { state.value_files().map_or(u64::MAX, |files| files.values().sum()) } else { 0 };
         let retained = self.measure_retained();
+        let (live_bytes, garbage) = state.live_and_garbage_bytes();
+        let garbage = garbage + self.retained_value_bytes().saturating_sub(copied);
+        state.set_garbage_bytes_max(disk.map(|disk| {
+            let fitting = disk.garbage_bytes_max(garbage).filter(|_| !self.disk.is_catch_up_blocked());
+            fitting.unwrap_or(live_bytes / retention::FULL_DISK_GARBAGE_DIVISOR)
+        }));
+        let spare = disk.map_or(u64::MAX, |disk| disk.spare());
         let is_wasteful = |file: &SnapshotHandle, is_older: bool| {
             let bytes_max = retention::retained_bytes_max(configured, value_bytes, pressure);
             match file.folder().map(|folder| retained.get(folder).copied().unwrap_or_default()) {
@@ -314,7 +326,7 @@ impl SnapshotStore {
                     let surplus = if is_older { exclusive } else { all.saturating_sub(copied) };
                     surplus > retention::surplus_copy_bytes_max(configured, value_bytes, pressure)
                 }
-                Some(bytes) => bytes.all > bytes_max,
+                Some(bytes) => bytes.all > bytes_max.min(spare),
                 None => self.is_sharing() && file.file_bytes().min(value_bytes) > bytes_max,
             }
         };
@@ -322,13 +334,21 @@ impl SnapshotStore {
         let is_unwanted = |file: &SnapshotHandle| {
             !file.is_corrupt() && std::mem::replace(&mut has_newer, true) && is_wasteful(file, true)
         };
-        if self.remove_unused(is_unwanted) {
-            self.measure_retained();
-        }
+        let remeasured = self.remove_unused(is_unwanted).then(|| self.measure_retained());
         // Collection must not wait for a snapshot that may fail, because that may need the space.
         let can_wait = is_copying && pressure == Pressure::None && !self.progress.has_last_failed();
         let removable_bytes = if can_wait { self.removable_bytes(state, configured) } else { None };
-        state.limit_garbage_collection(removable_bytes);
+        match self.newest().filter(|newest| !newest.has_copies()).and_then(|newest| last_file(newest.folder()?)) {
+            Some(last) => {
+                // An older snapshot counts too, because a transfer or a backup may hold it.
+                let most = remeasured.as_ref().unwrap_or(&retained).values().map(|bytes| bytes.all).max();
+                state.limit_garbage_collection(
+                    Some(retention::removable_linked_bytes(spare, most.unwrap_or(0))),
+                    Some(last),
+                );
+            }
+            None => state.limit_garbage_collection(removable_bytes, None),
+        }
         self.newest().is_some_and(|newest| match (is_copying, newest.has_copies()) {
             (true, false) => newest.is_shared(),
             (true, true) if !self.has_space_for_copies(Some(&newest), value_bytes) => true,

@@ -5,6 +5,7 @@
 
 mod costly_entries;
 mod long_values;
+mod old_snapshots;
 
 use std::fs;
 use std::ops::Bound;

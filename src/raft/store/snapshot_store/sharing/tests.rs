@@ -1,5 +1,6 @@
 //! Tests of shared snapshots, with a state store on disk.
 
+mod full_disk;
 mod scrub;
 mod stale_copies;
 

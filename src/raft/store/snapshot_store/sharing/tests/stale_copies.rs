@@ -6,8 +6,12 @@ const FILES: u64 = 12;
 
 /// A sole voter with a current snapshot. In each of its first [`FILES`] files, `replaced` of ten values are garbage.
 fn sole_voter_with_garbage(replaced: u64) -> Fixture {
+    with_garbage(1, replaced)
+}
+
+pub(super) fn with_garbage(voters: u64, replaced: u64) -> Fixture {
     let mut fixture = Fixture::new();
-    fixture.set_voters(1);
+    fixture.set_voters(voters);
     for file in 0..FILES {
         fixture.put(file * 10..file * 10 + 10);
         // Listing a file ends the appends to it.
@@ -23,7 +27,7 @@ fn sole_voter_with_garbage(replaced: u64) -> Fixture {
 }
 
 /// Collects garbage until that stops, and returns how many of the first files are gone.
-fn collect(fixture: &Fixture) -> usize {
+pub(super) fn collect(fixture: &Fixture) -> usize {
     fixture.compact_while(|| true);
     let files = fixture.machine.reader().value_files().unwrap();
     (1..=FILES).filter(|file| !files.contains_key(file)).count()

@@ -4,12 +4,12 @@
 //! lookup. A simulation installs a [`SimulatedHost`] for its thread. All three then follow from its seed and settings,
 //! and no other thread runs. The monotonic clock is in `clock`.
 
+pub(crate) mod background;
 pub mod files;
 pub(crate) mod io_fault;
 pub(crate) mod memory;
 pub(crate) mod page_cache;
 pub(crate) mod reload;
-pub(crate) mod removal;
 pub(crate) mod runtime_thread;
 
 use std::any::Any;
@@ -17,6 +17,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::ops::Range;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -60,6 +61,16 @@ struct Machine {
     pause_max: Duration,
     /// The threads that the simulator has not started yet.
     threads: Threads,
+    disk: Option<Arc<dyn SimulatedDisk>>,
+}
+
+/// The size and the faults of a simulated machine's disk. Its files are real.
+pub trait SimulatedDisk: fmt::Debug + Send + Sync {
+    /// Its size, and what the files leave of it.
+    fn space(&self) -> DiskSpace;
+
+    /// Whether a bad sector holds one of these bytes.
+    fn is_unreadable(&self, file: &File, bytes: Range<u64>) -> bool;
 }
 
 /// Restores the thread's previous host when dropped. It is not `Send`.
@@ -80,7 +91,14 @@ impl SimulatedHost {
             random,
             pause_max: Duration::ZERO,
             threads: Threads::default(),
+            disk: None,
         })))
+    }
+
+    /// Gives the machine a disk with a size. The state store then uses pages and value files, and only sled is in
+    /// memory.
+    pub fn set_disk(&self, disk: Arc<dyn SimulatedDisk>) {
+        self.0.lock().disk = Some(disk);
     }
 
     /// Sets the wall clock, which does not advance by itself.
@@ -142,6 +160,10 @@ pub(crate) fn simulated_wall() -> Option<WallTime> {
     simulated().map(|host| host.0.lock().wall)
 }
 
+pub(crate) fn simulated_disk() -> Option<Arc<dyn SimulatedDisk>> {
+    simulated()?.0.lock().disk.clone()
+}
+
 /// The uptime of the simulated machine; `None` on a real one.
 pub(crate) fn simulated_uptime() -> Option<Duration> {
     simulated().map(|host| host.0.lock().uptime)
@@ -167,10 +189,13 @@ pub struct DiskSpace {
     pub size: u64,
 }
 
-/// The space of the file system that contains `path`; `None` on an error, or in a simulation.
+/// The space of the file system that contains `path`; `None` on an error, or in a simulation without a disk.
 #[must_use]
 pub fn disk_space(path: &Path) -> Option<DiskSpace> {
-    let disk = if is_simulated() { None } else { rustix::fs::statvfs(path).ok() }?;
+    if is_simulated() {
+        return simulated_disk().map(|disk| disk.space());
+    }
+    let disk = rustix::fs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     Some(DiskSpace { free: bytes(disk.f_bavail), size: bytes(disk.f_blocks - disk.f_bfree + disk.f_bavail) })
 }

@@ -46,6 +46,7 @@ const CORE: &[&str] = &[
     "telemetry",
     "transport",
     "state",
+    "replica",
     "raft",
     "backup",
 ];
@@ -64,16 +65,7 @@ const MODULES: &[Module] = &[
     Module { name: "encryption", may_use: &["codec", "host"], crates: &[] },
     Module {
         name: "storage",
-        may_use: &[
-            "types",
-            "codec",
-            "host::disk_space",
-            "host::io_fault",
-            "host::page_cache",
-            "host::removal",
-            "clock",
-            "encryption",
-        ],
+        may_use: &["types", "codec", "host::disk_space", "host::io_fault", "host::page_cache", "clock", "encryption"],
         crates: &["sled"],
     },
     Module {
@@ -99,6 +91,11 @@ const MODULES: &[Module] = &[
     },
     Module { name: "state", may_use: &["types", "codec", "host::io_fault", "encryption", "storage"], crates: &[] },
     Module {
+        name: "replica",
+        may_use: &["types", "codec", "host", "latest_value", "clock", "telemetry", "encryption", "storage", "state"],
+        crates: &[],
+    },
+    Module {
         name: "raft",
         may_use: &[
             "types",
@@ -112,6 +109,7 @@ const MODULES: &[Module] = &[
             "storage",
             "transport",
             "state",
+            "replica",
         ],
         crates: &["openraft", "raft_log", "codeq"],
     },

@@ -354,6 +354,18 @@ tests:
       - {alertname: QuorateQuotaFull, eval_time: 30s, exp_alerts: []}
       - {alertname: QuorateQuotaFilling, eval_time: 11m, exp_alerts: []}
 
+  - name: a history above the quota
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="quota_history", subject="(all)"}', values: 1x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="QuorateHistoryAboveQuota", severity="warning", cluster="a", name="quota_history", subject="(all)"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateHistoryAboveQuota, eval_time: 4m, exp_alerts: []}
+
   - name: a nearly full quota that Prometheus may not read, and a quota that fills
     interval: 30s
     input_series:
@@ -446,6 +458,18 @@ tests:
         eval_time: 12m
         exp_samples:
           - {labels: '{alertname="QuorateReplicaQuarantined", severity="critical", cluster="a"}', value: 1}
+
+  - name: a lost value
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="value_lost", subject="n1"}', values: 1x6 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="QuorateValueLost", severity="critical", cluster="a"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateValueLost, eval_time: 30s, exp_alerts: []}
 
   - name: a corrupt file
     interval: 30s

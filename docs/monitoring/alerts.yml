@@ -263,6 +263,15 @@ groups:
           description: At least 80 % of the quota of {{ $labels.subject }} in {{ $labels.cluster }} is used.
           runbook_url: docs/runbooks.md#a-quota-is-full
 
+      - alert: QuorateHistoryAboveQuota
+        expr: cluster:quorate_alarm:active{name="quota_history"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The history needs compaction.
+          description: The history of {{ $labels.cluster }} is larger than the quota of its store.
+          runbook_url: docs/runbooks.md#the-history-exceeds-the-quota
+
       - alert: QuorateQuotaFilling
         expr: |
           cluster:quorate_alarm:active{name="quota_filling"}
@@ -350,6 +359,15 @@ groups:
           summary: A replica differed from the others, and was repaired.
           description: Check the machine of {{ $labels.subject }} of {{ $labels.cluster }}, then remove its diverged/ directory.
           runbook_url: docs/runbooks.md#a-replica-is-quarantined
+
+      - alert: QuorateValueLost
+        expr: group by (cluster) (cluster:quorate_alarm:active{name="value_lost"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No reachable member has an intact copy of a value.
+          description: Requests to {{ $labels.cluster }} that need it fail. 'quorate alarms' names the key.
+          runbook_url: docs/runbooks.md#a-value-is-lost
 
       - alert: QuorateScrubFoundCorruption
         expr: group by (cluster, instance, subject) (quorate_alarm{name="scrub_corrupt_file"})
@@ -770,9 +788,9 @@ groups:
             name!~"backup_failing|backup_behind|backup_gap|backup_lost|backup_broken|backup_damaged|backup_mismatch",
             name!~"backup_suspended|backup_unreadable|backup_unverified|backup_undrilled|backup_drill_failing",
             name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed|sync_unconfirmed",
-            name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|disk_stalled",
+            name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|value_lost|disk_stalled",
             name!~"witness_engaged|witness_unreachable|other_cluster|security_differs",
-            name!~"log_missing|encryption_key_unavailable",
+            name!~"log_missing|encryption_key_unavailable|quota_history",
             name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
           }
         for: 5m

@@ -80,7 +80,7 @@ pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, F
 ))]
 pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    Ok(metrics_response(call, api.service().monitoring.visible_metrics(&call.caller, api.metrics_text())?))
+    Ok(metrics_response(api, call, api.service().monitoring.visible_metrics(&call.caller, api.metrics_text())?))
 }
 
 /// Whether a scrape gets the public metrics if its caller is not a user. etcd serves its metrics without a token. A
@@ -94,12 +94,14 @@ pub(super) fn is_open_scrape(api: &Api, call: &Call) -> bool {
 /// `/metrics` for an unknown caller.
 pub(super) fn get_public_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    Ok(metrics_response(call, api.service().monitoring.public_metrics(api.metrics_text())))
+    Ok(metrics_response(api, call, api.service().monitoring.public_metrics(api.metrics_text())))
 }
 
-fn metrics_response(call: &Call, metrics: String) -> Response {
+fn metrics_response(api: &Api, call: &Call, metrics: String) -> Response {
     let weight = |media_type| preference(call.headers(), media_type).weight;
-    let mut response = match weight("text/plain") > weight("application/openmetrics-text") {
+    let (plain, open) = (weight("text/plain"), weight("application/openmetrics-text"));
+    // etcd's users pipe the response to promtool, which reads only the plain format.
+    let mut response = match plain > open || (plain == open && api.service().etcd_config().metrics) {
         true => text(PLAIN_METRICS, telemetry::plain_text(&metrics)),
         false => text(OPEN_METRICS, metrics),
     };

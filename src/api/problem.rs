@@ -249,6 +249,7 @@ fn of_read(error: &ReadError) -> Class {
         ReadError::StaleBeyondBound { .. } => unavailable(Code::StaleBeyondBound),
         ReadError::Compacted { .. } => Class::refused(StatusCode::GONE, Code::RevisionCompacted),
         ReadError::FutureRevision { .. } => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
+        ReadError::Storage(error) if error.corrupt_value().is_some() => unavailable(Code::NotReady),
         ReadError::Storage(_) => failed(),
     }
 }

@@ -159,7 +159,7 @@ endpoints! {
         GET | HEAD => cluster::get_status(api, call),
     }
     Settings "/v1/settings" {
-        GET | HEAD => super::settings::get_settings(api, call),
+        GET | HEAD => super::settings::get_settings(api, call).await,
     }
     Cluster "/v1/cluster" {
         GET | HEAD => cluster::get_cluster(api, call).await,

@@ -184,7 +184,7 @@ pub fn load(
     load_from(engine, config, cluster, (reader, snapshot), copy)
 }
 
-fn unloadable(snapshot: &Path, source: LoadError<SnapshotError>) -> RebuildError {
+pub(crate) fn unloadable(snapshot: &Path, source: LoadError<SnapshotError>) -> RebuildError {
     RebuildError::Snapshot { path: snapshot.to_owned(), source: Box::new(source) }
 }
 
@@ -232,7 +232,30 @@ pub(crate) fn replay_unchecked(
     machine: &mut StateMachine,
     steps: impl Iterator<Item = Result<Step, StageError>> + Send,
     target: RestorePoint,
+    seen: impl FnMut(usize),
+) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
+    replay_with(machine, steps, target, seen, &mut apply_directly)
+}
+
+fn apply_directly(
+    machine: &mut StateMachine,
+    position: LogPosition,
+    commands: &[Command],
+) -> Result<(), storage::Error> {
+    machine.apply_entry(position, commands).map(drop)
+}
+
+/// Applies the commands of one entry.
+pub(crate) type ApplyEntry<'a> =
+    &'a mut dyn FnMut(&mut StateMachine, LogPosition, &[Command]) -> Result<(), storage::Error>;
+
+/// Like [`replay_unchecked`]. Entries go through `apply_entry`, unless the target is a revision.
+pub(crate) fn replay_with(
+    machine: &mut StateMachine,
+    steps: impl Iterator<Item = Result<Step, StageError>> + Send,
+    target: RestorePoint,
     mut seen: impl FnMut(usize),
+    apply_entry: ApplyEntry<'_>,
 ) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
     let checkpointer = machine.checkpointer();
     let (ready, waiting) = mpsc::sync_channel(STEPS_WAITING);
@@ -258,10 +281,11 @@ pub(crate) fn replay_unchecked(
         };
         let closing = CheckpointerGuard(checkpointer);
         let mut replay = Replay::new(target);
-        let applied = waiting.iter().try_for_each(|step| match replay.take(machine, step?, &mut seen)? {
-            Flow::Continue => Ok(()),
-            Flow::Stop => Err(ReplayStop::TargetReached),
-        });
+        let applied =
+            waiting.iter().try_for_each(|step| match replay.take(machine, step?, &mut seen, apply_entry)? {
+                Flow::Continue => Ok(()),
+                Flow::Stop => Err(ReplayStop::TargetReached),
+            });
         drop(waiting);
         drop(closing);
         // Return a disk error first, because it explains any other failure.
@@ -345,6 +369,7 @@ impl Replay {
         machine: &mut StateMachine,
         step: DecodedStep,
         seen: &mut impl FnMut(usize),
+        apply_entry: ApplyEntry<'_>,
     ) -> Result<Flow, RebuildError> {
         match step {
             DecodedStep::Mark(position, mark) => {
@@ -367,7 +392,7 @@ impl Replay {
                     return Ok(Flow::Stop);
                 }
                 seen(bytes);
-                self.apply(machine, position, &commands)
+                self.apply(machine, position, &commands, apply_entry)
             }
         }
     }
@@ -386,6 +411,7 @@ impl Replay {
         machine: &mut StateMachine,
         position: LogPosition,
         commands: &[Command],
+        apply_entry: ApplyEntry<'_>,
     ) -> Result<Flow, RebuildError> {
         if !machine.wait_for_capacity() {
             // The checkpointer has stopped. Its thread returns the error.
@@ -403,7 +429,7 @@ impl Replay {
         if wanted == 0 && !commands.is_empty() {
             return Ok(Flow::Stop);
         }
-        let done = self.apply_commands(machine, position, &commands[..wanted])?;
+        let done = self.apply_commands(machine, position, &commands[..wanted], apply_entry)?;
         self.reached.entries += 1;
         self.reached.commands += done as u64;
         self.reached.left_out = (commands.len() - done) as u64;
@@ -419,6 +445,7 @@ impl Replay {
         machine: &mut StateMachine,
         position: LogPosition,
         commands: &[Command],
+        apply_entry: ApplyEntry<'_>,
     ) -> Result<usize, RebuildError> {
         if commands.is_empty() {
             machine.apply_blank(position);
@@ -426,7 +453,7 @@ impl Replay {
         }
         // To stop at a revision, apply the commands one by one: a single command can create or skip many revisions.
         let RestorePoint::Revision(wanted) = self.target else {
-            machine.apply_entry(position, commands)?;
+            apply_entry(machine, position, commands)?;
             return Ok(commands.len());
         };
         for (done, command) in commands.iter().enumerate() {
@@ -521,7 +548,7 @@ impl ScratchReplay {
             self.machine.checkpointer().run()?;
         }
         let step = decoded(Step::Entry(entry.clone()))?;
-        self.replay.take(&mut self.machine, step, &mut |_| ())?;
+        self.replay.take(&mut self.machine, step, &mut |_| (), &mut apply_directly)?;
         Ok(true)
     }
 

@@ -13,7 +13,7 @@ use crate::node::{self, DirectoryError};
 /// The advice in errors about a missing encryption key.
 const GIVE_KEY: &str = "give the key with --encryption-key-from or --config";
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(super) struct EncryptionArg {
     /// Key for encryption at rest, as for 'serve': FILE, env:NAME or command:LINE. 'restore' and 'recover' encrypt a
     /// new data directory with it
@@ -25,6 +25,10 @@ pub(super) struct EncryptionArg {
 }
 
 impl EncryptionArg {
+    pub(super) fn of_node(settings: &NodeSettings) -> Self {
+        Self { encryption_key_from: settings.encryption_key_from.clone(), config: None }
+    }
+
     /// Where the key comes from, if there is one.
     pub(super) fn source(&self) -> Result<Option<KeySource>, Failure> {
         let from = match (&self.encryption_key_from, &self.config) {

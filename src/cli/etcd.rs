@@ -1,21 +1,26 @@
 //! `etcd`: runs one node with etcd's flags, variables or YAML file.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use clap::{Args as _, FromArgMatches as _};
 
+use super::connect::Global;
+use super::encryption_key::EncryptionArg;
 use super::environment::{self, Variables};
+use super::etcd_restore::{Preparation, missing_members, open_restored};
 use super::output::Format;
+use super::run_server::EtcdMode;
 use super::{Failure, Output, etcd_data, failure, run_server, serve, version};
 use crate::config::etcd::{Arguments, Translation};
 use crate::config::{NodeSettings, ResolvedConfig};
+use crate::migrate::cluster::EtcdDirectory;
 
 /// Run one node with etcd's flags, variables or YAML file
 ///
 /// The program does the same when its name is 'etcd'. It takes the flags and ETCD_* variables of etcd 3.4 to 3.7, or
 /// --config-file, and has etcd's defaults. Flags that have no effect are listed in the log. A data directory of etcd must
-/// be migrated first: see 'quorate migrate'.
+/// be migrated first with 'quorate migrate', unless it is fresh from 'etcdutl snapshot restore'.
 ///
 /// --quorate-set 'KEY = VALUE' adds one line of Quorate's configuration, and --quorate-config FILE a whole file. These
 /// and the QUORATE_* variables override etcd's flags. --print-config prints the equivalent file for 'quorate serve', and
@@ -47,7 +52,7 @@ pub(super) fn command_line(mut words: Vec<OsString>) -> Vec<OsString> {
 
 impl Etcd {
     /// `unknown` are the unrecognized `QUORATE_*` variables.
-    pub(super) fn run(self, variables: &Variables, unknown: &[String]) -> Result<(), Failure> {
+    pub(super) fn run(self, global: &Global, variables: &Variables, unknown: &[String]) -> Result<(), Failure> {
         let arguments = Arguments::parse(&self.flags)?;
         if arguments.prints_version {
             // Installers read the first line.
@@ -58,12 +63,22 @@ impl Etcd {
             ));
         }
         let prints_config = arguments.prints_config;
-        let translation = Translation::new(arguments, variables)?;
+        let mut translation = Translation::new(arguments, variables)?;
         let own = settings_in(variables)?.or(translation.own_settings()?);
         let has_own_peer_addr = own.advertise_peer_addr.is_some();
         let mut settings = own.or(translation.settings()?);
         let given_dir = settings.data_dir.clone();
-        match etcd_data::adjust_settings(&mut settings, translation.wal_dir.as_deref()) {
+        let (wal_dir, mut restored) = (translation.wal_dir.as_deref(), None);
+        let mut adjust = || {
+            if let Some(dir) = &given_dir {
+                restored = open_restored(EtcdDirectory(dir), wal_dir, &settings)?;
+            }
+            translation
+                .warnings
+                .extend(restored.as_ref().and_then(|member| missing_members(&member.origin, &settings)));
+            etcd_data::adjust_settings(&mut settings, wal_dir, restored.as_ref().map(|member| &member.origin))
+        };
+        match adjust() {
             Err(error) if prints_config => failure::note(&format!("warning: {error}")),
             result => result?,
         }
@@ -72,13 +87,19 @@ impl Etcd {
             translation.warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));
             return print(&(variable_comments(variables) + &translation.into_toml(&settings)));
         }
-        let has_data = settings.data_dir != given_dir || config.data_dir.join("identity").exists();
+        let encryption = EncryptionArg::of_node(&settings);
+        let is_migrated = settings.data_dir != given_dir;
+        let has_data = is_migrated || config.data_dir.join("identity").exists();
         if !has_data && config.initial_cluster.is_none() && config.join.is_none() {
             return Err(Failure::usage(format!(
                 "{} has no data, and no other member is known; list all members in --initial-cluster (discovery is not \
                  supported)",
                 config.data_dir.display()
             )));
+        }
+        if let Some(warning) = check_root_password(variables, &mut settings, has_data)? {
+            translation.warnings.push(warning);
+            config = ResolvedConfig::resolve(settings)?;
         }
         if !has_data && !has_own_peer_addr {
             translation.check_first_start()?;
@@ -88,8 +109,41 @@ impl Etcd {
             config.advertised.peer_addr = None;
         }
         serve::require_secret_files(&config)?;
-        run_server::run(config, unknown, &translation.warnings, &translation.ignored)
+        let (forces_new_cluster, data_dir) = (translation.forces_new_cluster, config.data_dir.clone());
+        let mode = EtcdMode { ignored_flags: &translation.ignored, is_migrated, forces_new_cluster };
+        let preparation = Preparation { restored, forces_new_cluster, data_dir, encryption, global };
+        run_server::run(config, unknown, &translation.warnings, Some((mode, preparation)))
     }
+}
+
+/// Bitnami's scripts enable authentication in a new cluster if one of these variables is set. So a node with one never
+/// bootstraps a cluster, which would be open. It may still rejoin one. Returns a warning.
+fn check_root_password(
+    variables: &Variables,
+    settings: &mut NodeSettings,
+    has_data: bool,
+) -> Result<Option<String>, Failure> {
+    let is_set = |name: &&str| variables.get(OsStr::new(name)).is_some_and(|value| !value.is_empty());
+    let Some(name) = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"].into_iter().find(is_set) else {
+        return Ok(None);
+    };
+    let Some(listed) = settings.initial_cluster.take_if(|_| !has_data) else {
+        return Ok(Some(format!("{name} does not enable authentication; check 'etcdctl auth status'")));
+    };
+    let message = format!(
+        "{name} does not enable authentication, so this node bootstraps no cluster; for a new cluster, start without it, \
+         then run 'etcdctl user add root' and 'etcdctl auth enable'"
+    );
+    if settings.join.is_some() || settings.data_dir.as_ref().is_some_and(|dir| dir.join("members").exists()) {
+        return Ok(Some(message));
+    }
+    let others = listed.members().iter().filter(|member| Some(&member.name) != settings.name.as_ref());
+    let others: Vec<String> = others.map(|member| member.peer_addr.to_string()).collect();
+    if others.is_empty() || settings.rejoin == Some(false) {
+        return Err(Failure::usage(message));
+    }
+    (settings.join, settings.replaces) = (others.join(",").parse().ok(), settings.name.clone());
+    Ok(Some(message))
 }
 
 /// The settings in `QUORATE_*` variables.

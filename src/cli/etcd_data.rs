@@ -1,6 +1,6 @@
 //! What a node does if its `--data-dir` is etcd's: it uses the migrated data there, or refuses to start.
 //!
-//! Nothing here changes the disk.
+//! Only [`retire`] changes the disk.
 
 use std::path::{Path, PathBuf};
 
@@ -9,12 +9,19 @@ use crate::config::{Addresses, InvalidValue, NodeSettings};
 use crate::migrate::cluster::EtcdDirectory;
 use crate::node::EtcdOrigin;
 
-/// In etcd mode: points the settings to the migrated data, if there is any. `wal_dir` is etcd's flag.
-pub(super) fn adjust_settings(settings: &mut NodeSettings, wal_dir: Option<&Path>) -> Result<(), Failure> {
+/// In etcd mode: points the settings to the migrated data, if there is any. `wal_dir` is etcd's flag. `restored`
+/// describes a directory that will be adopted before the node starts.
+pub(super) fn adjust_settings(
+    settings: &mut NodeSettings,
+    wal_dir: Option<&Path>,
+    restored: Option<&EtcdOrigin>,
+) -> Result<(), Failure> {
     let Some(data_dir) = settings.data_dir.clone() else { return Ok(()) };
     let directory = EtcdDirectory(&data_dir);
-    let (origin, migrated) = (directory.origin()?, directory.migrated());
-    check_etcd_data(directory, origin.as_ref(), wal_dir)?;
+    let (origin, migrated) = (restored.cloned().or(directory.origin()?), directory.migrated());
+    if restored.is_none() {
+        check_etcd_data(directory, origin.as_ref(), wal_dir)?;
+    }
     if has_node(&data_dir) || !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
         return Ok(());
     }
@@ -27,8 +34,7 @@ pub(super) fn adjust_settings(settings: &mut NodeSettings, wal_dir: Option<&Path
     let invalid = |error: InvalidValue| Failure::usage(format!("the members in {}: {error}", data_dir.display()));
     if let Some(origin) = &origin {
         others.extend(origin.others().map(|other| other.member.peer_addr.clone()));
-        // The migration has replaced a name that is invalid or not unique.
-        if origin.me.member.name == format!("{:x}", origin.me.etcd_id) {
+        if origin.has_replaced_name() {
             settings.name = Some(origin.me.member.name.parse().map_err(invalid)?);
         }
     }
@@ -77,6 +83,13 @@ pub(super) fn node_directory(data_dir: &Path) -> PathBuf {
     if !has_node(data_dir) && migrated.join("etcd-origin").exists() { migrated } else { data_dir.to_owned() }
 }
 
+/// Retires etcd in a migrated directory, unless it may have writes that the migration did not see.
+pub(super) fn retire(directory: EtcdDirectory<'_>, wal_dir: Option<&Path>) -> Result<(), Failure> {
+    let _stopped = directory.keep_stopped()?;
+    check_etcd_data(directory, directory.origin()?.as_ref(), wal_dir)?;
+    Ok(directory.retire()?)
+}
+
 fn lost_node(directory: EtcdDirectory<'_>) -> String {
     format!(
         "{} was migrated from etcd, but the node's data in {} is missing. {}",
@@ -86,7 +99,7 @@ fn lost_node(directory: EtcdDirectory<'_>) -> String {
     )
 }
 
-fn has_node(dir: &Path) -> bool {
+pub(super) fn has_node(dir: &Path) -> bool {
     dir.join("identity").exists()
 }
 
@@ -97,6 +110,15 @@ fn check_etcd_data(
     wal_dir: Option<&Path>,
 ) -> Result<(), Failure> {
     if !directory.has_etcd_data() {
+        let had_node =
+            origin.is_some() || directory.marker().exists() || has_node(directory.0) || has_node(&directory.migrated());
+        if !had_node && directory.retired().exists() {
+            return Err(Failure::usage(format!(
+                "{} has only the retired data of etcd. To use that data, run 'rm -f member && mv member.retired member \
+                 && rm proxy' there, and migrate it. To start without it, move member.retired away",
+                directory.0.display()
+            )));
+        }
         return Ok(());
     }
     let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {}", quoted(dir))).unwrap_or_default();
@@ -125,7 +147,7 @@ fn check_etcd_data(
 }
 
 /// A path as one word for a shell.
-fn quoted(path: &Path) -> String {
+pub(super) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character));
     if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }

@@ -15,7 +15,7 @@ use super::output::Format;
 use super::run_server::Signals;
 use super::scratch::{Scratch, scratch};
 use super::terminal;
-use super::{Failure, fields, recover};
+use super::{Failure, etcd_data, fields, recover};
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption::{self, Keyring};
 use crate::migrate::Error;
@@ -29,7 +29,7 @@ use crate::types::Member;
 /// Migrate from etcd to a new cluster, keeping revisions, leases, users and roles
 ///
 /// To keep etcd's flags, stop etcd on all members, and migrate its data directory on each. That adds the folder
-/// 'quorate' there. Then start 'quorate etcd' on all members.
+/// 'quorate' there. Then start 'quorate etcd' on all members. Once they serve, repeat the command with --retire-etcd.
 ///
 /// The source can also be a running etcd (3.4 or later) or a file from 'etcdctl snapshot save'. The command then needs
 /// --data-dir, --name and --peer-addr, and creates the new cluster's first member; the other members join it.
@@ -41,6 +41,7 @@ use crate::types::Member;
 #[command(after_help = "Examples:\n  \
     quorate migrate --check --from http://etcd.example:2379\n  \
     quorate migrate --from /var/lib/etcd\n  \
+    quorate migrate --from /var/lib/etcd --retire-etcd\n  \
     quorate migrate --from etcd.db --data-dir /var/lib/quorate --name n1 --peer-addr 10.0.0.1:7481\n  \
     quorate migrate --from http://etcd.example:2379 --follow \\\n    \
     --data-dir /var/lib/quorate --name n1 --peer-addr 10.0.0.1:7481 --client-url http://10.0.0.1:7480")]
@@ -54,6 +55,10 @@ pub(super) struct Migrate {
     /// etcd's --wal-dir, if --from is a data directory whose write-ahead log is elsewhere
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
+    /// Keep etcd and its tools from using the migrated directory, and move its data to 'member.retired' there. The
+    /// node may be running
+    #[arg(long, conflicts_with = "check")]
+    retire_etcd: bool,
     /// After the copy, apply every change in etcd. Stop etcd's clients, then press Ctrl-C or send SIGTERM to finish
     #[arg(long)]
     follow: bool,
@@ -89,11 +94,15 @@ impl Migrate {
         let scratch =
             scratch.map_err(|_| Failure::usage("can't create a temporary directory; set TMPDIR to a writable one"))?;
         let scratch = scratch.as_ref().map(Scratch::path);
-        if EtcdDirectory(&self.from).has_etcd_data() {
+        let directory = EtcdDirectory(&self.from);
+        // A member that joined after the migration has its data in the directory itself.
+        let is_retirable = self.retire_etcd && self.from.join("identity").exists() && self.from.join("proxy").exists();
+        if directory.has_etcd_data() || directory.marker().exists() || directory.retired().exists() || is_retirable {
             return Box::pin(self.run_in_place(global, scratch)).await;
         }
-        if self.wal_dir.is_some() {
-            return Err(Failure::usage(format!("--wal-dir needs a data directory of etcd as --from, not {from}")));
+        if self.wal_dir.is_some() || self.retire_etcd {
+            let flag = if self.retire_etcd { "--retire-etcd" } else { "--wal-dir" };
+            return Err(Failure::usage(format!("{flag} needs a data directory of etcd as --from, not {from}")));
         }
         if is_url(&from) {
             let (dir, member) = self.target(scratch)?;
@@ -159,7 +168,22 @@ impl Migrate {
                  migrate a file from 'etcdctl snapshot save'"
             )));
         }
-        let mut stopped = StoppedMember::open(EtcdDirectory(&self.from), self.wal_dir.as_deref())?;
+        let directory = EtcdDirectory(&self.from);
+        // Another migration would drop the options of the first, such as its encryption key.
+        if self.retire_etcd
+            && (!directory.has_etcd_data() || directory.marker().exists() || directory.migrated().exists())
+        {
+            note("the directory is already migrated, so its data stays as it is");
+            return self.retire();
+        }
+        if !directory.has_etcd_data() {
+            return Err(Failure::usage(format!(
+                "{} is already migrated, and etcd's data is retired or removed; start 'quorate etcd' with etcd's flags, \
+                 or see docs/start/migrate.md#rolling-back",
+                self.from.display()
+            )));
+        }
+        let mut stopped = StoppedMember::open(directory, self.wal_dir.as_deref())?;
         let dir = scratch.map_or_else(|| stopped.prepare(), |dir| Ok(dir.to_owned()))?;
         let migration = self.begin(&dir, stopped.origin.me.member.clone())?;
         let mut migrated = Box::pin(stopped.migrate(migration)).await?;
@@ -179,7 +203,18 @@ impl Migrate {
         if !self.check {
             stopped.install()?;
         }
-        self.print(global, &migrated, &next_steps)
+        drop(stopped);
+        self.print(global, &migrated, &next_steps)?;
+        if self.retire_etcd { self.retire() } else { Ok(()) }
+    }
+
+    fn retire(&self) -> Result<(), Failure> {
+        let directory = EtcdDirectory(&self.from);
+        etcd_data::retire(directory, self.wal_dir.as_deref())?;
+        let kept = Some(directory.retired()).filter(|folder| folder.exists());
+        let kept = kept.map(|folder| format!("; its data is kept in {}", folder.display())).unwrap_or_default();
+        note(&format!("etcd can no longer start in {}{kept}", self.from.display()));
+        Ok(())
     }
 
     /// The directory and the first member of a cluster from a snapshot or a running etcd.

@@ -24,6 +24,7 @@ mod encryption_key;
 mod environment;
 mod etcd;
 mod etcd_data;
+mod etcd_restore;
 mod events;
 mod export;
 mod failure;
@@ -53,6 +54,8 @@ mod scratch;
 mod secret_file;
 mod serve;
 mod snapshot;
+mod snapshot_file;
+mod snapshot_to_etcd;
 mod status;
 mod sync;
 mod systemd;
@@ -213,7 +216,7 @@ fn dispatch(
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
         Command::Serve(serve) => serve.run(unknown, warnings),
-        Command::Etcd(etcd) => etcd.run(variables, unknown),
+        Command::Etcd(etcd) => etcd.run(global, variables, unknown),
         Command::Dev(dev) => dev.run(global),
         Command::Config(command) => command.run(global, unknown),
         Command::Tls(command) => command.run(global),

@@ -25,6 +25,7 @@ use super::etcd_data::node_directory;
 use super::failure::note;
 use super::fields::{Field, object};
 use super::output::Format;
+use super::snapshot_file::ReadableSnapshot;
 use super::{Failure, next_steps};
 use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, archive_config};
 use crate::node::{
@@ -50,7 +51,7 @@ use crate::types::{ClusterId, Revision};
 ///
 /// If the end of the log is corrupt or missing, so that the node does not start, the log is read up to that point.
 /// lost_end_bytes shows how much is missing, and --accept-lost-end accepts the loss.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[command(after_help = "Example, on the one survivor:\n  \
     quorate recover --data-dir /var/lib/quorate\n  \
     quorate recover --data-dir /var/lib/quorate --as-new-cluster\n\n\
@@ -68,6 +69,9 @@ pub(super) struct Recover {
     /// more
     #[arg(long, requires = "as_new_cluster", conflicts_with = "from")]
     pub(super) accept_lost_end: bool,
+    /// Proceed although some values are corrupt: delete their keys, and list them
+    #[arg(long, requires = "as_new_cluster")]
+    pub(super) salvage: bool,
     /// Make the old cluster's witness refuse all elections, so that its other site can't serve alone; never use it to
     /// rehearse on a copy
     #[arg(long)]
@@ -97,9 +101,16 @@ pub(super) struct Recover {
     /// Do not ask for confirmation
     #[arg(long)]
     pub(super) yes: bool,
+    /// Whether this is etcd's `--force-new-cluster`, which does nothing if no quorum can have been lost.
+    #[arg(skip)]
+    pub(super) is_forced: bool,
 }
 
 impl Recover {
+    pub(super) fn forced(data_dir: PathBuf, encryption: EncryptionArg) -> Self {
+        Self { data_dir, encryption, as_new_cluster: true, yes: true, is_forced: true, ..Self::default() }
+    }
+
     pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         if self.from.is_none() {
             self.data_dir = node_directory(&self.data_dir);
@@ -119,11 +130,19 @@ impl Recover {
         let encryption = self.encryption.unlock(&read, writes.then_some(&*self.data_dir))?;
         // A corrupt file must not leave a keyring behind, so it is verified first if there is a key.
         let follows_at_once = self.as_new_cluster && self.yes && self.encryption.source()?.is_none();
+        let mut readable = None;
         let opened = match &self.from {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
-            Some(file) => Survivor::open_file_with(file, &self.data_dir, LogConfig::default(), follows_at_once).await,
+            Some(file) => {
+                let path = &readable.insert(ReadableSnapshot::open(file, None).await?).path;
+                Survivor::open_file_with(path, &self.data_dir, LogConfig::default(), follows_at_once).await
+            }
         };
-        let survivor = match opened.map_err(Failure::of_recovery)? {
+        if self.is_forced && matches!(opened, Err(RecoverError::NoMember(_) | RecoverError::NeverFormed(_))) {
+            tracing::warn!("ignoring --force-new-cluster, because this node has no data; remove the flag");
+            return Ok(());
+        }
+        let mut survivor = match opened.map_err(Failure::of_recovery)? {
             RecoverySource::Survivor(survivor) => survivor,
             RecoverySource::Unfinished(unfinished) if !self.as_new_cluster => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
@@ -143,6 +162,13 @@ impl Recover {
                 return self.print(global, Vec::new(), result(&created), &created, &[]);
             }
         };
+        survivor.is_from_etcd = readable.as_ref().is_some_and(|file| file.is_from_etcd);
+        if !survivor.lost_values.is_empty() {
+            note(&format!(
+                "warning: these values are corrupt: {}. Unless they are only history, a recovery needs --salvage",
+                survivor.lost_values
+            ));
+        }
         Box::pin(self.recover(global, &survivor, encryption)).await
     }
 
@@ -156,16 +182,21 @@ impl Recover {
         if !self.as_new_cluster {
             return report_only(global, survivor, &archives, &preflight);
         }
-        let options = RecoverOptions {
-            name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
-            peer_addr: self.peer_addr.as_ref().map(ToString::to_string),
-            client_url: self.client_url.as_ref().map(ToString::to_string),
-            skipped_revisions: self.bump_revision.unwrap_or_default(),
-            accept_lost_end: self.accept_lost_end,
-        };
+        if self.is_forced && preflight.has_running_majority(survivor) {
+            return Err(Failure::refused(
+                "a majority of the cluster still runs, so a new cluster would split it; remove --force-new-cluster, or \
+                 stop the other members",
+            ));
+        }
+        let options = self.options();
         match survivor.permits(&options) {
-            // A sole voter that is behind its archive is an old copy, and must not be started as it is.
-            Err(RecoverError::HasQuorum(_)) if archives.newest().is_some() => {}
+            // A sole voter that is behind its archive is an old copy, and must not be started as it is. One that
+            // needs a salvage may not start.
+            Err(RecoverError::HasQuorum(_)) if archives.newest().is_some() || self.salvage => {}
+            Err(RecoverError::HasQuorum(_)) if self.is_forced => {
+                tracing::warn!("ignoring --force-new-cluster, because this member is the only voter; remove the flag");
+                return Ok(());
+            }
             checked => checked.map_err(Failure::of_recovery)?,
         }
         archives.check()?;
@@ -177,19 +208,11 @@ impl Recover {
             + &preflight.text()
             + fencing
             + notice;
-        if !self.yes {
-            ask(survivor.survey().cluster, &report)?;
-        } else if matches!(global.output, Format::Text) {
-            let mut out = global.out();
-            out.text(&report)?;
-            out.finish()?;
-        } else if let Some(warning) = preflight.member_warning() {
-            // The JSON report is printed only after the recovery.
-            note(&format!("warning: {warning}"));
-        }
+        self.confirm(global, survivor, &report, &preflight)?;
         encryption.begin()?;
-        let (recovery, state) = build(survivor, &options, &mut archives).await?;
+        let (recovery, mut state) = build(survivor, &options, &mut archives).await?;
         let raise = self.revision_bump(&state, archives.revision_floor());
+        let salvaged = self.remove_lost_values(&mut state, raise)?;
         // The archived entries may have added or replaced the witness.
         let witness = state.witness();
         if self.fence_witness {
@@ -199,12 +222,61 @@ impl Recover {
         }
         let created = recovery.finish(state, raise).await.map_err(Failure::of_recovery)?;
         let others: Vec<String> = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
-        let mut outcome = result(&created);
+        let mut outcome = [result(&created), salvaged].concat();
         if let Some(WitnessLocation { url, folder, .. }) = witness {
             outcome.push(("witness", format!("{url}/{folder}").into()));
             outcome.push(("witness_fenced", self.fence_witness.into()));
         }
         self.print(global, [fields(survivor, &archives), preflight.fields()].concat(), outcome, &created, &others)
+    }
+
+    fn options(&self) -> RecoverOptions {
+        RecoverOptions {
+            name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+            peer_addr: self.peer_addr.as_ref().map(ToString::to_string),
+            client_url: self.client_url.as_ref().map(ToString::to_string),
+            skipped_revisions: self.bump_revision.unwrap_or_default(),
+            accept_lost_end: self.accept_lost_end,
+        }
+    }
+
+    /// Shows the report, and asks for confirmation if that is needed.
+    fn confirm(
+        &self,
+        global: &Global,
+        survivor: &Survivor,
+        report: &str,
+        preflight: &Preflight,
+    ) -> Result<(), Failure> {
+        if self.is_forced {
+            tracing::warn!(report, "--force-new-cluster makes this member the only voter; remove the flag afterwards");
+        } else if !self.yes {
+            ask(survivor.survey().cluster, report)?;
+        } else if matches!(global.output, Format::Text) {
+            let mut out = global.out();
+            out.text(report)?;
+            out.finish()?;
+        } else if let Some(warning) = preflight.member_warning() {
+            // The JSON report is printed only after the recovery.
+            note(&format!("warning: {warning}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the fields that report a salvage.
+    fn remove_lost_values(&self, state: &mut RecoveredState, raise: RevisionBump) -> Result<Vec<Field>, Failure> {
+        let report =
+            state.remove_lost_values(raise, self.salvage).map_err(|error| Failure::of_recovery(error.into()))?;
+        if report.doubtful_writes > 0 {
+            note(&format!(
+                "warning: the last {} writes may depend on a lost value, so their outcomes may have changed; check \
+                 what clients wrote last",
+                report.doubtful_writes
+            ));
+        }
+        let keys: Vec<String> = report.deleted_keys.iter().map(ToString::to_string).collect();
+        let fields = vec![("deleted_keys", keys.into()), ("doubtful_writes", report.doubtful_writes.into())];
+        Ok(if self.salvage { fields } else { Vec::new() })
     }
 
     /// Fences the witness that an earlier recovery has recorded. Neither locks nor changes the directory.
@@ -285,6 +357,15 @@ impl Recover {
         others: &[String],
     ) -> Result<(), Failure> {
         next_steps::warn_of_clock(created);
+        if self.is_forced {
+            tracing::warn!(
+                cluster = created.founder.cluster.get(),
+                removed = others.join(","),
+                old_data = created.aside.as_ref().map(|folder| folder.display().to_string()),
+                "created a new cluster; add the other members with empty directories, and resume backups and syncs"
+            );
+            return Ok(());
+        }
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&object(report.into_iter().chain(outcome)))?,
@@ -338,7 +419,7 @@ async fn continue_from(archive: NewestArchive<'_>, recovery: &PendingRecovery<'_
     Ok(state)
 }
 
-/// Reports the data that was found, and changes nothing.
+/// Reports the data that was found, without recovering it.
 fn report_only(
     global: &Global,
     survivor: &Survivor,
@@ -355,7 +436,7 @@ fn report_only(
             if !needs_no_recovery(survivor, archives) {
                 let accepting = survivor.survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
                 out.text(&format!(
-                    "\nNothing was changed. With --as-new-cluster{accepting} this becomes a new cluster.\n"
+                    "\nNothing was recovered. With --as-new-cluster{accepting} this becomes a new cluster.\n"
                 ))?;
             }
         }

@@ -46,9 +46,9 @@ enum Step {
 
 /// Restore a backup as a new cluster, or one prefix of it (point-in-time recovery)
 ///
-/// The source is a snapshot file or an off-site archive. An archive can be restored at its end, or at any point in its
-/// window. 'restore plan' previews a restore, and needs no private key. The same command resumes an interrupted
-/// restore.
+/// The source is a snapshot file of Quorate or etcd, which may be gzipped, or an off-site archive. An archive can be
+/// restored at its end, or at any point in its window. 'restore plan' previews a restore, and needs no private key. The
+/// same command resumes an interrupted restore.
 ///
 /// The new cluster has one member, whose directory must be empty. The other members then join with empty directories.
 /// The cluster has a new id, so it can't be mixed with members or archives of the old one. Its revisions continue above
@@ -87,6 +87,9 @@ pub(super) struct Restore {
     /// Skip this many revisions, instead of all that clients may have seen, and compact the history; 0 does neither
     #[arg(long, value_name = "COUNT")]
     bump_revision: Option<u64>,
+    /// For a snapshot file with a folder of values: proceed although some are corrupt, delete their keys, and list them
+    #[arg(long)]
+    salvage: bool,
     #[command(flatten)]
     encryption: EncryptionArg,
     #[command(flatten)]
@@ -223,6 +226,11 @@ impl Restore {
     }
 
     async fn plan(&self, repository: &Repository, catalogue: &Catalogue, point: RestorePoint) -> Result<Plan, Failure> {
+        if self.salvage {
+            return Err(Failure::usage(
+                "--salvage is for snapshot files; to avoid a corrupt object in a repository, use --full-before or --to-index",
+            ));
+        }
         let mut plan = plan::plan(catalogue, point).map_err(|error| archive::plan_failure(&error))?;
         if let Some(index) = self.full_before {
             plan = plan.starting_before(catalogue, index).ok_or_else(|| {
@@ -256,6 +264,7 @@ impl Restore {
             data_dir,
             as_new_cluster: folder.is_none(),
             accept_lost_end: false,
+            salvage: self.salvage,
             fence_witness: false,
             fence_former_witness: false,
             archives: recover::ArchiveArgs::disabled(),
@@ -266,6 +275,7 @@ impl Restore {
             bump_revision: self.bump_revision,
             encryption: self.encryption,
             yes: self.yes,
+            is_forced: false,
         })
     }
 
@@ -451,7 +461,7 @@ fn explanation(plan: &Plan) -> String {
 }
 
 /// Explains a clock anomaly near the requested time, and which revisions to choose from instead.
-fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockAnomaly) -> String {
+pub(super) fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockAnomaly) -> String {
     format!(
         "Warning: a leader's clock was wrong. The entries {} to {} are stamped up to {} later than the entries after them. \
          The restore considers all nearby timestamps, and reports the revision that it reached. To choose the point \

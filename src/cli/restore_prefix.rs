@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use self::batches::{Batch, Survey, blocking};
+pub(super) use self::batches::blocking;
+use self::batches::{Batch, Survey};
 use self::difference::Comparison;
 use self::writer::Writer;
 use super::Failure;
@@ -213,7 +214,7 @@ pub(super) struct ArchiveSource<'a> {
 impl ArchiveSource<'_> {
     /// Rebuilds an archived state in subdirectories of `folder` that begin with `name`, and also returns the fields that
     /// report hash mismatches. If `plan` ends before the target revision, retries with more of the log.
-    async fn build_state(
+    pub(super) async fn build_state(
         &self,
         plan: &Plan,
         folder: &Path,

@@ -13,15 +13,18 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{self, SignalKind};
 use tokio_util::sync::CancellationToken;
 
+use super::etcd_restore::Preparation;
 use super::systemd::{Event, Notifier};
 use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, LogLevel, ResolvedConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
-use crate::node::{Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
+use crate::node::{
+    FORCED_MARKER, Join, MemberPolicy, NodeConfig, OpenFiles, Origin, guard_against_etcd, record_forced_start,
+};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
-use crate::server::{MemberConfig, Server, ServerError};
+use crate::server::{MemberConfig, ProbeListener, Server, ServerError};
 use crate::state::StateConfig;
 use crate::tls::NodeTls;
 use crate::types::{Member, build};
@@ -47,15 +50,25 @@ const RUNTIME_END_TIMEOUT: Duration = Duration::from_secs(5);
 /// The process does not start if the open file limit allows fewer client connections than this.
 const CONNECTIONS_MIN: usize = 8;
 
+/// What differs for a node that `quorate etcd` starts.
+#[derive(Clone, Copy)]
+pub(super) struct EtcdMode<'a> {
+    pub(super) ignored_flags: &'a [String],
+    /// Such a directory is guarded only on request, because a rollback starts etcd in it.
+    pub(super) is_migrated: bool,
+    pub(super) forces_new_cluster: bool,
+}
+
 /// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings.
 pub(super) fn run(
     config: ResolvedConfig,
     unknown: &[String],
     warnings: &[String],
-    ignored_flags: &[String],
+    etcd: Option<(EtcdMode<'_>, Preparation<'_>)>,
 ) -> Result<(), Failure> {
+    let (etcd_mode, preparation) = etcd.unzip();
     init_logs(config.log_format, &log_filter(config.log_level))?;
-    if !ignored_flags.is_empty() {
+    if let Some(EtcdMode { ignored_flags, .. }) = etcd_mode.filter(|mode| !mode.ignored_flags.is_empty()) {
         tracing::warn!(settings = ignored_flags.join(" "), "ignoring settings of etcd that have no effect here");
     }
     for variable in unknown {
@@ -74,24 +87,55 @@ pub(super) fn run(
     }
     let notifier = Notifier::from_environment()?;
     let result = raise_file_limit(std::slice::from_ref(&config))
-        .and_then(|()| block_on(config.tuning.runtime_threads, Box::pin(serve_node(config, &notifier))));
+        .and_then(|()| {
+            preparation.filter(Preparation::is_needed).map_or(Ok(()), |work| prepare(work, &config, &notifier))
+        })
+        .and_then(|()| block_on(config.tuning.runtime_threads, Box::pin(serve_node(config, etcd_mode, &notifier))));
     if let Err(failure) = &result {
         notifier.send(Event::Status(format!("Failed: {failure}")));
     }
     result
 }
 
-async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), Failure> {
+fn prepare(preparation: Preparation<'_>, config: &ResolvedConfig, notifier: &Notifier) -> Result<(), Failure> {
+    // The work blocks this thread, so others must feed the watchdog and answer probes.
+    block_on(2, async {
+        let _heartbeat = notifier.watch_runtime();
+        let probes = listen_for_probes(config).await?;
+        let result = Box::pin(preparation.run()).await;
+        if let Some(probes) = probes {
+            probes.stop().await;
+        }
+        result
+    })
+}
+
+async fn listen_for_probes(config: &ResolvedConfig) -> Result<Option<ProbeListener>, Failure> {
+    let Some(address) = &config.probe_listen else { return Ok(None) };
+    Server::listen_for_probes(&address.to_string()).await.map(Some).map_err(|error| failure(&error))
+}
+
+async fn serve_node(
+    config: ResolvedConfig,
+    etcd_mode: Option<EtcdMode<'_>>,
+    notifier: &Notifier,
+) -> Result<(), Failure> {
     let opening = notifier.watch_runtime();
     let signals = hangup::reload_until(signal()?, notifier)?;
     let mut member = member_config_with_secrets(&config)?;
     // Start the probe listener first: opening the data may take longer than a liveness probe waits.
-    let probes = match &config.probe_listen {
-        Some(address) => Some(Server::listen_for_probes(&address.to_string()).await.map_err(|error| failure(&error))?),
-        None => None,
-    };
+    let probes = listen_for_probes(&config).await?;
     probes.iter().for_each(|probes| member.report_to(probes));
     let server = Server::bind(member).await.map_err(|error| failure(&error))?;
+    if etcd_mode.is_some_and(|mode| !mode.is_migrated)
+        && let Err(error) = guard_against_etcd(&config.data_dir)
+    {
+        tracing::warn!(%error, "can't create the files that keep etcd from starting in the data directory");
+    }
+    if let Some(Err(error)) = etcd_mode.map(|mode| record_forced_start(&config.data_dir, mode.forces_new_cluster)) {
+        let marker = config.data_dir.join(FORCED_MARKER);
+        return Err(Failure::usage(format!("can't update {}: {error}", marker.display())));
+    }
     let _heartbeat = notifier.watch_node(server.node());
     drop(opening);
     tracing::info!(
@@ -108,7 +152,13 @@ async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), F
     if let Some(warning) = build::UNOPTIMIZED_WARNING {
         tracing::warn!("{warning}");
     }
-    let result = run_server(&server, &config, notifier, signals, || {}, &CancellationToken::new()).await;
+    let ready = || {
+        if etcd_mode.is_some() {
+            // etcd's launchers wait for this text.
+            tracing::info!("ready to serve client requests");
+        }
+    };
+    let result = run_server(&server, &config, notifier, signals, ready, &CancellationToken::new()).await;
     if let Some(probes) = probes {
         probes.stop().await;
     }
@@ -429,6 +479,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         history: Some(config.history),
         advertised: Some(config.advertised),
         console_origins: config.console_origins,
+        etcd_cors_origins: config.etcd_cors_origins,
         slow_request_threshold: Some(config.slow_request_threshold),
         ..base
     }

@@ -35,7 +35,7 @@ impl Serve {
         warnings.extend(of_file);
         require_secret_files(&config)?;
         etcd_data::refuse_etcd_directory(&config.data_dir)?;
-        run_server::run(config, unknown, &warnings, &[])
+        run_server::run(config, unknown, &warnings, None)
     }
 }
 

@@ -11,18 +11,20 @@ use serde_json::{Value, json};
 use super::Failure;
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
-use super::failure::note;
+use super::interrupt::interruptible;
 use super::output::Format;
-use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
-use crate::types::Revision;
+use super::snapshot_file::{failure, warn_if_stale};
+use super::snapshot_to_etcd::ToEtcd;
+use crate::state::snapshot::{self, SnapshotMeta};
 
-/// Save, inspect and verify snapshot files
+/// Save, inspect, verify and convert snapshot files
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate snapshot save backup.snapshot && quorate snapshot verify backup.snapshot")]
 pub(super) enum SnapshotCommand {
     Save(Save),
     Inspect(Inspect),
     Verify(Verify),
+    ToEtcd(Box<ToEtcd>),
 }
 
 /// Save a snapshot of the current state to a file
@@ -63,6 +65,7 @@ pub(super) struct Verify {
 impl SnapshotCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let fields = match self {
+            Self::ToEtcd(command) => return interruptible(command.run(global)).await,
             Self::Save(Save { file }) if file.as_os_str() == "-" => return pipe(global).await,
             Self::Save(Save { file }) => {
                 let (saved, may_be_stale) = global.client()?.save_snapshot_with_staleness(&file).await?;
@@ -123,15 +126,6 @@ async fn pipe(global: &Global) -> Result<(), Failure> {
     out.finish()
 }
 
-fn warn_if_stale(may_be_stale: Option<bool>, revision: Revision) {
-    if may_be_stale == Some(true) {
-        note(&format!(
-            "warning: the snapshot may be stale: no quorum confirmed that revision {revision} is the newest; try again \
-             with an endpoint that has a quorum"
-        ));
-    }
-}
-
 /// The path to read; `-` is standard input.
 fn source(file: &Path) -> Result<&Path, Failure> {
     match file.as_os_str() == "-" {
@@ -154,17 +148,6 @@ fn meta_fields(meta: &SnapshotMeta) -> Vec<(&'static str, Value)> {
         ("state_hash", json!(format!("{:032x}", meta.hash))),
         ("created_at", json!(humantime::format_rfc3339_seconds(created).to_string())),
     ]
-}
-
-fn failure(file: &Path, error: &SnapshotError) -> Failure {
-    let line = format!("{}: {error}", file.display());
-    match error {
-        SnapshotError::Io { .. } => Failure::usage(format!("can't {error}")),
-        SnapshotError::Newer { .. } | SnapshotError::NewerSection { .. } => Failure::usage(line),
-        SnapshotError::NotASnapshot { .. } | SnapshotError::Cut { .. } | SnapshotError::Damaged { .. } => {
-            Failure::integrity(line)
-        }
-    }
 }
 
 fn plain(value: &Value) -> String {

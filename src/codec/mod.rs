@@ -4,6 +4,7 @@
 //! Corrupt data and newer formats are distinguished, and neither is decoded. Each module that has a format owns its
 //! versions.
 
+pub(crate) mod bbolt;
 pub mod framed;
 pub(crate) mod invisible;
 pub mod ordered;

@@ -96,8 +96,11 @@ impl ResolvedConfig {
             ("etcd_short_passwords", etcd.short_passwords.into()),
             ("etcd_shared_leases", etcd.shared_leases.into()),
             ("etcd_watch_store_revision", etcd.watch_store_revision.into()),
+            ("etcd_snapshots", etcd.snapshots.into()),
             ("etcd_health_checks", etcd.health_checks.into()),
             ("etcd_metrics", etcd.metrics.into()),
+            ("etcd_gateway", (!etcd.without_gateway).into()),
+            ("etcd_cors_origin", self.etcd_cors_origins.iter().map(text).collect()),
             ("exit_when_removed", etcd.exit_when_removed.into()),
         ]
     }

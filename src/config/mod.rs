@@ -225,6 +225,8 @@ pub(crate) struct ResolvedConfig {
     pub encryption_key: Option<KeySource>,
     /// The origins of the console, other than the node's own.
     pub console_origins: Vec<BaseUrl>,
+    /// The origins that may call etcd's JSON gateway.
+    pub etcd_cors_origins: Vec<BaseUrl>,
     /// The rate limit per client, in requests per second.
     pub client_rate_max: Option<u32>,
     /// The audit log.
@@ -294,6 +296,7 @@ impl ResolvedConfig {
             setup_secret_file: settings.setup_secret_file.clone(),
             encryption_key: settings.encryption_key_from.clone().map(|from| from.0),
             console_origins: settings.console_origin.clone().unwrap_or_default().0,
+            etcd_cors_origins: settings.etcd_cors_origin.clone().unwrap_or_default().0,
             client_rate_max: settings
                 .client_rate_max
                 .map(|rate| between("client_rate_max", rate, 1, RATE_MAX))
@@ -479,8 +482,10 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
         short_passwords: settings.etcd_short_passwords.unwrap_or(false),
         shared_leases: settings.etcd_shared_leases.unwrap_or(false),
         watch_store_revision: settings.etcd_watch_store_revision.unwrap_or(false),
+        snapshots: settings.etcd_snapshots.unwrap_or(false),
         health_checks: settings.etcd_health_checks.unwrap_or(false),
         metrics: settings.etcd_metrics.unwrap_or(false),
+        without_gateway: settings.etcd_gateway == Some(false),
         exit_when_removed: settings.exit_when_removed.unwrap_or(false),
     })
 }

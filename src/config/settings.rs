@@ -547,6 +547,12 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_ETCD_WATCH_STORE_REVISION", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_watch_store_revision: Option<bool>,
+    /// Send 'etcdctl snapshot save' a file that etcdutl can restore too [default: false]
+    ///
+    /// Passwords from etcd's API are then hashed with bcrypt, so that etcd can verify them
+    #[arg(long, env = "QUORATE_ETCD_SNAPSHOTS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_snapshots: Option<bool>,
     /// Fail /health during an alarm, and respond to /readyz as etcd does [default: false]
     #[arg(long, env = "QUORATE_ETCD_HEALTH_CHECKS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
@@ -555,6 +561,14 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_ETCD_METRICS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_metrics: Option<bool>,
+    /// Serve etcd's JSON gateway under /v3 [default: true]
+    #[arg(long, env = "QUORATE_ETCD_GATEWAY", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_gateway: Option<bool>,
+    /// Origins of the web pages that may call etcd's JSON gateway and /health (CORS)
+    #[arg(long, env = "QUORATE_ETCD_CORS_ORIGIN", hide_env_values = true, value_name = "URL,...")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_cors_origin: Option<ConsoleOrigins>,
     /// Directory for the tokens, secrets and certificates that syncs refer to [default: sync-files in the data
     /// directory]
     ///

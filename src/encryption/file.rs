@@ -65,6 +65,12 @@ impl DataFile {
         Ok(Self { file, blocks, at: 0 })
     }
 
+    /// Makes the next read start at this offset.
+    pub(crate) fn seek_to(&mut self, offset: u64) -> io::Result<()> {
+        self.at = offset;
+        io::Seek::seek(&mut self.file, io::SeekFrom::Start(offset)).map(drop)
+    }
+
     /// Opens a file whose writing was interrupted, or creates it. An encrypted file is truncated to whole blocks,
     /// because its last block may be torn.
     ///

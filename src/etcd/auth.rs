@@ -106,7 +106,7 @@ fn stored_role(name: &str) -> String {
     swap_root_role(name).to_owned()
 }
 
-fn etcd_roles<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+pub(super) fn etcd_roles<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     let sorted: BTreeSet<&str> = names.into_iter().map(|name| swap_root_role(name)).collect();
     sorted.into_iter().map(str::to_owned).collect()
 }
@@ -233,7 +233,7 @@ async fn add_role(call: Arc<Call>, request: pb::AuthRoleAddRequest) -> Result<pb
 }
 
 /// One permission for each scope, sorted by key. etcd has no counterpart of `watch` or `lock` alone.
-fn etcd_permissions(grants: &[ScopedGrant]) -> Vec<authpb::Permission> {
+pub(super) fn etcd_permissions(grants: &[ScopedGrant]) -> Vec<authpb::Permission> {
     let mut by_keys: BTreeMap<(Bytes, Bytes), Type> = BTreeMap::new();
     for ScopedGrant { right, scope } in grants {
         let kind = match right {

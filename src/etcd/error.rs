@@ -134,6 +134,7 @@ fn of_read(error: &ReadError) -> Error {
         ReadError::NotReady(_) | ReadError::StaleBeyondBound { .. } => own(Code::Unavailable, error),
         ReadError::Compacted { .. } => Error::COMPACTED,
         ReadError::FutureRevision { .. } => Error::FUTURE_REVISION,
+        ReadError::Storage(cause) if cause.corrupt_value().is_some() => own(Code::Unavailable, error),
         ReadError::Storage(_) => own(Code::Internal, error),
     }
 }

@@ -61,6 +61,10 @@ pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr)
             _ => method_not_allowed(dispatcher, "GET, HEAD"),
         };
     }
+    if dispatcher.service().etcd_config().without_gateway {
+        let message = "quorate: the JSON gateway is disabled on this member; use gRPC";
+        return error_response(&dispatcher.reject(None, Error::fixed(Code::NotFound, message)));
+    }
     let Some(method) = find_method(path) else {
         return error_response(&dispatcher.reject(None, Error::fixed(Code::NotFound, "Not Found")));
     };

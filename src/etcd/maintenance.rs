@@ -1,7 +1,7 @@
 //! etcd's Maintenance service: translates its messages to operations of the service.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,17 +12,14 @@ use super::VERSION;
 use super::call::Call;
 use super::error::Error;
 use super::methods::{Messages, Method, encode};
-use crate::codec::sha256::Sha256;
+use super::snapshot::{Measurement, NativeSnapshot, SnapshotStream};
 use crate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::etcd_proto::etcdserverpb::{self as pb, AlarmType};
 use crate::host;
 use crate::node::{Role, SnapshotFile};
 use crate::service::{Permit, Request, RequestKind, ServiceError, SnapshotExport, SnapshotOptions, TIMEOUT_MAX};
-use crate::state::snapshot::etcd_padding;
+use crate::state::Level;
 use crate::types::{NodeId, Revision};
-
-/// A snapshot is sent in blobs of this many bytes.
-const BLOB_BYTES: u64 = 256 * 1024;
 
 pub(super) fn methods() -> Vec<Method> {
     use RequestKind::{AdminChange, AdminRead, Monitoring, Snapshot};
@@ -139,62 +136,52 @@ async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<M
     let request =
         Request { deadline: call.service.deadline(Some(TIMEOUT_MAX)), ..call.request(SnapshotOptions::default()) };
     let SnapshotExport { snapshot, permit, .. } = call.service.backups.snapshot(request).await?;
-    let opening = snapshot.clone();
-    let file = host::blocking(move || opening.reader()).await.map_err(io::Error::from).flatten();
-    let download = Download {
-        file: file.map_err(unreadable)?,
-        remaining: snapshot.size + etcd_padding(snapshot.size) as u64,
-        sha256: Sha256::new(),
-        snapshot,
-        _permit: permit,
-    };
-    let next = move |download: Option<Download>| {
+    let wants_database = call.service.etcd_config().snapshots;
+    let has_database = wants_database && snapshot.level() >= Level::ETCD_SNAPSHOTS;
+    if wants_database && !has_database {
+        tracing::warn!(
+            "sending a snapshot that etcdutl can't restore; run 'quorate level raise' to send etcd's format"
+        );
+    }
+    let file = open_snapshot(snapshot.clone(), has_database).await?;
+    let next = move |mut download: Download| {
         let call = Arc::clone(&call);
         async move {
-            let Some(download) = download else { return Ok(None) };
             let header = call.header(download.snapshot.revision);
-            let read = host::blocking(move || download.next_blob()).await.map_err(io::Error::from).flatten();
-            let (blob, rest) = read.map_err(unreadable)?;
+            let (blob, download) = read(move || Ok((download.file.next_part()?, download))).await?;
+            let Some(blob) = blob else { return Ok(None) };
             call.service.backups.check_download(&call.caller)?;
-            let remaining_bytes = rest.as_ref().map_or(0, |rest| rest.remaining);
+            let remaining_bytes = download.file.remaining;
             let response = pb::SnapshotResponse { header, remaining_bytes, blob, version: String::new() };
-            Ok::<_, Error>(Some((encode(&response), rest)))
+            Ok::<_, Error>(Some((encode(&response), download)))
         }
     };
-    Ok(stream::try_unfold(Some(download), next).boxed())
+    Ok(stream::try_unfold(Download { file, snapshot, _permit: permit }, next).boxed())
 }
 
-fn unreadable(error: io::Error) -> Error {
-    ServiceError::Internal(format!("the snapshot file can't be read: {error}")).into()
+async fn open_snapshot(snapshot: SnapshotFile, has_database: bool) -> Result<SnapshotStream, Error> {
+    let (path, bytes, sha256) = (snapshot.path.clone(), snapshot.size, snapshot.sha256);
+    let native = NativeSnapshot { file: read(move || snapshot.reader()).await?, bytes, sha256 };
+    if !has_database {
+        return Ok(SnapshotStream::without_database(native));
+    }
+    // One part at a time, so that the work ends if the client disconnects.
+    let (mut has_more, mut measurement) = (true, read(move || Measurement::begin(&path, native)).await?);
+    while has_more {
+        (has_more, measurement) = read(move || Ok((measurement.advance()?, measurement))).await?;
+    }
+    read(move || measurement.finish()).await
 }
 
-/// A snapshot that is being sent in etcd's framing: the file, zeros up to a whole sector, and the SHA-256 of both.
+/// Reads from a snapshot on a blocking thread.
+async fn read<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Error> {
+    let result = host::blocking(work).await.map_err(io::Error::from).flatten();
+    result.map_err(|error| ServiceError::Internal(format!("the snapshot file can't be read: {error}")).into())
+}
+
+/// A snapshot that is being sent.
 struct Download {
-    file: Box<dyn Read + Send>,
-    /// The bytes before the SHA-256 that are still to be sent.
-    remaining: u64,
-    sha256: Sha256,
+    file: SnapshotStream,
     snapshot: SnapshotFile,
     _permit: Permit,
-}
-
-impl Download {
-    /// The next blob, and the download of the rest if there is one. Blocks on the disk.
-    fn next_blob(mut self) -> io::Result<(Bytes, Option<Self>)> {
-        if self.remaining == 0 {
-            return Ok((Bytes::copy_from_slice(&self.sha256.finalize()), None));
-        }
-        let mut blob = vec![0; self.remaining.min(BLOB_BYTES) as usize];
-        self.remaining -= blob.len() as u64;
-        // Blobs are whole sectors, so all padding is in the last one.
-        let file_bytes = blob.len() - if self.remaining == 0 { etcd_padding(self.snapshot.size) } else { 0 };
-        self.file.read_exact(&mut blob[..file_bytes])?;
-        self.sha256.update(&blob[..file_bytes]);
-        // The new checksum must not vouch for a file that was corrupted on disk.
-        if self.remaining == 0 && self.sha256.clone().finalize() != self.snapshot.sha256 {
-            return Err(io::Error::other("it does not match its SHA-256"));
-        }
-        self.sha256.update(&blob[file_bytes..]);
-        Ok((blob.into(), Some(self)))
-    }
 }

@@ -140,16 +140,16 @@ fn write_family(text: &mut String, (name, kind): (&str, &str), help: &str, serie
     }
 }
 
-/// The size of the store and its limit. etcd's alerts divide them, so both must measure the same: keys and values if
-/// the store has a quota, and otherwise disk space.
+/// The size of the store with its history, and its limit. etcd's alerts divide them.
 fn store_usage(samples: &[Sample<'_>], quota: Option<u64>) -> Option<(f64, f64)> {
     let value = |name: &str, labels: &str| {
         samples.iter().find(|sample| sample.name == name && sample.labels == labels).map(|sample| sample.value)
     };
-    if let Some(quota) = quota {
-        return Some((value("quota_used_bytes", "prefix=\"(all)\"")?, quota as f64));
-    }
     let size = value("store_engine_bytes", "")? + value("store_overlay_bytes", "")?;
+    if let Some(quota) = quota {
+        // Compression can make the files smaller than the bytes that fill the quota.
+        return Some((size.max(value("quota_used_bytes", "prefix=\"(all)\"").unwrap_or(0.0)), quota as f64));
+    }
     Some((size, size + value("disk_free_bytes", "")?))
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn with_etcd_names(text: String, service: &Service) -> String {
     if let Some((size, limit)) = store_usage(&samples, service.quotas.store_limit()) {
         gauge("etcd_server_quota_backend_bytes", "The size to which the store can grow", String::new(), limit);
         for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"] {
-            gauge(name, "The size of the store that counts against its limit", String::new(), size);
+            gauge(name, "The size of the store, with its history", String::new(), size);
         }
     }
     [own, added.as_str(), EOF].concat()

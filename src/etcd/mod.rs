@@ -31,6 +31,7 @@ mod outcome;
 mod probes;
 mod reader;
 mod reflection;
+mod snapshot;
 mod table;
 mod watch;
 
@@ -39,6 +40,7 @@ pub(crate) use front_end::FrontEnd;
 pub(crate) use metric_names::with_etcd_names;
 pub(crate) use metrics::Metrics;
 pub(crate) use probes::HealthChecks;
+pub(crate) use snapshot::{Measurement, NativeSnapshot, SnapshotStream, differences};
 
 /// The version of the server, the cluster and the storage that clients see. With `RejectOldCluster`, etcd 3.7's client
 /// needs at least 3.6. Kubernetes needs 3.5.13 to serve consistent reads from its watch cache.

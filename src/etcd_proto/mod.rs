@@ -24,3 +24,12 @@ package!(v3lockpb);
 
 /// The encoded `FileDescriptorSet` of all packages, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
+
+/// A record of the bucket `lease` in etcd's database.
+#[derive(prost::Message)]
+pub(crate) struct StoredLease {
+    #[prost(int64, tag = "1")]
+    pub(crate) id: i64,
+    #[prost(int64, tag = "2")]
+    pub(crate) ttl: i64,
+}

@@ -26,6 +26,16 @@ pub(crate) fn is_unreadable(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
 }
 
+/// Fails if a simulation has put a bad sector into these bytes.
+pub(crate) fn check_sectors(file: &File, offset: u64, len: usize) -> io::Result<()> {
+    let is_bad = super::simulated_disk().is_some_and(|disk| disk.is_unreadable(file, offset..offset + len as u64));
+    if is_bad { Err(Errno::IO.into()) } else { Ok(()) }
+}
+
+pub(crate) fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> io::Result<()> {
+    check_sectors(file, offset, into.len()).and_then(|()| file.read_exact_at(into, offset))
+}
+
 /// Repeats an unreadable read once. For data whose loss replaces the member, which a passing error must not do.
 pub(crate) fn with_retry<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     read().or_else(|error| if is_unreadable(&error) { read() } else { Err(error) })
@@ -34,7 +44,7 @@ pub(crate) fn with_retry<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Resu
 /// Like `read_exact_at`, but fills in the unreadable pages. Returns whether all pages were readable. The contents must
 /// have their own checksums.
 pub(crate) fn read_past_bad_sectors(file: &File, mut into: &mut [u8], mut offset: u64) -> io::Result<bool> {
-    let read = |into: &mut [u8], offset| match file.read_exact_at(into, offset) {
+    let read = |into: &mut [u8], offset| match read_exact_at(file, into, offset) {
         Err(error) if is_unreadable(&error) => Ok(false),
         result => result.map(|()| true),
     };

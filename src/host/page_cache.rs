@@ -6,8 +6,9 @@ use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+use super::io_fault;
 
 thread_local! {
     /// Set during [`without_waiting`]: whether a read has failed because it would have waited.
@@ -41,7 +42,7 @@ pub(crate) fn check_may_wait() -> io::Result<()> {
 /// Fills `into` from a file. During [`without_waiting`], fails unless the kernel confirms that the bytes are cached.
 pub(crate) fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> io::Result<()> {
     if HAS_MISSED.get().is_none() {
-        file.read_exact_at(into, offset)
+        io_fault::read_exact_at(file, into, offset)
     } else if read_cached(file, into, offset) {
         Ok(())
     } else {
@@ -54,7 +55,7 @@ pub(crate) fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> io::Re
 fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
     // A simulated run must not depend on the host's file system or page cache.
     if super::is_simulated() {
-        return file.read_exact_at(into, offset).is_ok();
+        return io_fault::read_exact_at(file, into, offset).is_ok();
     }
     #[cfg(target_os = "linux")]
     {
@@ -135,6 +136,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn cached_bytes_are_read_without_waiting_and_a_partial_read_never_succeeds() {
+        use std::os::unix::fs::FileExt as _;
         let (file, mut bytes) = (tempfile::tempfile().unwrap(), [0; 3]);
         file.write_all_at(b"abcd", 0).unwrap();
         let flag = rustix::io::ReadWriteFlags::NOWAIT;

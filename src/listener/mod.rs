@@ -5,6 +5,7 @@
 mod accept;
 mod authority;
 mod connection;
+mod cors;
 mod http2;
 mod probes;
 mod read_ahead;
@@ -22,6 +23,7 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::cors::CorsOrigins;
 pub use self::probes::ProbeListener;
 pub(crate) use self::probes::ProbeThread;
 use self::slots::SlotKind;
@@ -37,7 +39,8 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
 
 /// Like [`serve`], with optional TLS.
 pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    serve_front_ends(tls, listener.into(), api, etcd::Metrics::register(&mut Registry::default()), shutdown).await;
+    let metrics = etcd::Metrics::register(&mut Registry::default());
+    serve_front_ends(tls, listener.into(), api, metrics, CorsOrigins::default(), shutdown).await;
 }
 
 /// Like [`serve_with`], and counts the calls of etcd's API in `metrics`.
@@ -46,6 +49,7 @@ pub(crate) async fn serve_front_ends(
     listeners: Listeners,
     api: Api,
     metrics: etcd::Metrics,
+    origins: CorsOrigins,
     shutdown: CancellationToken,
 ) {
     api.set_shutdown_token(&shutdown);
@@ -65,8 +69,17 @@ pub(crate) async fn serve_front_ends(
     let removal = service.monitoring.removal().clone();
     let grpc = accept::GrpcSettings { removal, message_bytes_max: service.etcd_config().message_bytes_limit() };
     let health = etcd::HealthChecks { prefers_etcd: service.etcd_config().health_checks, service: Ok(service) };
-    let handler =
-        move |request: Request, slot: SlotKind, ip: IpAddr| dispatch(&http, &etcd, &health, request, slot, ip);
+    let handler = move |mut request: Request, slot: SlotKind, ip: IpAddr| {
+        let has_cors = etcd::FrontEnd::is_gateway(&request) || request.uri().path() == "/health";
+        let Some(origin) = has_cors.then(|| origins.take_allowed(&mut request)).flatten() else {
+            return dispatch(&http, &etcd, &health, request, slot, ip);
+        };
+        let response = match *request.method() {
+            http::Method::OPTIONS => future::ready(Response::default()).boxed(),
+            _ => dispatch(&http, &etcd, &health, request, slot, ip),
+        };
+        response.map(|response| cors::allow(response, origin)).boxed()
+    };
     let is_memory_short = {
         let api = api.clone();
         move || api.admission().is_memory_short()

@@ -15,30 +15,11 @@ use sha2::{Digest, Sha256};
 
 use super::Error;
 use super::formats::Pair;
+use crate::codec::bbolt::{self, BRANCH, ELEMENT, IS_BUCKET, LEAF, MAGIC, META_BYTES, PAGE_HEADER, VERSION};
 use crate::etcd_proto::mvccpb::KeyValue;
-
-/// The start of a meta page, after the page header.
-const MAGIC: u32 = 0xED0C_DAED;
-
-/// The supported version of bbolt's format.
-const VERSION: u32 = 2;
-
-/// The page header: id, flags, count, overflow.
-const PAGE_HEADER: usize = 16;
 
 /// The bucket header: its root page and a sequence number.
 const BUCKET_HEADER: usize = 16;
-
-/// An element of a page.
-const ELEMENT: usize = 16;
-
-/// The flags of pages, and of an element that is a bucket.
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
-const IS_BUCKET: u32 = 1;
-
-/// The part of a meta page that its checksum covers. The checksum follows it.
-const META_BYTES: usize = 56;
 
 /// The depth limit of a bbolt tree. A valid tree that fits on a disk is never deeper.
 const DEPTH_MAX: usize = 64;
@@ -62,11 +43,6 @@ pub(super) struct Snapshot {
     pub(super) leased: usize,
 }
 
-/// Whether `bytes` are a bbolt database.
-pub(super) fn is_snapshot(bytes: &[u8]) -> bool {
-    u32_at(bytes, PAGE_HEADER) == Some(MAGIC)
-}
-
 /// Whether this is the empty record that `etcdutl snapshot restore --bump-revision` writes. No compaction removes it.
 pub(super) fn is_revision_bump(record: &KeyValue) -> bool {
     record.key.is_empty()
@@ -86,11 +62,6 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     array(bytes, at).map(u64::from_le_bytes)
-}
-
-/// The checksum of meta pages: FNV-1a of 64 bits.
-fn fnv(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01B3))
 }
 
 /// Returns the bytes at an offset, or `None` if they can't be read.
@@ -156,6 +127,11 @@ impl<'a> Database<'a> {
 
     pub(super) fn has_hash(&self) -> bool {
         self.has_hash
+    }
+
+    /// Reads a part of the file, which may be after the last page.
+    pub(super) fn bytes_at(&self, offset: u64, len: usize) -> Option<Bytes> {
+        (self.read_at)(usize::try_from(offset).ok()?, len)
     }
 
     /// Calls `each` with every key and value of a bucket, in key order. Returns whether the bucket exists.
@@ -227,7 +203,8 @@ fn leaf_element(page: &[u8], element: usize) -> Option<(u32, &[u8], &[u8])> {
 fn meta(bytes: &[u8]) -> Option<(u64, usize, u64)> {
     let meta = |begin: usize| {
         let meta = bytes.get(begin + PAGE_HEADER..)?;
-        let is_whole = u32_at(meta, 0)? == MAGIC && u64_at(meta, META_BYTES)? == fnv(meta.get(..META_BYTES)?);
+        let is_whole =
+            u32_at(meta, 0)? == MAGIC && u64_at(meta, META_BYTES)? == bbolt::checksum(meta.get(..META_BYTES)?);
         let (size, root, txn) = (u32_at(meta, 8)? as usize, u64_at(meta, 16)?, u64_at(meta, 48)?);
         (is_whole && u32_at(meta, 4)? == VERSION && size.is_power_of_two()).then_some((txn, size, root))
     };
@@ -289,7 +266,7 @@ mod tests {
     fn meta_page(number: u64, txn: u64, root: u64) -> Vec<u8> {
         let mut meta = [MAGIC, VERSION, PAGE as u32, 0].map(u32::to_le_bytes).concat();
         meta.extend([root, 0, 0, 0, txn].iter().flat_map(|number| number.to_le_bytes()));
-        meta.extend(fnv(&meta).to_le_bytes());
+        meta.extend(bbolt::checksum(&meta).to_le_bytes());
         let mut page = [&number.to_le_bytes()[..], &[4, 0, 0, 0, 0, 0, 0, 0], &meta].concat();
         page.resize(PAGE, 0);
         page
@@ -326,7 +303,7 @@ mod tests {
     #[test]
     fn the_newest_values_are_read_and_keys_with_leases_are_skipped() {
         let file = snapshot();
-        assert!(is_snapshot(&file) && !is_snapshot(b"{\"key\":1}"));
+        assert!(bbolt::is_database(&file) && !bbolt::is_database(b"{\"key\":1}"));
         let expected = [("a", "new"), ("c", "")].map(|(key, value)| (key.to_owned(), value.to_owned()));
         assert_eq!(read_as_text(file.clone()), Ok((expected.to_vec(), 1)));
         let mut saved = file.clone();

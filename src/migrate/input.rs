@@ -7,6 +7,7 @@ use flate2::read::MultiGzDecoder;
 use super::etcd_snapshot;
 use super::formats::read::read;
 use super::formats::{Parsed, ReadOptions};
+use crate::codec::bbolt;
 
 /// The most that a gzip file may unpack to. The whole input is held in memory, and gzip can expand a thousandfold.
 const UNPACKED_BYTES_MAX: u64 = 512 << 20;
@@ -36,7 +37,7 @@ pub(crate) fn parse(name: &str, bytes: Vec<u8>, options: ReadOptions) -> Result<
     if let Some(advice) = unsupported(&bytes) {
         return Err(advice.to_owned());
     }
-    let mut parsed = if etcd_snapshot::is_snapshot(&bytes) {
+    let mut parsed = if bbolt::is_database(&bytes) {
         options.selection.require_none()?;
         if options != ReadOptions::default() {
             return Err("this is an etcd snapshot; import it without --format, --separator and --header".to_owned());

@@ -58,6 +58,8 @@ pub(crate) use cluster::transfer_preview::TransferPreview;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, Identity};
 pub use datadir::error::DirectoryError;
+pub(crate) use datadir::etcd_guard::{guard_against_etcd, unretired_etcd_directory};
+pub(crate) use datadir::forced_start::{FORCED_MARKER, record_forced_start};
 pub use datadir::open_files::OpenFiles;
 pub(crate) use datadir::preflight::{check_directory, is_directory_in_use};
 pub use datadir::unlocking::unlock;
@@ -73,9 +75,9 @@ pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
 };
-pub(crate) use lifecycle::restore::unchecked_state_at;
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub(crate) use lifecycle::restore::{ClusterBuilder, OverlappedRestore};
+pub(crate) use lifecycle::restore::{state_of_snapshot, unchecked_state_at};
 pub use lifecycle::start_error::StartError;
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,

@@ -90,6 +90,11 @@ impl RaftCollector {
                 "Size of the state store on disk",
                 reader.engine_bytes().ok().map(|bytes| bytes as f64),
             ),
+            (
+                "store_compaction_debt_bytes",
+                "Size of the replaced large values by which compaction lags",
+                Some(reader.compaction_debt_bytes() as f64),
+            ),
             ("store_log_bytes", "Size of the Raft log on disk", Some(log_bytes as f64)),
             (
                 "store_snapshot_bytes",

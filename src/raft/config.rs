@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::log_store::LogConfig;
-use super::store::generations::Engines;
+use crate::replica::disks::smallest_disk_bytes;
+use crate::replica::generations::Engines;
 use crate::state::StateConfig;
 
 /// The shortest round-trip time for which timers are derived.
@@ -236,6 +237,27 @@ impl RaftConfig {
             ..openraft::Config::default()
         }
         .validate()
+    }
+}
+
+/// The overlay, the log between two snapshots, and a chunk of the log are each limited to the disk's size divided by
+/// these. The open chunk can't be purged.
+const OVERLAY_DIVISOR: u64 = 16;
+const SNAPSHOT_LOG_DIVISOR: u64 = 16;
+const CHUNK_DIVISOR: u64 = 64;
+
+impl RaftConfig {
+    /// These settings, lowered where they are too large for the smallest disk of the data directory.
+    pub(crate) fn fitted_to_disk(&self) -> Self {
+        let mut config = self.clone();
+        let Some(size) = smallest_disk_bytes(&self.data_dir) else { return config };
+        config.snapshot_log_bytes = config.snapshot_log_bytes.min(size / SNAPSHOT_LOG_DIVISOR);
+        config.log.chunk_bytes = config.log.chunk_bytes.min(size / CHUNK_DIVISOR);
+        let overlay_bytes = usize::try_from(size / OVERLAY_DIVISOR).unwrap_or(usize::MAX);
+        if overlay_bytes < config.state.overlay_bytes_hard {
+            config.state = StateConfig::new(overlay_bytes, config.state.cache_bytes);
+        }
+        config
     }
 }
 

@@ -1,14 +1,7 @@
 //! Background tasks of a node: triggering snapshots, purging the log, refreshing read freshness, and detecting fatal
 //! errors.
 //!
-//! - A snapshot is triggered when the log exceeds both the configured size and the last snapshot, so snapshots at most
-//!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
-//!   and when an idle node has a log that is several times as large as that snapshot.
-//! - Values that a snapshot shares with the state do not count as its size. Such a snapshot is also replaced when it
-//!   keeps many files that the state has removed. Garbage collection is limited until then.
-//! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
-//! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is
-//!   kept, and the log is purged up to it.
+//! - The storage is measured twice a second, and the decisions of `replica::policy` are carried out.
 //! - A node that serves bounded reads keeps refreshing its proof of freshness.
 //! - Files of abandoned snapshot transfers are removed.
 
@@ -23,26 +16,27 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::Timers;
-use super::fatal::Fatal;
 use super::leadership::Leadership;
 use super::log_store::LogStore;
 use super::read::barrier::ReadBarrier;
 use super::replication::peers::Peers;
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
-use super::store::retention::{self, Follower, LogActivity, LogView, Pressure};
-use super::store::snapshot_store::{SnapshotHandle, SnapshotSizes};
-use super::store::space::{self, DataSizes, DiskUsage};
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock;
 use crate::host;
+use crate::replica::fatal::Fatal;
+use crate::replica::policy::{Decisions, Policy, SnapshotDecision};
+use crate::replica::retention::{self, Follower};
+use crate::replica::sizes::{LogSizes, Measurements};
+use crate::replica::space::data_dir_of;
 use crate::types::{LogPosition, NodeId};
 
-/// The interval between checks of the log's size.
-const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// An empty file in `log/` that records [`Policy::reserves_catch_up`].
+const CATCH_UP_MARKER: &str = "reserves-catch-up";
 
-/// The interval between checks of the state's size, each of which examines all its files.
-const STATE_CHECK_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(10) };
+/// The interval between measurements of the storage.
+const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The interval between checks for leftovers of snapshot transfers.
 const LEFTOVERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -83,7 +77,7 @@ impl Maintenance {
         };
         let Self { raft, log, state, barrier, me, snapshot_log_bytes, holds, receiver, fatal } = self;
         let keeper =
-            LogKeeper { raft: raft.clone(), log: log.clone(), state: state.clone(), me, snapshot_log_bytes, holds };
+            StorageKeeper { raft: raft.clone(), log: log.clone(), state: state.clone(), me, snapshot_log_bytes, holds };
         until(Box::pin(keeper.run()));
         until(Box::pin(remove_leftovers(receiver, state)));
         until(Box::pin(freshness(barrier)));
@@ -91,8 +85,8 @@ impl Maintenance {
     }
 }
 
-/// Limits the size of the log: triggers snapshots, and purges the entries that they cover.
-struct LogKeeper {
+/// Measures the storage, and carries out what the policy decides.
+struct StorageKeeper {
     raft: openraft::Raft<TypeConfig, StateStore>,
     log: LogStore,
     state: StateAccess,
@@ -101,225 +95,96 @@ struct LogKeeper {
     holds: LogHolds,
 }
 
-/// One measurement of the disk.
-#[derive(Clone, Copy)]
-struct DiskCheck {
-    usage: DiskUsage,
-    sizes: DataSizes,
-    /// The bytes that had been appended to the log or copied by `apply` before the measurement.
-    added: u64,
-    /// Whether the node should free all that it can.
-    is_tight: bool,
-}
-
-fn pressure_of(disk: Option<&DiskCheck>, is_short: bool, snapshot_age: Duration) -> Pressure {
-    match disk.is_some_and(|disk| disk.is_tight) {
-        true if is_short && snapshot_age >= retention::NEEDED_WHILE_SHORT => Pressure::Overdue,
-        true => Pressure::Tight,
-        false => Pressure::None,
-    }
-}
-
-impl LogKeeper {
-    /// Triggers a snapshot whenever the log since the last one is large enough, and purges entries that are not
-    /// retained.
+impl StorageKeeper {
     async fn run(self) {
         let mut ticks = tokio::time::interval(SIZE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut covered = self.covered_at_startup();
-        let mut position = self.state.snapshots.newest().map(|file| file.meta().position);
-        let (mut written_at_trigger, mut state_checked_at) = (None, clock::now());
-        let found = self.log.size_on_disk();
-        let written = || found + self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
-        let (mut written_at_check, mut activity) = (written(), LogActivity { at: clock::now(), written: written() });
-        let (mut newest_since, mut was_freeing, mut pressure) = (clock::now(), false, Pressure::None);
-        let mut written_at_newest = covered;
-        self.review_snapshots(pressure).await;
+        let log_dir = data_dir_of(self.state.snapshots.dir()).join("log");
+        let (mut policy, mut is_marked) = (None, log_dir.join(CATCH_UP_MARKER).exists());
         loop {
             ticks.tick().await;
-            let written_before = std::mem::replace(&mut written_at_check, written());
-            let (newest_position, SnapshotSizes { rewrite: newest_bytes, reserve, data }) = self.newest();
-            if newest_position != position {
-                (position, newest_since, written_at_newest) = (newest_position, clock::now(), written());
-                covered = written_at_trigger.take().unwrap_or(written_before);
-                self.review_older_snapshots(pressure).await;
-            }
-            // After a restart, the newest snapshot may already cover the whole log. Taking it again would free nothing.
-            let is_current = newest_position == Some(self.state.applied().borrow().position);
-            let uncovered = if is_current { 0 } else { written().saturating_sub(covered) };
-            let disk = self.measure_disk(reserve, uncovered).await;
-            let is_short = self.state.snapshots.disk.report().is_short;
-            pressure = pressure_of(disk.as_ref(), is_short, newest_since.elapsed());
-            let mut due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
-            let is_idle = activity.is_idle(clock::now(), written(), self.snapshot_log_bytes);
-            let idle_bytes_max = is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, newest_bytes));
-            let removable = self.removable(due_bytes, data, idle_bytes_max, pressure);
-            if let Some(index) = removable {
-                if self.raft.trigger().purge_log(index).await.is_err() {
-                    return;
-                }
-                self.holds.removed(index);
-            }
-            self.report_disk(disk, removable.is_some(), &mut was_freeing);
-            if pressure > Pressure::None {
-                due_bytes = retention::tight_due_bytes(self.snapshot_log_bytes, newest_bytes);
-                self.state.reader().check_for_purged_chunks();
-            }
-            let is_postponed =
-                retention::waits_for_compaction(written().saturating_sub(written_at_newest), due_bytes, pressure)
-                    && self.state.reader().is_removing_versions();
-            let mut due =
-                !is_current && !is_postponed && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
-                    || self.state.snapshots.corrupt_shared().is_some()
-                    || is_short && self.has_compacted_since(is_current);
-            let is_check_due = clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL;
-            let is_limited = || self.state.reader().is_garbage_collection_limited();
-            if (is_check_due || is_short || is_limited()) && self.review_snapshots(pressure).await && !is_postponed {
-                // Under writes, garbage collection must not wait for a backup that holds the newest snapshot.
-                due = due
-                    || !is_current && is_limited()
-                    || self.state.snapshots.newest().is_some_and(|newest| newest.mark_outgrown());
-            }
-            if is_check_due {
-                self.state.reader().check_for_purged_chunks();
-                due = due || self.state.snapshots.newest().is_some_and(|newest| self.is_outgrown(&newest));
-                state_checked_at = clock::now();
-            }
-            // A snapshot may have ended during these checks.
-            if !due || self.newest().0 != position {
-                continue;
-            }
-            // A snapshot at the same position covers no more log.
-            written_at_trigger = written_at_trigger.or((!is_current).then(written));
-            if self.raft.trigger().snapshot().await.is_err() {
+            let Ok(sizes) = self.measure().await else { continue };
+            let policy =
+                policy.get_or_insert_with(|| Policy::new(self.snapshot_log_bytes, self.me, clock::now(), &sizes));
+            policy.reserves_catch_up |= is_marked;
+            let decisions = policy.decide(clock::now(), &sizes);
+            self.publish_limits(&decisions, &sizes);
+            if self.free_space(decisions, &sizes).await.is_err() {
                 return;
             }
-        }
-    }
-
-    /// If a purge is about to free space, waits for one more measurement, because a low disk rejects writes.
-    fn report_disk(&self, disk: Option<DiskCheck>, is_purging: bool, was_freeing: &mut bool) {
-        if let Some(DiskCheck { usage, sizes, added, .. }) = disk {
-            *was_freeing = !*was_freeing && usage.is_tight() && is_purging;
-            if !*was_freeing {
-                self.state.snapshots.disk.set(usage, sizes, added);
+            if policy.reserves_catch_up && !is_marked {
+                let marker = log_dir.join(CATCH_UP_MARKER);
+                is_marked = matches!(host::blocking(move || std::fs::write(marker, [])).await, Ok(Ok(())));
             }
         }
-        if !*was_freeing {
-            self.state.snapshots.disk.first_measurement.cancel();
-        }
     }
 
-    /// An estimate of the bytes of log that the newest snapshot covers, if it is shared: a large store must not take a
-    /// snapshot after every restart. Otherwise zero, so that at worst a snapshot is taken too early.
-    fn covered_at_startup(&self) -> u64 {
-        let shared = self.state.snapshots.newest().filter(SnapshotHandle::is_shared);
-        let [purged, covered, last] =
-            [self.log.purged(), shared.and_then(|file| file.meta().position), self.log.last()]
-                .map(|position| position.map_or(0, |position| position.index.get()));
-        self.log.size_on_disk() / last.saturating_sub(purged).max(1) * covered.min(last).saturating_sub(purged)
-    }
-
-    /// The position and sizes of the newest snapshot. Holding its handle would keep its file from being removed.
-    fn newest(&self) -> (Option<Option<LogPosition>>, SnapshotSizes) {
-        let snapshots = &self.state.snapshots;
-        snapshots.newest().map(|file| (Some(file.meta().position), snapshots.sizes_of(&file))).unwrap_or_default()
-    }
-
-    /// Removes older snapshots that keep too many values beside the state's. Returns whether the newest does so too.
-    async fn review_snapshots(&self, pressure: Pressure) -> bool {
-        let (reader, snapshots) = (self.state.reader(), Arc::clone(&self.state.snapshots));
-        host::blocking(move || snapshots.review(&reader, pressure)).await.unwrap_or(false)
-    }
-
-    /// Runs after each snapshot, so that an older one's value files are gone before the next adds more.
-    async fn review_older_snapshots(&self, pressure: Pressure) {
-        if self.state.snapshots.is_sharing() {
-            self.review_snapshots(pressure).await;
-        }
-    }
-
-    /// Measures the disk, and removes older snapshots if space is tight. `None` if its size is unknown, as in a
-    /// simulation.
-    async fn measure_disk(&self, newest_bytes: u64, uncovered: u64) -> Option<DiskCheck> {
-        if host::is_simulated() {
-            return None;
-        }
-        let (reader, snapshots) = (self.state.reader(), Arc::clone(&self.state.snapshots));
-        let (copied, log) = (self.state.copied_bytes(), self.log.size_on_disk());
-        let added = self.log.metrics().appended_bytes.get() + copied;
-        let next_snapshot = newest_bytes + uncovered.min(log + copied);
-        let measure = move || {
-            let (overlay, state) = (reader.overlay_bytes() as u64, reader.engine_bytes().unwrap_or(0));
-            let rows = reader.row_bytes().unwrap_or(state);
-            // Copies in progress already occupy some of the space reserved for them.
-            let unfinished = snapshots.unfinished_copy_bytes();
-            let (state, next_snapshot) = (state + unfinished, next_snapshot.saturating_sub(unfinished));
-            let sizes =
-                DataSizes { log, state: state + snapshots.retained_value_bytes(), rows, overlay, next_snapshot };
-            let data_dir = space::data_dir_of(snapshots.dir());
-            let mut usage = DiskUsage::measure(&data_dir, sizes)?;
-            let is_tight = |usage: DiskUsage| usage.is_tight() || snapshots.disk.is_catch_up_blocked();
-            if is_tight(usage) && snapshots.keep_only_newest() {
-                usage = DiskUsage::measure(&data_dir, sizes)?;
-            }
-            Some(DiskCheck { usage, sizes, added, is_tight: is_tight(usage) })
-        };
-        host::blocking(measure).await.ok()?
-    }
-
-    /// Whether history was compacted since the newest snapshot (or at all, if there is none), and a new snapshot may
-    /// replace it.
-    fn has_compacted_since(&self, is_current: bool) -> bool {
-        let newest = self.state.snapshots.newest();
-        let copy = newest.as_ref().map(|newest| newest.meta().applied()).unwrap_or_default();
-        self.state.reader().has_compacted_since(&copy)
-            && (!is_current || newest.as_ref().is_some_and(SnapshotHandle::mark_outgrown))
-    }
-
-    /// Whether a new snapshot would be much smaller than the newest, and may replace it.
-    fn is_outgrown(&self, newest: &SnapshotHandle) -> bool {
-        // On a file system that compresses, the engine can take less space than its values have bytes.
-        let reader = self.state.reader();
-        let state_bytes = || reader.engine_bytes().unwrap_or(u64::MAX).max(reader.shareable_bytes());
-        let is_outgrown = |state_bytes| retention::is_outgrown(newest.data_bytes(), state_bytes);
-        is_outgrown(0) && !reader.is_compacting() && is_outgrown(state_bytes()) && newest.mark_outgrown()
-    }
-
-    /// The index up to which the log should be purged now, if any.
-    fn removable(
-        &self,
-        due_bytes: u64,
-        data_bytes: u64,
-        idle_bytes_max: Option<u64>,
-        pressure: Pressure,
-    ) -> Option<u64> {
-        let usual_due_bytes =
-            retention::due_bytes(self.snapshot_log_bytes, data_bytes.max(self.snapshot_log_bytes), self.me);
-        let purged = self.log.purged().map(|position| position.index.get());
-        let files = self.state.snapshots.all();
-        let mut snapshots: Vec<u64> =
-            files.iter().filter_map(|file| file.meta().position).map(|position| position.index.get()).collect();
-        snapshots.sort_unstable();
+    async fn measure(&self) -> Result<Measurements, tokio::task::JoinError> {
+        let index = |position: LogPosition| position.index.get();
+        let purged = self.log.purged().map(index);
         let followers = followers(&self.raft.metrics().borrow_watched(), self.me);
         let by_members = retention::needed(followers.into_iter(), purged);
-        let needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
-        let bytes = self.log.size_on_disk();
         let members = self.raft.metrics().borrow_watched().membership_config.membership().nodes().count();
-        let is_large_and_alone = members == 1 && self.state.snapshots.is_sharing();
-        let snapshots = &snapshots;
-        LogView {
+        let log = LogSizes {
+            bytes: self.log.size_on_disk(),
+            appended: self.log.metrics().appended_bytes.get(),
+            copied: self.state.copied_bytes(),
             purged,
-            snapshots,
-            needed,
-            bytes,
-            due_bytes,
-            usual_due_bytes,
-            idle_bytes_max,
-            is_large_and_alone,
-            pressure,
+            last: self.log.last().map(index),
+            needed: by_members,
+            has_other_members: members != 1,
+        };
+        let (reader, state_dir) = (self.state.reader(), self.state.integrity.state_dir());
+        let snapshots = Arc::clone(&self.state.snapshots);
+        snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
+        let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;
+        // Read last, because a transfer or an archive may have started meanwhile.
+        sizes.log.needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
+        sizes.awaits_refill = self.state.integrity.status().has_fenced_state();
+        Ok(sizes)
+    }
+
+    fn publish_limits(&self, decisions: &Decisions, sizes: &Measurements) {
+        let (gauge, reader) = (&self.state.snapshots.disk, self.state.reader());
+        if let Some((usage, data)) = decisions.disk {
+            gauge.set(usage, data, sizes.log.appended + sizes.log.copied);
+            gauge.set_lacks_catch_up_space(decisions.lacks_catch_up_space);
         }
-        .removable()
+        if decisions.disk.is_some() || sizes.disks.is_empty() {
+            gauge.first_measurement.cancel();
+        }
+        reader.set_garbage_limits(decisions.garbage);
+        if decisions.rechecks_value_files {
+            reader.recheck_value_files();
+        }
+    }
+
+    /// Fails only if Raft has stopped.
+    async fn free_space(
+        &self,
+        Decisions { snapshot, remove, purge, .. }: Decisions,
+        sizes: &Measurements,
+    ) -> Result<(), openraft::error::Fatal<TypeConfig>> {
+        let snapshots = &self.state.snapshots;
+        // A snapshot may have ended during the measurement, or have been found corrupt.
+        let is_unchanged =
+            || snapshots.newest().map(|file| file.last_index()) == sizes.snapshots.files.first().map(|file| file.index);
+        if let Some(index) = purge.filter(|index| snapshots.newest().and_then(|file| file.last_index()) >= Some(*index))
+        {
+            self.raft.trigger().purge_log(index).await?;
+            self.holds.removed(index);
+        }
+        if !remove.is_empty() {
+            let snapshots = Arc::clone(snapshots);
+            // A panic is already logged.
+            let _ = host::blocking(move || snapshots.remove_older(&remove)).await;
+        }
+        let is_due = match snapshot {
+            SnapshotDecision::None => false,
+            SnapshotDecision::Take => is_unchanged(),
+            SnapshotDecision::Replace => is_unchanged() && snapshots.newest().is_some_and(|file| file.mark_outgrown()),
+        };
+        if is_due { self.raft.trigger().snapshot().await } else { Ok(()) }
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! Recording costs one or two atomic operations. See also `collector` and `log_store::metrics`.
 
-use std::sync::atomic::AtomicU64;
-
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -40,20 +38,6 @@ impl Drop for PendingCommands<'_> {
             self.metrics.failed.inc_by(self.count);
         }
     }
-}
-
-/// Metrics of applying entries.
-#[derive(Debug, Clone)]
-pub(super) struct StateMetrics {
-    pub(super) commands: Counter,
-    pub(super) commands_per_entry: Histogram,
-    pub(super) entries_per_apply: Histogram,
-    pub(super) apply_seconds: Histogram,
-    pub(super) throttled_seconds: Counter<f64, AtomicU64>,
-    pub(super) checkpoint_seconds: Histogram,
-    pub(super) checkpoint_records: Counter,
-    pub(super) compacted_versions: Counter,
-    pub(super) snapshot_seconds: Histogram,
 }
 
 /// Metrics of early commit, read leases and fast failover.
@@ -103,40 +87,5 @@ impl ProposerMetrics {
         let count = commands as u64;
         self.pending.inc_by(count.cast_signed());
         PendingCommands { metrics: self, count, has_outcomes: false }
-    }
-}
-
-impl StateMetrics {
-    pub(super) fn register(registry: &mut Registry) -> Self {
-        let seconds = || Histogram::new(latency_buckets());
-        let metrics = Self {
-            commands: Counter::default(),
-            commands_per_entry: Histogram::new(count_buckets()),
-            entries_per_apply: Histogram::new(count_buckets()),
-            apply_seconds: seconds(),
-            throttled_seconds: Counter::default(),
-            checkpoint_seconds: seconds(),
-            checkpoint_records: Counter::default(),
-            compacted_versions: Counter::default(),
-            snapshot_seconds: seconds(),
-        };
-        registry.register("apply_commands", "Commands applied", metrics.commands.clone());
-        let help = "Commands in one log entry";
-        registry.register("apply_commands_per_entry", help, metrics.commands_per_entry.clone());
-        let help = "Log entries applied together";
-        registry.register("apply_entries_per_batch", help, metrics.entries_per_apply.clone());
-        let help = "Time to apply all entries that were ready";
-        registry.register_with_unit("apply", help, Unit::Seconds, metrics.apply_seconds.clone());
-        let help = "Time for which this leader delayed writes, because checkpoints or compaction lagged";
-        registry.register_with_unit("apply_throttled", help, Unit::Seconds, metrics.throttled_seconds.clone());
-        let help = "Time to write a checkpoint to the state store and flush it";
-        registry.register_with_unit("checkpoint", help, Unit::Seconds, metrics.checkpoint_seconds.clone());
-        let help = "Records written to the state store by checkpoints";
-        registry.register("checkpoint_records", help, metrics.checkpoint_records.clone());
-        let help = "Compacted versions removed from the state store";
-        registry.register("compacted_versions", help, metrics.compacted_versions.clone());
-        let help = "Time to write and verify a snapshot";
-        registry.register_with_unit("snapshot_build", help, Unit::Seconds, metrics.snapshot_seconds.clone());
-        metrics
     }
 }

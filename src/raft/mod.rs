@@ -8,16 +8,13 @@
 //! - purged ≤ verified snapshot ≤ applied ≤ committed ≤ last log entry.
 //! - An unknown outcome is never reported as a failure.
 
-mod background;
 mod batching;
 mod collector;
 mod config;
 mod early_commit;
 mod election;
-mod fatal;
 mod health;
 mod idle;
-mod integrity;
 mod leader_probe;
 mod leader_transfer;
 mod leadership;
@@ -39,16 +36,22 @@ mod suspension;
 pub mod types;
 mod witness;
 
-pub use background::lower_thread_priority;
+pub use crate::host::background::lower_thread_priority;
+pub use crate::replica::clocks::{ClockError, ClockReading, Clocks};
+pub use crate::replica::fatal::Fatal;
+pub use crate::replica::generations::Engines;
+pub(crate) use crate::replica::integrity::{IntegrityStatus, StateMark};
+pub use crate::replica::membership::MembershipError;
+pub(crate) use crate::replica::snapshot_store::ExportReader;
+pub use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+pub(crate) use crate::replica::space::{DiskGauge, DiskReport, DiskUsage};
+pub(crate) use crate::replica::throttle::bulk_pause;
 pub use config::{RTT_MAX, RaftConfig, Timers};
-pub use fatal::Fatal;
-pub(crate) use integrity::{IntegrityStatus, StateMark};
 pub use leader_transfer::LeaderTransferError;
 pub use leadership::{Leader, LeadershipChanges};
 pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogMedium, LogRecord, LogStore, LostEnd, MemoryLog};
 pub use membership_change::{ChangeError, Roster};
 pub use proposer::ProposeError;
-pub use proposer::clocks::{ClockError, ClockReading, Clocks};
 pub(crate) use raft_node::WitnessStatus;
 pub use raft_node::{CommittedError, OpenError, RaftIdentity, RaftNode, RaftRole, RaftStatus};
 pub use read::barrier::BarrierError;
@@ -62,14 +65,8 @@ pub(crate) use recover::{FormerMembers, LogOutline, RecoveredState, create_clust
 pub(crate) use replication::forked_leader::disputed_entry;
 pub use replication::lost_entries::LostEntries;
 pub use replication::messages::vote_given;
-pub use store::generations::Engines;
-pub use store::membership::MembershipError;
-pub(crate) use store::snapshot_store::ExportReader;
-pub use store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
-pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
-pub(crate) use store::throttle::bulk_pause;
 pub(crate) use witness::objects::{RaceOutcome, WitnessStore, WitnessStores};
 pub(crate) use witness::record::{WitnessLocation, WitnessReport};
 

@@ -5,7 +5,6 @@
 
 mod auth;
 mod committed;
-mod corrupt_log;
 mod open;
 mod outage;
 mod peers;
@@ -29,23 +28,23 @@ pub use self::committed::CommittedError;
 pub use self::open::{OpenError, RaftIdentity};
 pub use self::status::{RaftRole, RaftStatus};
 pub(crate) use self::witness::WitnessStatus;
-use super::fatal::Fatal;
 use super::leader_transfer::{LeaderTransfer, LeaderTransferError};
 use super::leadership::{Leader, Leadership, LeadershipChanges};
 use super::log_store::LogStore;
 use super::membership_change::{self, ChangeError, Roster};
 use super::proposer::Proposer;
-use super::proposer::clocks::Clocks;
 use super::read::barrier::{BarrierError, ReadBarrier};
 use super::read::grants::GrantPause;
 use super::replication::lost_entries::AckTracker;
 use super::replication::server::PeerServer;
-use super::store::snapshot_store::SnapshotHandle;
-use super::store::space::DiskGauge;
 use super::store::state_store::{AppliedTo, StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
 use crate::latest_value;
+use crate::replica::clocks::Clocks;
+use crate::replica::fatal::Fatal;
+use crate::replica::snapshot_store::SnapshotHandle;
+use crate::replica::space::DiskGauge;
 use crate::state::{Level, Mirrors, Quotas, StateReader, Targets, Users};
 use crate::transport::PeerHandler;
 use crate::types::{InternalRevision, LogPosition, Member, NodeId, Term};
@@ -418,6 +417,7 @@ impl RaftNode {
     /// Stops Raft and all its tasks. Acknowledged writes are already on disk.
     pub async fn stop(&self) {
         self.0.shutdown.cancel();
+        self.0.state.integrity.corrupt_values().stop();
         if let Err(error) = self.0.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }

@@ -64,6 +64,8 @@ pub struct MemberConfig {
     pub advertised: Option<AdvertisedLocation>,
     /// The origins from which the console may call the API, besides the member's own client URL.
     pub console_origins: Vec<BaseUrl>,
+    /// The origins that may call etcd's JSON gateway.
+    pub(crate) etcd_cors_origins: Vec<BaseUrl>,
     /// Key, lease and transaction requests that take this long are logged. `None` is 500 ms, and zero disables the log.
     pub slow_request_threshold: Option<Duration>,
     /// The size of the cache of changes for watches; `None` for the default.
@@ -128,6 +130,7 @@ impl MemberConfig {
             history: None,
             advertised: None,
             console_origins: Vec::new(),
+            etcd_cors_origins: Vec::new(),
             slow_request_threshold: None,
             watch_cache_bytes: None,
             backup_buffer_bytes: None,

@@ -332,7 +332,9 @@ impl Server {
         server.serve_peers(raft_thread, peers, tls.clone(), transport_metrics);
         let tls = tls.filter(NodeTls::secures_clients);
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
-        host::spawn(&server.clients, crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, stop_clients));
+        let cors = crate::listener::CorsOrigins::new(config.etcd_cors_origins.iter().map(BaseUrl::as_str));
+        let serving = crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, cors, stop_clients);
+        host::spawn(&server.clients, serving);
         Ok(server)
     }
 

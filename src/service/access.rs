@@ -73,6 +73,10 @@ pub(super) const CACHE_TTL: Duration = Duration::from_secs(300);
 /// The most verified passwords in the cache, which holds their digests.
 pub(super) const CACHE_ENTRIES_MAX: usize = 1_000;
 
+/// etcd's default cost, and the longest password that bcrypt does not truncate.
+const ETCD_BCRYPT_COST: u32 = 10;
+const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
+
 /// The bcrypt costs that are verified. etcd's default is 10, and each step doubles the time: 14 takes about a second.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=14;
 
@@ -154,8 +158,20 @@ fn hash(password: &str) -> Result<String, String> {
     Ok(Argon2::default().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?.to_string())
 }
 
+/// Like [`hash`], in etcd's form if bcrypt covers the whole password.
+fn hash_for_etcd(password: &str) -> Result<String, String> {
+    if password.len() > BCRYPT_PASSWORD_BYTES_MAX {
+        return hash(password);
+    }
+    let parts = bcrypt::hash_with_result(password, ETCD_BCRYPT_COST).map_err(|error| error.to_string())?;
+    Ok(parts.format_for_version(bcrypt::Version::TwoA))
+}
+
 /// Verified for a user without a password, so that the rejection takes as long as for a wrong one.
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("").unwrap_or_default());
+
+/// Replaces it in a cluster whose user root has a bcrypt hash, as its other users then usually have.
+static DUMMY_BCRYPT_HASH: LazyLock<String> = LazyLock::new(|| hash_for_etcd("").unwrap_or_default());
 
 /// Whether this is a bcrypt hash, as etcd stores them, that a password can be verified against.
 pub(crate) fn is_supported_bcrypt(hash: &str) -> bool {
@@ -214,8 +230,10 @@ impl Passwords {
             return Err(OverloadReason::SignIns.into());
         }
         let has_password = stored.is_some();
-        let hash = stored.unwrap_or_else(|| DUMMY_HASH.clone());
-        let is_correct = self.run(move || password_matches(&password, &hash)).await? && has_password;
+        let uses_bcrypt = users.user("root").and_then(|root| root.password.as_deref()).is_some_and(is_supported_bcrypt);
+        let dummy = if uses_bcrypt { &DUMMY_BCRYPT_HASH } else { &DUMMY_HASH };
+        let matches = move || password_matches(&password, &stored.unwrap_or_else(|| String::clone(dummy)));
+        let is_correct = self.run(matches).await? && has_password;
         if is_correct {
             self.failures.lock().remove(user);
             insert_bounded(&mut self.verified.lock(), CACHE_ENTRIES_MAX, digest, now + CACHE_TTL, |until| *until > now);
@@ -391,7 +409,8 @@ impl Authenticator {
     }
 
     /// Hashes a password for storage.
-    pub(super) async fn hash_password(&self, password: String) -> Result<String, ServiceError> {
+    pub(super) async fn hash_password(&self, password: String, for_etcd: bool) -> Result<String, ServiceError> {
+        let hash = if for_etcd { hash_for_etcd } else { hash };
         self.passwords.run(move || hash(&password)).await?.map_err(ServiceError::Internal)
     }
 

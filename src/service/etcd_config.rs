@@ -27,6 +27,10 @@ pub struct EtcdConfig {
     pub health_checks: bool,
     /// `--etcd-metrics`: whether `/metrics` also has etcd's names, and needs no token.
     pub metrics: bool,
+    /// `--etcd-snapshots`: whether `Snapshot` sends etcd's format, and etcd's API stores passwords as etcd does.
+    pub snapshots: bool,
+    /// `--etcd-gateway=false`: whether the JSON gateway under `/v3` is disabled.
+    pub without_gateway: bool,
     /// `--exit-when-removed`: whether the process exits once the member has been removed from its cluster.
     pub exit_when_removed: bool,
 }

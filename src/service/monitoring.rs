@@ -5,7 +5,9 @@
 //! that can quote keys, hashes or URLs have their details shown to administrators only.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
@@ -13,9 +15,16 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use super::{Caller, ServiceError};
 use crate::clock::Instant;
-use crate::node::{Alarm, ClusterEvent, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role, WitnessStatus};
+use crate::host;
+use crate::node::{
+    Alarm, ClusterEvent, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role, WitnessStatus,
+    unretired_etcd_directory,
+};
 use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId};
+
+/// The settings are reported even if the disk stalls for longer than this.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden
 /// by default.
@@ -122,11 +131,12 @@ pub(crate) struct MonitoringService {
     context: Arc<Context>,
     /// The node's settings, without secrets.
     settings: SettingValues,
+    disk_check: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl MonitoringService {
     pub(super) fn new(context: Arc<Context>, settings: SettingValues) -> Self {
-        Self { context, settings }
+        Self { context, settings, disk_check: Arc::default() }
     }
 
     /// Returns once Raft's thread has run a task.
@@ -325,10 +335,18 @@ impl MonitoringService {
     }
 
     /// The settings of this node, for administrators, because they name hosts and files. Served without a quorum too,
-    /// because a diagnosis needs them then.
-    pub(crate) fn settings(&self, caller: &Caller) -> Result<SettingValues, ServiceError> {
+    /// because a diagnosis needs them then. Also returns etcd's data directory if that should be retired.
+    pub(crate) async fn settings(&self, caller: &Caller) -> Result<(SettingValues, Option<String>), ServiceError> {
         self.context.check_admin(caller)?;
-        Ok(self.settings.clone())
+        let data_dir = self.settings.get("data_dir").and_then(|dir| dir.as_str()).map(PathBuf::from);
+        let check = async {
+            // One at a time, because each keeps a thread while the disk stalls.
+            let lock = Arc::clone(&self.disk_check).lock_owned().await;
+            let unretired = host::blocking(move || (data_dir.as_deref().and_then(unretired_etcd_directory), lock));
+            Some(unretired.await.ok()?.0?.display().to_string())
+        };
+        let unretired = tokio::time::timeout(DISK_TIMEOUT, check).await.ok().flatten();
+        Ok((self.settings.clone(), unretired))
     }
 }
 

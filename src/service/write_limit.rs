@@ -6,7 +6,7 @@
 //! concurrency limits count only requests, and take a lock for each.
 //!
 //! Latency is a late signal for one kind of stall: applied values wait in memory for the state store, and all writes
-//! stop when that memory is full. The leader slows writes down first (`raft::store::throttle`). If the memory still
+//! stop when that memory is full. The leader slows writes down first (`replica::throttle`). If the memory still
 //! fills, the limit shrinks too, and reaches its minimum before it is full.
 //!
 //! A few large writes can fill the limit at once, so they are queued: a short queue waits through a disk stall, and a

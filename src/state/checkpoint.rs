@@ -117,7 +117,8 @@ impl Checkpointer {
     }
 
     fn work(&self, signal: &CheckpointSignal) -> Option<CheckpointWork> {
-        if self.is_over_soft_limit() || signal.requested && self.compaction_lag_percent() < 100 {
+        let is_due = self.is_over_soft_limit() || signal.requested && self.compaction_lag_percent() < 100;
+        if is_due && self.store.can_freeze() {
             return Some(CheckpointWork::Checkpoint);
         }
         (signal.is_link_check_due || self.store.compaction.lock().has_work()).then_some(CheckpointWork::Compaction)
@@ -170,7 +171,10 @@ impl Checkpointer {
         let mut durable = self.store.durable.lock();
         // Cleared before the freeze, because a later request may be for entries that are applied after it.
         self.store.signal.lock().requested = false;
-        let frozen = self.store.freeze();
+        let Some(frozen) = self.store.freeze() else {
+            self.request();
+            return Ok(CheckpointReport { records: 0, bytes: 0, applied: Arc::clone(&durable) });
+        };
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
@@ -180,12 +184,13 @@ impl Checkpointer {
             // Long values of internal records are stored in rows, not in files.
             let (internal_bytes, ..) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision(), budget)?;
             let usage = self.store.compaction.lock().files.with(&added)?;
-            let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, usage.rows())?;
-            bytes = written + internal_bytes + marker;
-            self.store.compaction.lock().files.note_written(usage, added.added());
             let revisions = applied.revision.get().saturating_sub(durable.revision.get());
             // Deletes alone do not make the files grow.
             self.store.compaction.lock().note_replaced(replaced.min(added.added()), revisions);
+            let rows = usage.rows().chain(self.store.compaction.lock().files.debt_row());
+            let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, rows)?;
+            bytes = written + internal_bytes + marker;
+            self.store.compaction.lock().files.note_written(usage, added.added());
             self.store.flush()?;
             *durable = Arc::clone(applied);
             self.store.checkpointed.store(Arc::clone(applied));

@@ -8,10 +8,10 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::command::{Compare, CompareOperator, CompareTarget};
-use super::record::RecordMeta;
-use super::rejection::{Rejection, TxnAbort};
+use super::interval::Interval;
+use super::query::{ReadCost, RecordReader};
 use super::scan::LiveScan;
-use super::txn::TxnContext;
+use super::space::LiveValue;
 use crate::storage::Order;
 use crate::types::{Key, KeyRange, Revision};
 
@@ -40,67 +40,55 @@ impl Compare {
     }
 }
 
-impl TxnContext<'_> {
-    pub(super) fn holds(&mut self, compare: &Compare) -> Result<bool, TxnAbort> {
-        let Compare { key, target, operator } = compare;
-        let key = key.as_bytes();
-        if let Some(since) = compare.unchanged_revision() {
-            // Replicas remove compacted deletes at different times, but all have the later ones.
-            let last = self.store.last_change(key, self.current)?;
-            return Ok(since >= self.compacted && last.is_none_or(|last| last.revision <= since));
-        }
-        let CompareTarget::Every { end, target } = target else {
-            let live = self.store.find(key, self.current)?;
-            let meta = live.as_ref().map(|live| live.meta);
-            return match (target, live) {
-                (CompareTarget::Value(operand), Some(live)) => {
-                    let value = self.store.value(key, live)?;
-                    self.bytes.count_compared(&value)?;
-                    Ok(operator.allows(value.cmp(operand)))
-                }
-                _ => Ok(self.meets(meta, target, *operator)),
-            };
+impl Compare {
+    /// Evaluates any comparison but [`Self::unchanged_since`], in the log or on a view.
+    pub(super) fn holds<'a, R: RecordReader<'a>>(&self, reader: &mut R) -> Result<bool, R::Error> {
+        let ((space, at), key) = (reader.source(), self.key.as_bytes());
+        let CompareTarget::Every { end, target } = &self.target else {
+            return self.holds_for(reader, &self.target, key, space.find(key, at)?);
         };
-        let range = KeyRange::new(key.clone(), end.clone()).map_err(|error| Rejection::Malformed(error.to_string()))?;
         // Start with a small chunk, because the first key may decide the comparison.
-        let mut scan = LiveScan::new(self.store, &range, self.current, Order::Ascending, 1);
+        let mut scan =
+            LiveScan::over(space, Interval { start: key.clone(), end: end.clone() }, at, Order::Ascending, 1);
         let mut is_empty = true;
         while let Some((key, live)) = scan.next()? {
             is_empty = false;
-            self.count_key()?;
-            let holds = match &**target {
-                CompareTarget::Value(operand) => operator.allows(self.read(&key, live)?.cmp(operand)),
-                target => self.meets(Some(live.meta), target, *operator),
-            };
-            if !holds {
+            reader.charge(ReadCost::ComparedKey)?;
+            if !self.holds_for(reader, target, &key, Some(live))? {
                 return Ok(false);
             }
         }
-        Ok(!is_empty || self.meets(None, target, *operator))
+        Ok(!is_empty || self.holds_for(reader, target, key, None)?)
     }
 
-    /// As [`meets`], but lease ids are unsigned below format level 9.
-    fn meets(&self, meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOperator) -> bool {
-        match target {
-            CompareTarget::Lease(operand) if !self.leases.has_signed_ids => {
-                operator.allows(meta.unwrap_or_default().lease.cmp(operand))
+    fn holds_for<'a, R: RecordReader<'a>>(
+        &self,
+        reader: &mut R,
+        target: &CompareTarget,
+        key: &[u8],
+        live: Option<LiveValue>,
+    ) -> Result<bool, R::Error> {
+        let meta = live.as_ref().map(|live| live.meta).unwrap_or_default();
+        Ok(self.operator.allows(match (target, live) {
+            (CompareTarget::Value(operand), Some(live)) if matches!(self.target, CompareTarget::Every { .. }) => {
+                reader.value_in_range(key, live)?.cmp(operand)
             }
-            _ => meets(meta, target, operator),
-        }
+            (CompareTarget::Value(operand), Some(live)) => {
+                let value = reader.source().0.value(key, live)?;
+                reader.charge(ReadCost::ComparedValue(&value))?;
+                value.cmp(operand)
+            }
+            (CompareTarget::Version(operand), _) => meta.version.cmp(operand),
+            (CompareTarget::CreateRevision(operand), _) => meta.create_revision.cmp(operand),
+            (CompareTarget::ModRevision(operand), _) => meta.mod_revision.cmp(operand),
+            (CompareTarget::Lease(operand), _) if reader.has_signed_leases() => {
+                meta.lease.signed().cmp(&operand.signed())
+            }
+            (CompareTarget::Lease(operand), _) => meta.lease.cmp(operand),
+            // A comparison with the value of an absent key never holds. Ranges can't be nested.
+            (CompareTarget::Value(_), None) | (CompareTarget::Every { .. }, _) => return Ok(false),
+        }))
     }
-}
-
-/// Whether a key's metadata satisfies a comparison. `meta` is `None` if the key is absent.
-fn meets(meta: Option<RecordMeta>, target: &CompareTarget, operator: CompareOperator) -> bool {
-    let meta = meta.unwrap_or_default();
-    operator.allows(match target {
-        CompareTarget::Version(operand) => meta.version.cmp(operand),
-        CompareTarget::CreateRevision(operand) => meta.create_revision.cmp(operand),
-        CompareTarget::ModRevision(operand) => meta.mod_revision.cmp(operand),
-        CompareTarget::Lease(operand) => meta.lease.signed().cmp(&operand.signed()),
-        // A comparison with the value of an absent key never holds. Ranges can't be nested.
-        CompareTarget::Value(_) | CompareTarget::Every { .. } => return false,
-    })
 }
 
 impl CompareOperator {

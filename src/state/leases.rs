@@ -65,7 +65,7 @@ impl Lease {
         }
     }
 
-    fn decode(value: &[u8]) -> Result<Self, Error> {
+    pub(super) fn decode(value: &[u8]) -> Result<Self, Error> {
         let corrupt = |error| Error::Damaged(format!("a lease: {error}"));
         let (lease, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
         let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;

@@ -148,6 +148,10 @@ pub(crate) fn fill_linking(
     has_space: HasSpace<'_>,
 ) -> Result<(), LoadError<SnapshotError>> {
     let is_linked = folder.zip(engine.values()).is_some_and(|(folder, values)| values.adopt(folder).is_ok());
+    if folder.is_some() && !is_linked && reader.has_placeholders() {
+        // A copied placeholder would pass its checksum, and be served.
+        return Err(Error::Damaged("the files with corrupt values can't be linked".into()).into());
+    }
     let in_engine = |found: LocatedRecord| LocatedRecord { file_ref: found.file_ref.filter(|_| is_linked), ..found };
     let applied = reader.meta().applied();
     fill_hashed(engine, &applied, has_space, std::iter::from_fn(|| Some(reader.next_hashed()?.map(in_engine))))

@@ -14,8 +14,9 @@
 //! that still has live bytes after all its values were moved is corrupt.
 
 mod garbage;
+pub(super) mod repair;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -65,7 +66,7 @@ const DEBT_DIVISOR: u64 = 8;
 const DEBT_BYTES_MIN: u64 = if cfg!(test) { 1024 * 1024 } else { 256 * 1024 * 1024 };
 
 /// What writes of this many bytes add to the overrun or the compaction debt. The surcharge repays a backlog that these
-/// counts lack, as after a restart. Under full load, it would otherwise stay for good.
+/// counts lack, as after a catch-up. Under full load, it would otherwise stay for good.
 pub(super) fn with_surcharge(bytes: u64) -> u64 {
     bytes + bytes / 2
 }
@@ -156,6 +157,21 @@ enum Cursor {
     Record(RecordId),
 }
 
+/// How much garbage the value files may hold, and how much of it may be collected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct GarbageLimits {
+    /// The garbage that all files together may hold, in percent of the live bytes. Without it, each file is collected
+    /// once it is less than half live.
+    pub(crate) percent: Option<u64>,
+    /// The garbage for which the disk has space, in bytes.
+    pub(crate) bytes_max: Option<u64>,
+    /// Once files of this many bytes have been removed, only files that are less than half live are collected, and none
+    /// up to `last_in_snapshot`.
+    pub(crate) removable_bytes: Option<u64>,
+    /// A snapshot links the files up to this one, so collecting them frees nothing until it is replaced.
+    pub(crate) last_in_snapshot: Option<u64>,
+}
+
 /// The usage of all value files, as stored in the engine. Only the holder of the store's `durable` lock changes it.
 #[derive(Debug, Default)]
 pub(super) struct FileTable {
@@ -164,15 +180,11 @@ pub(super) struct FileTable {
     walk: Option<(u64, Cursor)>,
     /// The files that are log chunks, at the last check. The log extends and unlinks them without notice.
     linked: BTreeMap<u64, LinkedFile>,
-    /// The garbage that all files together may hold, in percent of the live bytes. Without a budget, each file is
-    /// collected once it is less than half live.
-    budget_percent: Option<u64>,
-    /// The bytes of files that may still be removed before collection is limited; `None` for any number.
-    removable_bytes: Option<u64>,
-    /// A snapshot links the files up to this one, so collecting them frees nothing until it is replaced.
-    last_in_snapshot: Option<u64>,
-    /// The garbage for which the disk has space, in bytes.
-    garbage_bytes_max: Option<u64>,
+    limits: GarbageLimits,
+    /// The files that can't be collected for now, because a live value in them is corrupt.
+    pub(super) corrupt: BTreeSet<u64>,
+    /// The compaction debt that the engine has.
+    stored_debt: u64,
     /// How much the files have grown while they exceeded that budget. Deletes add garbage but no overrun.
     overrun_bytes: u64,
     /// The bytes of values that were replaced since compaction last had no work, less those that it has freed. It also
@@ -198,7 +210,22 @@ impl FileTable {
             // The rest of a linked chunk belongs to the log, so only the recorded length counts here.
             *found = FileUsage { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
         }
-        Ok(Self { files, linked, ..Self::default() })
+        let debt = engine.get(&StorageKey::CompactionDebt.encode())?;
+        let debt = debt.and_then(|row| postcard::from_bytes(row.strip_prefix(&[USAGE_FORMAT])?).ok()).unwrap_or(0);
+        Ok(Self { files, linked, compaction_debt: debt, stored_debt: debt, ..Self::default() })
+    }
+
+    /// The write that keeps a changed compaction debt across a restart, if it is urgent or large for this disk.
+    pub(super) fn debt_row(&mut self) -> Option<Write> {
+        let by_space = self.limits.bytes_max.map_or(u64::MAX, |bytes| bytes / WASTE_DIVISOR);
+        let is_kept = self.compaction_debt > by_space.min(DEBT_BYTES_MIN / 2);
+        let debt = if is_kept { self.compaction_debt } else { 0 };
+        let key = StorageKey::CompactionDebt.encode().into();
+        match debt {
+            _ if std::mem::replace(&mut self.stored_debt, debt) == debt => None,
+            0 => Some(Write::Delete(key)),
+            _ => Some(Write::Put(key, postcard::to_io(&debt, vec![USAGE_FORMAT]).ok()?.into())),
+        }
     }
 
     /// The usage after these changes.
@@ -247,9 +274,8 @@ impl FileTable {
     /// The garbage budget in percent of the live bytes, lowered to what the disk has space for. It is never zero,
     /// because the preamble of a file counts as garbage.
     fn budget(&self) -> Option<u64> {
-        let by_space =
-            self.garbage_bytes_max.map(|bytes| (bytes.saturating_mul(100) / self.live_bytes().max(1)).max(1));
-        by_space.filter(|percent| *percent < self.budget_percent.unwrap_or(100)).or(self.budget_percent)
+        let by_space = self.limits.bytes_max.map(|bytes| (bytes.saturating_mul(100) / self.live_bytes().max(1)).max(1));
+        by_space.filter(|percent| *percent < self.limits.percent.unwrap_or(100)).or(self.limits.percent)
     }
 
     /// The bytes of all values that a record refers to.
@@ -277,20 +303,19 @@ impl FileTable {
         (empty, self.files) = std::mem::take(&mut self.files).into_iter().partition(|(_, used)| used.live == 0);
         let freed = empty.values().map(|used| used.bytes).sum();
         self.overrun_bytes = self.overrun_bytes.saturating_sub(freed);
-        self.removable_bytes = self.removable_bytes.map(|bytes| bytes.saturating_sub(freed));
+        self.limits.removable_bytes = self.limits.removable_bytes.map(|bytes| bytes.saturating_sub(freed));
         empty.into_keys().collect()
     }
 
     /// The number, live bytes and garbage bytes of each file with garbage. Files that the log still uses are excluded,
     /// because moving their values would free nothing.
     fn with_garbage(&self) -> impl Iterator<Item = (u64, u64, u64)> {
-        let waste_min =
-            self.garbage_bytes_max.map_or(u64::MAX, |bytes| bytes / WASTE_DIVISOR).clamp(1, WASTE_BYTES_MIN);
+        let waste_min = self.limits.bytes_max.map_or(u64::MAX, |bytes| bytes / WASTE_DIVISOR).clamp(1, WASTE_BYTES_MIN);
         self.files.iter().filter_map(move |(file, used)| {
             let own =
                 self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
             let waste = own.saturating_sub(used.live);
-            (used.live > 0 && waste >= waste_min).then_some((*file, used.live, waste))
+            (used.live > 0 && waste >= waste_min && !self.corrupt.contains(file)).then_some((*file, used.live, waste))
         })
     }
 
@@ -309,12 +334,12 @@ impl FileTable {
         };
         // Collecting a file that is less than half live saves space even before its old copy is gone.
         let percent = if self.is_limited() { percent.max(100) } else { percent };
-        let last_paused = self.last_in_snapshot.filter(|_| self.is_limited());
+        let last_paused = self.limits.last_in_snapshot.filter(|_| self.is_limited());
         self.with_garbage().filter(move |(file, live, waste)| Some(*file) > last_paused && waste * 100 > live * percent)
     }
 
     fn is_limited(&self) -> bool {
-        self.removable_bytes == Some(0)
+        self.limits.removable_bytes == Some(0)
     }
 
     /// Whether collection is urgent, and its next file has at most `bytes_max` to move.
@@ -420,7 +445,15 @@ mod tests {
         const BYTES: u64 = 1 << 20;
         let full = |bytes| FileUsage { live: bytes, bytes };
         let files = (0..FILES).map(|file| (file, full(BYTES))).collect();
-        let (mut table, mut peak, mut moved) = (FileTable { files, budget_percent, ..FileTable::default() }, 0, 0);
+        let (mut table, mut peak, mut moved) = (
+            FileTable {
+                files,
+                limits: GarbageLimits { percent: budget_percent, ..GarbageLimits::default() },
+                ..FileTable::default()
+            },
+            0,
+            0,
+        );
         for file in FILES..6 * FILES {
             table.files.values_mut().for_each(|used| used.live -= used.live / FILES);
             let mut appended = BYTES;
@@ -437,7 +470,10 @@ mod tests {
 
     #[test]
     fn collection_lags_only_while_files_grow_beyond_their_budget() {
-        let mut table = FileTable { budget_percent: Some(25), ..FileTable::default() };
+        let mut table = FileTable {
+            limits: GarbageLimits { percent: Some(25), ..GarbageLimits::default() },
+            ..FileTable::default()
+        };
         // A load, a large delete, two writes, and the removal of a file.
         let lags = [(1, 40, 40), (1, 10, 40), (2, 1, 1), (3, 2, 2), (3, 0, 2)].map(|(file, live, bytes)| {
             table.note(UpdatedUsage([(file, FileUsage { live: live << 20, bytes: bytes << 20 })].into()));
@@ -453,7 +489,7 @@ mod tests {
             let usage = |live: u64, bytes: u64| FileUsage { live: live << 20, bytes: bytes << 20 };
             let files = (0..20).map(|file| (file, usage(0, freed))).chain([(20, usage(10, 200))]);
             let (mut old, mut table) = (files.collect::<BTreeMap<_, _>>(), FileTable::default());
-            (table.files, table.budget_percent) = (old.split_off(&20), Some(25));
+            (table.files, table.limits.percent) = (old.split_off(&20), Some(25));
             for (file, emptied) in old {
                 table.note_written(UpdatedUsage([(21 + file, usage(2, 2))].into()), 2 << 20);
                 table.files.insert(file, emptied);

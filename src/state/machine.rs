@@ -5,8 +5,10 @@
 //! [`StateMachine::publish`].
 
 mod adopt;
+mod salvage;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -188,6 +190,16 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
 pub struct StateMachine {
     store: Arc<Store>,
     applied: Applied,
+    interrupted: Option<Box<InterruptedEntry>>,
+}
+
+/// An entry with a command that needs a corrupt value. That command has changed nothing, because it reads before it
+/// writes. The records of the earlier ones are in the overlay, above the revision that readers see.
+struct InterruptedEntry {
+    position: LogPosition,
+    /// The state after those commands, and their outcomes.
+    applied: Applied,
+    outcomes: Vec<Outcome>,
 }
 
 impl StateMachine {
@@ -217,7 +229,7 @@ impl StateMachine {
         }
         let compaction = CompactionState::open(&spaces, &applied)?;
         let store = Arc::new_cyclic(|own| Store::new(spaces, config, &applied, compaction, own.clone()));
-        Ok(Self { store, applied })
+        Ok(Self { store, applied, interrupted: None })
     }
 
     /// The state after the last applied entry.
@@ -235,6 +247,9 @@ impl StateMachine {
     }
 
     /// Like [`Self::apply_entry`], with the locations of long values in the log, so that they need not be copied.
+    ///
+    /// After an error that is a [corrupt value](Error::corrupt_value), call it again with the same entry. It continues
+    /// at the command that failed.
     pub(crate) fn apply_logged(
         &mut self,
         position: LogPosition,
@@ -247,16 +262,30 @@ impl StateMachine {
         // Checked after taking the lock. Otherwise a layer could be frozen in between, and the next one outgrow its
         // limit without waking the checkpointer.
         let was_below_limit = self.store.active_bytes() < soft;
-        for command in commands {
-            outcomes.push(apply_command(&self.store, &mut self.applied, position.term, command)?);
+        let resumes = self.interrupted.is_some();
+        if let Some(entry) = self.interrupted.take() {
+            assert_eq!(entry.position, position, "an interrupted entry is applied next");
+            (self.applied, outcomes) = (entry.applied, entry.outcomes);
         }
+        for command in &commands[outcomes.len()..] {
+            match apply_command(&self.store, &mut self.applied, position.term, command) {
+                Err(error) if error.corrupt_value().is_some() => {
+                    let applied = std::mem::replace(&mut self.applied, boundary.clone());
+                    self.interrupted = Some(Box::new(InterruptedEntry { position, applied, outcomes }));
+                    self.store.is_within_entry.store(true, Ordering::Relaxed);
+                    return Err(error);
+                }
+                outcome => outcomes.push(outcome?),
+            }
+        }
+        self.store.is_within_entry.store(false, Ordering::Relaxed);
         if self.applied.level >= Level::LINKED_VALUES && !origins.is_empty() {
             self.store.users.note_origins(boundary.revision, origins);
         }
         self.applied.position = Some(position);
         boundary.clone_from(&self.applied);
         drop(boundary);
-        if was_below_limit && self.store.active_bytes() >= soft {
+        if resumes || was_below_limit && self.store.active_bytes() >= soft {
             self.store.wake();
         }
         Ok(outcomes)
@@ -312,7 +341,8 @@ impl StateMachine {
     /// ([`Self::wait_for_capacity`]).
     #[must_use]
     pub fn has_capacity(&self) -> bool {
-        self.store.limited_overlay_bytes() < self.store.config.overlay_bytes_hard
+        // No checkpoint runs until an interrupted entry is complete.
+        self.interrupted.is_some() || self.store.limited_overlay_bytes() < self.store.config.overlay_bytes_hard
     }
 
     /// Blocks until the overlay is below its hard limit. Returns `false` if the checkpointer was closed.
@@ -343,7 +373,8 @@ impl StateMachine {
     /// Pins the state of [`Self::applied`]. It does not change with later writes and checkpoints.
     #[must_use]
     pub fn pin(&self) -> PinnedState {
-        let keys = self.store.users.layers().total.clone();
+        let keys =
+            if self.interrupted.is_some() { Default::default() } else { self.store.users.layers().total.clone() };
         PinnedState::new(Arc::clone(&self.store), keys, || self.applied.clone())
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::apply::{apply, load, pause_all, record_fault, set_revision_floor};
+pub(super) use self::leases::has_source_lease;
 use super::level::Level;
 use super::record::Change;
 use super::rejection::{MirrorRejection, Rejection};

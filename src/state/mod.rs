@@ -33,6 +33,7 @@ mod level;
 mod load;
 mod log_entry;
 mod long_values;
+mod lost_values;
 mod machine;
 mod mirrors;
 mod nesting;
@@ -71,6 +72,7 @@ mod timeline;
 mod txn;
 mod txn_access;
 mod txn_limits;
+mod txn_reads;
 mod undo;
 mod usage;
 mod users;
@@ -103,6 +105,9 @@ pub use level::Level;
 pub use load::{LoadError, fill, load};
 pub(crate) use load::{fill_from, fill_linking};
 pub use log_entry::{LogContent, LogEntry};
+pub(crate) use long_values::GarbageLimits;
+pub(crate) use long_values::repair::{ValueCopy, WantedValue, WantedValues};
+pub(crate) use lost_values::LostValues;
 pub use machine::StateMachine;
 pub use mirrors::{
     ComparisonProgress, ComparisonResult, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress, MirrorStep,
@@ -112,6 +117,7 @@ pub(crate) use past_changes::{ChangePosition, PastChange};
 pub(crate) use past_reads::PastReads;
 pub use permissions::{Grant, KeySpan, Permission, ScopedGrant};
 pub use pinned::PinnedState;
+pub(crate) use query::QueryResult;
 pub use quotas::{QUOTA_PREFIXES_BYTES_MAX, QUOTAS_MAX, Quota, QuotaChange, Quotas};
 pub use reader::StateReader;
 pub use record::{Change, Record, RecordMeta, RemovedRecords, VersionedRecord};
@@ -133,7 +139,7 @@ pub(crate) use usage::{UsageRead, UsageSum, UsageSums};
 pub(crate) use users::SESSION_PREFIX;
 pub use users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
-pub(crate) use view_query::{QueryBudget, QueryError, QueryResult};
+pub(crate) use view_query::{QueryBudget, QueryError};
 
 #[doc(hidden)]
 pub use crate::compat::names::state::*;

@@ -21,12 +21,13 @@ use super::caller::Principal;
 use super::command::{OpReply, Query, RequestId, SortBy, Span, Txn, TxnOp, TxnReply};
 use super::level::Level;
 use super::nesting;
+use super::query::QueryResult;
 use super::reader::StateReader;
 use super::rejection::Rejection;
 use super::responses::RESPONSE_BYTES_MAX;
 use super::txn::{KEYS_MAX, REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
 use super::view::StateView;
-use super::view_query::{QueryError, QueryResult};
+use super::view_query::QueryError;
 use crate::types::{Revision, Selector, WallTime};
 
 /// A range that is over a limit must reject the transaction only if its branch runs. Its placeholder reads one of these

@@ -1,35 +1,71 @@
-//! Reads inside a transaction that filter, sort, or read a past revision. Plain gets are in `txn`.
+//! Evaluates queries, for transactions in the log (`txn_reads`) and for reads of a view (`view_query`).
 //!
 //! The steps run in etcd's order: selector, revision filters, sort, limit. Records with equal sort values stay in key
-//! order.
+//! order. A query holds at most twice as many records as it returns, and reads no value that it does not need.
 
 use bytes::Bytes;
 
-use super::command::{OpReply, Query, SortBy};
-use super::record::RecordMeta;
-use super::rejection::{Rejection, TxnAbort};
-use super::scan::LiveScan;
-use super::space::LiveValue;
-use super::txn::{PastRange, TxnContext};
-use crate::storage::Order;
-use crate::types::limits::TXN_OPERATIONS_MAX;
+use super::command::{Query, SortBy, Span};
+use super::record::{Record, RecordMeta};
+use super::space::{LiveValue, RecordSpace};
+use crate::storage::Error;
 use crate::types::{Revision, Selector};
+
+/// The memory that a record takes beside its key and value, in bytes by estimate.
+pub(super) const RECORD_OVERHEAD_BYTES: usize = 160;
+
+/// The source of the records that comparisons and queries read, and the limits on that work.
+pub(super) trait RecordReader<'a> {
+    type Error: From<Error>;
+
+    /// The records, and the revision that comparisons see.
+    fn source(&self) -> (&'a RecordSpace, Revision);
+
+    /// Lease ids are unsigned in the log below format level 9.
+    fn has_signed_leases(&self) -> bool;
+
+    fn charge(&mut self, cost: ReadCost<'_>) -> Result<(), Self::Error>;
+
+    /// Reads a value to compare or sort a range.
+    fn value_in_range(&mut self, key: &[u8], live: LiveValue) -> Result<Bytes, Self::Error>;
+
+    /// Reads a record to return it.
+    fn returned(&mut self, key: Bytes, live: LiveValue, keys_only: bool) -> Result<Record, Self::Error>;
+}
+
+/// Work that a [`RecordReader`] may limit.
+#[derive(Clone, Copy)]
+pub(super) enum ReadCost<'a> {
+    /// A key in a compared range.
+    ComparedKey,
+    /// The value of a single compared key.
+    ComparedValue(&'a Bytes),
+    /// A key that a query passes, with the memory that sorting takes for it.
+    PassedKey(usize),
+    /// Memory that sorting no longer takes.
+    Released(usize),
+}
+
+/// The result of a query.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct QueryResult {
+    pub(crate) records: Vec<Record>,
+    /// How many keys the selector matches, before filters.
+    pub(crate) count: u64,
+    /// Whether the limit has left out records.
+    pub(crate) more: bool,
+}
 
 /// The sort key of a record. All records of one query have the same variant.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+enum Rank {
     Number(u64),
     Bytes(Bytes),
 }
 
 impl Rank {
     /// Calls `value` only to sort by value.
-    pub(super) fn of<E>(
-        by: SortBy,
-        key: &Bytes,
-        meta: RecordMeta,
-        value: impl FnOnce() -> Result<Bytes, E>,
-    ) -> Result<Self, E> {
+    fn of<E>(by: SortBy, key: &Bytes, meta: RecordMeta, value: impl FnOnce() -> Result<Bytes, E>) -> Result<Self, E> {
         Ok(match by {
             SortBy::Key => Self::Bytes(key.clone()),
             SortBy::Version => Self::Number(meta.version),
@@ -39,7 +75,7 @@ impl Rank {
         })
     }
 
-    pub(super) fn payload_len(&self) -> usize {
+    fn payload_len(&self) -> usize {
         match self {
             Self::Number(_) => 0,
             Self::Bytes(bytes) => bytes.len(),
@@ -47,84 +83,83 @@ impl Rank {
     }
 }
 
-impl TxnContext<'_> {
-    pub(super) fn query(&mut self, query: &Query) -> Result<OpReply, TxnAbort> {
-        self.count_reply_bytes(0)?;
-        let mut found = match query.revision {
-            Revision::ZERO => self.select(&query.selector)?,
-            revision => self.select_at(&query.selector, revision)?,
-        };
-        let count = found.len() as u64;
-        found.retain(|(_, live)| query.accepts(live));
-        let limit = query.limit as usize;
-        if limit > 0 {
-            found = self.sort(found, query.sort, query.descending)?;
-        }
-        let more = limit > 0 && found.len() > limit;
-        found.truncate(limit);
-        let mut records = Vec::with_capacity(found.len());
-        for (key, live) in found {
-            records.push(self.record(key, live, query.keys_only)?);
-        }
-        Ok(OpReply::Found { records, count, more, keys_only: query.keys_only })
-    }
-
-    /// The keys that a selector matched at a revision, in key order.
-    fn select_at(&mut self, selector: &Selector, at: Revision) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
-        if at > self.current {
-            return Err(Rejection::NotWritten { requested: at, newest: self.current }.into());
-        }
-        if at < self.compacted {
-            return Err(Rejection::Compacted { requested: at, oldest: self.compacted }.into());
-        }
-        match selector {
-            Selector::Key(key) => {
-                let key = key.as_bytes();
-                Ok(self.store.find(key, at)?.map(|live| (key.clone(), live)).into_iter().collect())
-            }
-            Selector::Range(range) => {
-                // The scan also passes keys that were created after `at`, so the current keys count against the limit
-                // too.
-                self.select(selector)?;
-                if let Some(known) = self.past_ranges.iter().find(|known| known.at == at && known.range == *range) {
-                    let found = known.found.clone();
-                    return found.iter().try_for_each(|_| self.count_key()).map(|()| found);
-                }
-                let mut found = Vec::new();
-                let mut scan = LiveScan::new(self.store, range, at, Order::Ascending, usize::MAX);
-                while let Some(next) = scan.next()? {
-                    self.count_key()?;
-                    found.push(next);
-                }
-                // The cache is searched linearly.
-                if self.past_ranges.len() < TXN_OPERATIONS_MAX {
-                    self.past_ranges.push(PastRange { range: range.clone(), at, found: found.clone() });
-                }
-                Ok(found)
-            }
+impl Query {
+    /// A query of the current state in key order, without filters.
+    pub(super) fn plain(selector: Selector, limit: u32, keys_only: bool) -> Self {
+        let (modified, created) = Default::default();
+        Self {
+            selector,
+            limit,
+            keys_only,
+            revision: Revision::ZERO,
+            modified,
+            created,
+            sort: SortBy::Key,
+            descending: false,
         }
     }
 
-    fn sort(
-        &mut self,
-        found: Vec<(Bytes, LiveValue)>,
-        by: SortBy,
-        descending: bool,
-    ) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
-        if by == SortBy::Key && !descending {
-            return Ok(found);
+    pub(super) fn accepts(&self, LiveValue { meta, .. }: &LiveValue) -> bool {
+        self.modified.contains(meta.mod_revision) && self.created.contains(meta.create_revision)
+    }
+
+    pub(crate) fn is_filtered(&self) -> bool {
+        self.modified != Span::default() || self.created != Span::default()
+    }
+
+    /// Filters, sorts and limits the `selected` keys. They come in ascending order, unless the query sorts by key: then
+    /// they come in its order, and are read and counted only up to the limit.
+    pub(super) fn evaluate<'a, R: RecordReader<'a>>(
+        &self,
+        reader: &mut R,
+        selected: impl Iterator<Item = Result<(Bytes, LiveValue), Error>>,
+    ) -> Result<QueryResult, R::Error> {
+        let (limit, mut result, mut best) = (self.limit as usize, QueryResult::default(), Vec::new());
+        for next in selected {
+            let (key, live) = next?;
+            result.count += 1;
+            if limit == 0 || !self.accepts(&live) {
+                reader.charge(ReadCost::PassedKey(0))?;
+            } else if self.sort != SortBy::Key {
+                let rank = Rank::of(self.sort, &key, live.meta, || reader.value_in_range(&key, live.clone()))?;
+                let ranked = RankedKey { rank, key, live };
+                reader.charge(ReadCost::PassedKey(ranked.bytes()))?;
+                best.push(ranked);
+                if best.len() / 2 >= limit {
+                    result.more |= self.keep_best(reader, &mut best)?;
+                }
+            } else if result.records.len() < limit {
+                result.records.push(reader.returned(key, live, self.keys_only)?);
+            } else {
+                result.more = true;
+                break;
+            }
         }
-        let mut ranked = Vec::with_capacity(found.len());
-        for (key, live) in found {
-            let rank = Rank::of(by, &key, live.meta, || self.read(&key, live.clone()))?;
-            ranked.push((rank, (key, live)));
+        result.more |= self.keep_best(reader, &mut best)?;
+        for ranked in best {
+            reader.charge(ReadCost::Released(ranked.bytes()))?;
+            result.records.push(reader.returned(ranked.key, ranked.live, self.keys_only)?);
         }
-        // Both sorts are stable, so ties stay in key order.
-        if descending {
-            ranked.sort_by(|a, b| b.0.cmp(&a.0));
-        } else {
-            ranked.sort_by(|a, b| a.0.cmp(&b.0));
-        }
-        Ok(ranked.into_iter().map(|(_, found)| found).collect())
+        Ok(result)
+    }
+
+    /// Sorts, and drops the keys beyond the limit. Returns whether there were any.
+    fn keep_best<'a, R: RecordReader<'a>>(&self, reader: &mut R, best: &mut Vec<RankedKey>) -> Result<bool, R::Error> {
+        // The sort is stable and keys arrive in order, so ties stay in key order.
+        best.sort_by(|a, b| if self.descending { b.rank.cmp(&a.rank) } else { a.rank.cmp(&b.rank) });
+        let released = best.drain(best.len().min(self.limit as usize)..).map(|ranked| ranked.bytes()).sum();
+        reader.charge(ReadCost::Released(released)).map(|()| released > 0)
+    }
+}
+
+struct RankedKey {
+    rank: Rank,
+    key: Bytes,
+    live: LiveValue,
+}
+
+impl RankedKey {
+    fn bytes(&self) -> usize {
+        RECORD_OVERHEAD_BYTES + self.rank.payload_len() + self.key.len()
     }
 }

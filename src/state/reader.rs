@@ -97,8 +97,9 @@ impl StateReader {
     }
 
     /// Makes the checkpointer check whether the log has purged chunks that it shared with the state, so that their
-    /// space can be freed.
-    pub(crate) fn check_for_purged_chunks(&self) {
+    /// space can be freed. It also tries again to collect the files in which a value was corrupt.
+    pub(crate) fn recheck_value_files(&self) {
+        self.store.compaction.lock().files.corrupt.clear();
         if self.store.log_only_bytes.lock().is_some() {
             self.store.signal.lock().is_link_check_due = true;
             self.store.signalled.notify_all();

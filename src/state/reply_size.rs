@@ -5,11 +5,12 @@
 //! applied.
 
 use super::command::{OpReply, Query, SortBy, Txn, TxnOp};
+use super::query::RECORD_OVERHEAD_BYTES;
 use super::record::Record;
 use super::scan::{LiveScan, ScanStep};
 use super::space::LiveValue;
 use super::view::StateView;
-use super::view_query::{QueryError, RECORD_OVERHEAD_BYTES};
+use super::view_query::QueryError;
 use crate::storage::Order;
 use crate::types::{Key, Selector};
 

@@ -3,6 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `00 "applied"` | the marker: [`Applied`] in a checksummed frame |
+//! | `00 "debt"` | the bytes of long values that compaction is behind by, if they are many (`long_values`) |
 //! | `00 "removed"` | the progress of compaction: its format, then postcard (`compaction`) |
 //! | `00 "values" file` | the usage of a value file (`long_values`) |
 //! | `00 00` … | the same layout for internal records, without the marker and value files |
@@ -93,6 +94,8 @@ pub(super) enum StorageKey<'a> {
     Removed,
     /// The usage of a value file.
     ValueFile(u64),
+    /// See `long_values`.
+    CompactionDebt,
     /// A version of a key.
     Record(RecordId),
     /// A part of the value of a version.
@@ -108,6 +111,7 @@ impl StorageKey<'_> {
     pub(super) fn encode(self) -> Vec<u8> {
         match self {
             StorageKey::Applied => [&[APPLIED], &b"applied"[..]].concat(),
+            StorageKey::CompactionDebt => [&[APPLIED], &b"debt"[..]].concat(),
             StorageKey::Removed => [&[APPLIED], &b"removed"[..]].concat(),
             StorageKey::ValueFile(file) => [VALUE_FILE, &file.to_be_bytes()[..]].concat(),
             StorageKey::Record(record_id) => record_key(RECORDS, record_id),

@@ -192,9 +192,9 @@ impl RecordScrub {
             if step.is_full() && shallow.record.revision > last {
                 return Ok(Some(shallow.record.revision));
             }
-            let record = read_value(&*records.engine, shallow, verified)?;
+            let (record, hash) = read_value(&*records.engine, shallow, verified)?;
             last = record.revision;
-            self.hash = self.hash.wrapping_add(record.hash());
+            self.hash = self.hash.wrapping_add(hash);
             step.records += 1;
             step.bytes += record.payload_len() as u64;
             if space == INTERNAL {
@@ -256,20 +256,27 @@ impl RecordScrub {
     }
 }
 
-/// Completes a record whose value is in a file.
+/// Completes a record whose value is in a file, and returns it with its hash. A value that is being repaired stays
+/// empty.
 fn read_value(
     engine: &dyn Engine,
     shallow: ShallowRecord,
     verified: &mut VerifiedValues,
-) -> Result<VersionedRecord, Error> {
-    let Some(file_ref) = shallow.file_ref else { return Ok(shallow.record) };
-    if let Some(values) = engine.values()
-        && let Some(value) = values.read(&owner(shallow.id()), file_ref.location)?
-    {
-        verified.insert(file_ref.location);
-        return Ok(shallow.with_value(value));
+) -> Result<(VersionedRecord, u128), Error> {
+    let hashed = |record: VersionedRecord| {
+        let hash = record.hash();
+        (record, hash)
+    };
+    let Some(file_ref) = shallow.file_ref else { return Ok(hashed(shallow.record)) };
+    let read = engine.values().and_then(|values| values.read(&owner(shallow.id()), file_ref.location).transpose());
+    let value = match read {
+        Some(read) => read.inspect(|_| verified.insert(file_ref.location)),
+        // Garbage collection has moved the value. A snapshot may still refer to the old location, which is not
+        // verified.
+        None => history::external_value(engine, shallow.id(), ExternalValue::File(file_ref)),
+    };
+    match value {
+        Err(error) if error.corrupt_value().is_some() => Ok((shallow.record, file_ref.hash)),
+        value => Ok(hashed(shallow.with_value(value?))),
     }
-    // Garbage collection has moved the value. A snapshot may still refer to the old location, which is not verified.
-    let value = history::external_value(engine, shallow.id(), ExternalValue::File(file_ref))?;
-    Ok(shallow.with_value(value))
 }

@@ -175,6 +175,10 @@ impl RecordSpace {
         self.layers.write()
     }
 
+    pub(super) fn remove_from_cache(&self, key: &[u8]) {
+        self.cache.remove(key);
+    }
+
     pub(super) fn clear_unused_cache(&self) {
         self.cache.clear_if_unused();
     }

@@ -3,7 +3,7 @@
 //! There are two record spaces (`space`), for clients' records and for internal records. They share the engine, the
 //! marker and checkpoints.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
@@ -32,6 +32,8 @@ pub(super) struct Store {
     /// Held by the writer while it applies an entry, and by the checkpointer while it freezes a layer. A layer is thus
     /// never frozen in the middle of an entry. The value is the state after the last complete entry.
     pub(super) boundary: Mutex<Applied>,
+    /// Whether the writer has released `boundary` within an entry, to wait for a repair. Changed only under that lock.
+    pub(super) is_within_entry: AtomicBool,
     /// Held while a checkpoint runs. The value is the engine's durable marker.
     pub(super) durable: Mutex<Arc<Applied>>,
     /// A copy of `durable`, for threads that must not wait for a checkpoint.
@@ -98,6 +100,7 @@ impl Store {
             users,
             internal,
             published: ArcSwap::new(Arc::clone(&shared)),
+            is_within_entry: AtomicBool::new(false),
             boundary: Mutex::new(applied.clone()),
             checkpointed: ArcSwap::new(Arc::clone(&shared)),
             durable: Mutex::new(shared),
@@ -166,10 +169,14 @@ impl Store {
     }
 
     /// Freezes the active layers at an entry boundary, unless a failed checkpoint left frozen ones. They are returned
-    /// in the order of [`Self::spaces`], and belong to the same state.
-    pub(super) fn freeze(&self) -> [Arc<FrozenLayer>; 2] {
+    /// in the order of [`Self::spaces`], and belong to the same state. Returns `None` within an entry.
+    pub(super) fn freeze(&self) -> Option<[Arc<FrozenLayer>; 2]> {
         let boundary = self.boundary.lock();
         let applied = Arc::new(boundary.clone());
-        self.spaces().map(|space| space.freeze(&applied))
+        self.can_freeze().then(|| self.spaces().map(|space| space.freeze(&applied)))
+    }
+
+    pub(super) fn can_freeze(&self) -> bool {
+        !self.is_within_entry.load(Ordering::Relaxed)
     }
 }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::apply::{apply, load};
+pub(super) use self::apply::{RECORD_KINDS, apply, from_records, load};
 use self::edits::RoleRangesKey;
 pub(crate) use self::edits::SESSION_PREFIX;
 pub use self::edits::{UserEdit, swap_root_role};

@@ -2,24 +2,20 @@
 //! `compare`).
 //!
 //! The replicated limits of a transaction do not apply here. Instead the caller limits memory and time, with a
-//! [`QueryBudget`]. A query holds at most twice as many records as it returns, and reads no value that it does not
-//! need.
+//! [`QueryBudget`].
 
 use bytes::Bytes;
 
-use super::command::{Compare, CompareTarget, OpReply, Query, SortBy, Span, Txn, TxnOp};
+use super::command::{Compare, CompareTarget, OpReply, Query, SortBy, Txn, TxnOp};
 use super::interval::{Interval, successor};
-use super::query::Rank;
+use super::query::{QueryResult, RECORD_OVERHEAD_BYTES, ReadCost, RecordReader};
 use super::record::Record;
 use super::scan::LiveScan;
 use super::schema::stored_key;
-use super::space::LiveValue;
+use super::space::{LiveValue, RecordSpace};
 use super::view::{StateView, ViewError};
 use crate::storage::{Error, Order};
 use crate::types::{KeyRange, Revision, Selector};
-
-/// The memory that a record takes beside its key and value, in bytes by estimate.
-pub(super) const RECORD_OVERHEAD_BYTES: usize = 160;
 
 /// Called before each range and for each key that is read, with the bytes that the results take so far. Returns whether
 /// to continue.
@@ -36,41 +32,6 @@ pub(crate) enum QueryError {
     OverBudget,
     #[error("a transaction that writes must go through the log")]
     NotReadOnly,
-}
-
-/// The result of a query.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct QueryResult {
-    pub(crate) records: Vec<Record>,
-    /// How many keys the selector matches, before filters.
-    pub(crate) count: u64,
-    /// Whether the limit has left out records.
-    pub(crate) more: bool,
-}
-
-impl Query {
-    /// A query of the current state in key order, without filters.
-    pub(super) fn plain(selector: Selector, limit: u32, keys_only: bool) -> Self {
-        let (modified, created) = Default::default();
-        Self {
-            selector,
-            limit,
-            keys_only,
-            revision: Revision::ZERO,
-            modified,
-            created,
-            sort: SortBy::Key,
-            descending: false,
-        }
-    }
-
-    pub(super) fn accepts(&self, LiveValue { meta, .. }: &LiveValue) -> bool {
-        self.modified.contains(meta.mod_revision) && self.created.contains(meta.create_revision)
-    }
-
-    pub(crate) fn is_filtered(&self) -> bool {
-        self.modified != Span::default() || self.created != Span::default()
-    }
 }
 
 impl StateView {
@@ -147,33 +108,11 @@ impl ViewReader<'_, '_> {
         }
     }
 
-    fn holds(&mut self, Compare { key, target, operator }: &Compare) -> Result<bool, QueryError> {
-        let (space, at, key) = (&self.view.store.users, self.view.revision(), key.as_bytes());
-        let test = |target: &CompareTarget, key: &[u8], live: Option<LiveValue>| {
-            let meta = live.as_ref().map(|live| live.meta).unwrap_or_default();
-            Ok::<_, Error>(operator.allows(match (target, live) {
-                (CompareTarget::Value(operand), Some(live)) => space.value(key, live)?.cmp(operand),
-                (CompareTarget::Version(operand), _) => meta.version.cmp(operand),
-                (CompareTarget::CreateRevision(operand), _) => meta.create_revision.cmp(operand),
-                (CompareTarget::ModRevision(operand), _) => meta.mod_revision.cmp(operand),
-                (CompareTarget::Lease(operand), _) => meta.lease.get().cast_signed().cmp(&operand.get().cast_signed()),
-                // A comparison with the value of an absent key never holds. Ranges can't be nested.
-                (CompareTarget::Value(_), None) | (CompareTarget::Every { .. }, _) => return Ok(false),
-            }))
-        };
-        let CompareTarget::Every { end, target } = target else { return Ok(test(target, key, space.find(key, at)?)?) };
-        self.hold(0)?;
-        let mut scan =
-            LiveScan::over(space, Interval { start: key.clone(), end: end.clone() }, at, Order::Ascending, 1);
-        let mut is_empty = true;
-        while let Some((key, live)) = scan.next()? {
-            is_empty = false;
+    fn holds(&mut self, compare: &Compare) -> Result<bool, QueryError> {
+        if matches!(compare.target, CompareTarget::Every { .. }) {
             self.hold(0)?;
-            if !test(target, &key, Some(live))? {
-                return Ok(false);
-            }
         }
-        Ok(!is_empty || test(target, key, None)?)
+        compare.holds(self)
     }
 
     fn query(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
@@ -181,96 +120,71 @@ impl ViewReader<'_, '_> {
         let interval = match &query.selector {
             Selector::Range(range) => Interval::from(range),
             Selector::Key(key) => {
-                let live = space.find(key.as_ref(), at)?;
-                let mut result = QueryResult { count: u64::from(live.is_some()), ..QueryResult::default() };
-                if let Some(live) = live.filter(|live| query.limit > 0 && query.accepts(live)) {
-                    result.records = vec![self.record(key.as_bytes().clone(), live, query.keys_only)?];
-                }
-                return Ok(result);
+                let found = space.find(key.as_ref(), at)?.map(|live| Ok((key.as_bytes().clone(), live)));
+                // Sorting one key by its value would read it needlessly.
+                return Query { sort: SortBy::Key, ..query.clone() }.evaluate(self, found.into_iter());
             }
         };
         self.hold(0)?;
-        match query.sort {
-            _ if query.limit == 0 => Ok(QueryResult { count: space.count(&interval, at)?, ..QueryResult::default() }),
-            SortBy::Key => self.by_key(query, &interval, at),
-            SortBy::Version | SortBy::CreateRevision | SortBy::ModRevision | SortBy::Value => {
-                self.sorted(query, interval, at)
-            }
+        if query.limit == 0 {
+            return Ok(QueryResult { count: space.count(&interval, at)?, ..QueryResult::default() });
         }
-    }
-
-    /// Reads in key order, and stops at the limit.
-    fn by_key(&mut self, query: &Query, interval: &Interval, at: Revision) -> Result<QueryResult, QueryError> {
-        let (space, limit) = (&self.view.store.users, query.limit as usize);
-        let order = if query.descending { Order::Descending } else { Order::Ascending };
-        let mut scan = LiveScan::over(space, interval.clone(), at, order, limit)
-            .with_read_ahead(!query.keys_only && !query.is_filtered());
-        let mut result = QueryResult::default();
-        while let Some((key, live)) = scan.next()? {
-            result.count += 1;
-            if !query.accepts(&live) {
-                self.hold(0)?;
-            } else if result.records.len() < limit {
-                result.records.push(self.record(key, live, query.keys_only)?);
-            } else {
-                result.more = true;
-                break;
-            }
-        }
-        if let Some(last) = result.records.last().filter(|_| result.more) {
-            result.count = space.count(interval, at)?;
+        let is_by_key = query.sort == SortBy::Key;
+        let order = if is_by_key && query.descending { Order::Descending } else { Order::Ascending };
+        let expected = if is_by_key { query.limit as usize } else { usize::MAX };
+        let mut scan = LiveScan::over(space, interval.clone(), at, order, expected)
+            .with_read_ahead(is_by_key && !query.keys_only && !query.is_filtered());
+        let mut result = query.evaluate(self, std::iter::from_fn(|| scan.next().transpose()))?;
+        if let Some(last) = result.records.last().filter(|_| is_by_key && result.more) {
+            result.count = space.count(&interval, at)?;
             if !query.descending && !query.is_filtered() {
-                space.remember_count(interval, successor(last.key.as_ref()), at, result.count - limit as u64);
+                space.remember_count(
+                    &interval,
+                    successor(last.key.as_ref()),
+                    at,
+                    result.count - u64::from(query.limit),
+                );
             }
         }
         Ok(result)
-    }
-
-    /// Reads the whole range, and keeps the records that are first in the query's order.
-    fn sorted(&mut self, query: &Query, interval: Interval, at: Revision) -> Result<QueryResult, QueryError> {
-        let (space, limit, held_before) = (&self.view.store.users, query.limit as usize, self.held_bytes);
-        let mut scan = LiveScan::over(space, interval, at, Order::Ascending, usize::MAX);
-        let mut result = QueryResult::default();
-        let mut best: Vec<(Rank, Bytes, LiveValue)> = Vec::new();
-        let bytes = |rank: &Rank, key: &Bytes| RECORD_OVERHEAD_BYTES + rank.payload_len() + key.len();
-        // The sort is stable and keys arrive in order, so ties stay in key order.
-        let mut keep_best = |best: &mut Vec<(Rank, Bytes, LiveValue)>| {
-            best.sort_by(|a, b| if query.descending { b.0.cmp(&a.0) } else { a.0.cmp(&b.0) });
-            result.more |= best.len() > limit;
-            best.truncate(limit);
-        };
-        while let Some((key, live)) = scan.next()? {
-            result.count += 1;
-            if !query.accepts(&live) {
-                self.hold(0)?;
-                continue;
-            }
-            let rank = Rank::of(query.sort, &key, live.meta, || space.value(&key, live.clone()))?;
-            self.hold(bytes(&rank, &key))?;
-            best.push((rank, key, live));
-            if best.len() / 2 >= limit {
-                keep_best(&mut best);
-                self.held_bytes = held_before + best.iter().map(|(rank, key, _)| bytes(rank, key)).sum::<usize>();
-            }
-        }
-        keep_best(&mut best);
-        for (rank, key, live) in best {
-            self.held_bytes -= bytes(&rank, &key);
-            result.records.push(self.record(key, live, query.keys_only)?);
-        }
-        Ok(result)
-    }
-
-    fn record(&mut self, key: Bytes, live: LiveValue, keys_only: bool) -> Result<Record, QueryError> {
-        let meta = live.meta;
-        let value = if keys_only { Bytes::new() } else { self.view.store.users.value(&key, live)? };
-        self.hold(RECORD_OVERHEAD_BYTES + key.len() + value.len())?;
-        Ok(Record { key: stored_key(key)?, value, meta })
     }
 
     /// Adds to the memory that the request holds, and checks the budget.
     fn hold(&mut self, bytes: usize) -> Result<(), QueryError> {
         self.held_bytes += bytes;
         if (self.budget)(self.held_bytes) { Ok(()) } else { Err(QueryError::OverBudget) }
+    }
+}
+
+impl<'a> RecordReader<'a> for ViewReader<'a, '_> {
+    type Error = QueryError;
+
+    fn source(&self) -> (&'a RecordSpace, Revision) {
+        (&self.view.store.users, self.view.revision())
+    }
+
+    fn has_signed_leases(&self) -> bool {
+        true
+    }
+
+    fn charge(&mut self, cost: ReadCost<'_>) -> Result<(), QueryError> {
+        match cost {
+            ReadCost::ComparedKey => self.hold(0)?,
+            ReadCost::PassedKey(bytes) => self.hold(bytes)?,
+            ReadCost::Released(bytes) => self.held_bytes -= bytes,
+            ReadCost::ComparedValue(_) => {}
+        }
+        Ok(())
+    }
+
+    fn value_in_range(&mut self, key: &[u8], live: LiveValue) -> Result<Bytes, QueryError> {
+        Ok(self.view.store.users.value(key, live)?)
+    }
+
+    fn returned(&mut self, key: Bytes, live: LiveValue, keys_only: bool) -> Result<Record, QueryError> {
+        let meta = live.meta;
+        let value = if keys_only { Bytes::new() } else { self.view.store.users.value(&key, live)? };
+        self.hold(RECORD_OVERHEAD_BYTES + key.len() + value.len())?;
+        Ok(Record { key: stored_key(key)?, value, meta })
     }
 }

@@ -41,6 +41,10 @@ impl Values for EncryptedValues {
         Ok(Some(self.keyring.decrypt(&value_context(owner), &stored).map_err(corrupt)?.into()))
     }
 
+    fn rewrite(&self, owner: &ValueOwner, at: Location, value: &[u8]) -> io::Result<()> {
+        self.files.rewrite(owner, at, &self.keyring.encrypt(&value_context(owner), value))
+    }
+
     fn read_ahead(&self, at: Location) -> bool {
         self.files.read_ahead(at)
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rustix::io::Errno;
 
 use super::spill::Spill;
-use super::values::Values;
+use super::values::{ValueOwner, Values};
 use crate::host::io_fault;
 
 /// The most writes in one batch. An engine may hold locks for the duration of a batch, which blocks readers.
@@ -51,7 +51,29 @@ const RESOURCE_ERRORS: [Errno; 9] = [
     Errno::PERM,
 ];
 
+/// The cause of an [`Error::Io`] that concerns one long value. The rest of the store stays usable.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("{}", if *.is_lost { LOST } else { "it is corrupt on this member, and is being repaired; try again" })]
+pub(crate) struct CorruptValue {
+    pub(crate) owner: ValueOwner,
+    /// Whether no intact copy was found.
+    pub(crate) is_lost: bool,
+}
+
+const LOST: &str = "it is corrupt, and no reachable member has an intact copy; see 'quorate alarms'";
+
+impl CorruptValue {
+    pub(crate) fn into_error(self) -> Error {
+        Error::Io { action: "read a value".to_owned(), source: std::io::Error::other(self) }
+    }
+}
+
 impl Error {
+    pub(crate) fn corrupt_value(&self) -> Option<CorruptValue> {
+        let Self::Io { source, .. } = self else { return None };
+        source.get_ref()?.downcast_ref().copied()
+    }
+
     /// Classifies the error of a read: data that the disk can't return is corrupt.
     pub(crate) fn on_read(self) -> Self {
         match &self {

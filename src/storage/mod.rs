@@ -23,13 +23,12 @@ mod value_files;
 mod values;
 mod watchdog;
 
+pub(crate) use engine::CorruptValue;
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 pub use layout::open;
 pub(crate) use layout::{Layout, copy_store, open_with_cache};
 pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
-#[cfg(test)]
-pub(crate) use paged::PagedEngine;
-pub(crate) use paged::SharedCache;
+pub(crate) use paged::{PagedEngine, SharedCache};
 pub use section::Section;
 pub use sled::SledConfig;
 pub(crate) use sled::{allocated_bytes, has_row_layout, largest_page_bytes};

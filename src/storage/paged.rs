@@ -30,13 +30,15 @@ pub(crate) use self::cache::SharedCache;
 use self::cache::{EngineCache, PENDING_DIVISOR};
 use self::journal::Journal;
 use self::page::PAGE_BYTES_MAX;
-use self::pieces::PieceStore;
+use self::pieces::{PieceMedium, PieceStore};
 use self::reader::PageReader;
 use self::writer::PageWriter;
 use super::encrypted_values::EncryptedValues;
 use super::engine::{self, Batch, Engine, Error, Scan};
+use super::memory::MemoryEngine;
 use super::sled::{SledConfig, SledStore};
 use super::spill::Spill;
+use super::value_files::ValueFiles;
 use super::values::Values;
 use crate::encryption::Keyring;
 
@@ -48,6 +50,7 @@ pub(crate) struct PagedEngine {
     pages: PageReader,
     /// Held over a whole commit and a whole flush.
     writer: Mutex<PageWriter>,
+    values: Arc<ValueFiles>,
     encrypted_values: Option<EncryptedValues>,
     pinned_bytes_max: u64,
     is_reopening: AtomicBool,
@@ -63,18 +66,40 @@ impl PagedEngine {
     ) -> Result<Self, Error> {
         // Pages are cached here and not in sled, which loses its cache each time it is reopened.
         let sled = SledStore::open(path, &SledConfig { cache_bytes: 0, ..config.clone() })?;
-        let encrypted_values = keyring.clone().map(|keyring| EncryptedValues::new(Arc::clone(&sled.values), keyring));
-        let store = PieceStore::new(sled, keyring);
+        let values = Arc::clone(&sled.values);
+        Self::on(PieceStore::new(PieceMedium::Sled(Box::new(sled)), keyring), values, config, cache)
+    }
+
+    /// For a simulation: `memory` stands in for sled, and the value files are in the directory.
+    pub(crate) fn simulated(
+        memory: MemoryEngine,
+        path: &Path,
+        config: &SledConfig,
+        cache: SharedCache,
+    ) -> Result<Self, Error> {
+        Self::on(PieceStore::new(PieceMedium::Memory(memory), None), Arc::new(ValueFiles::open(path)?), config, cache)
+    }
+
+    fn on(store: PieceStore, values: Arc<ValueFiles>, config: &SledConfig, cache: SharedCache) -> Result<Self, Error> {
+        let encrypted_values = store.keyring.clone().map(|keyring| EncryptedValues::new(Arc::clone(&values), keyring));
         let (journal, index) = Journal::open(&store)?;
         let pending_bytes_max = config.cache_bytes / PENDING_DIVISOR;
         let pages = PageReader { store, index: RwLock::new(index), cache: EngineCache::new(cache) };
         let writer = Mutex::new(PageWriter::open(&pages, journal, pending_bytes_max)?);
-        Ok(Self { pages, writer, encrypted_values, pinned_bytes_max: config.pinned_bytes, is_reopening: false.into() })
+        Ok(Self {
+            pages,
+            writer,
+            values,
+            encrypted_values,
+            pinned_bytes_max: config.pinned_bytes,
+            is_reopening: false.into(),
+        })
     }
 
     /// Runs `work` as the writer. An error or a panic breaks the engine, so that half a commit is never flushed.
     fn write(&self, work: impl FnOnce(&mut PageWriter) -> Result<(), Error>) -> Result<(), Error> {
-        let (mut writer, sled) = (self.writer.lock(), &self.pages.store.sled);
+        let mut writer = self.writer.lock();
+        let Some(sled) = self.pages.store.sled() else { return work(&mut writer) };
         sled.check()?;
         let result = catch_unwind(AssertUnwindSafe(|| work(&mut writer)));
         result
@@ -93,14 +118,24 @@ impl PagedEngine {
             let neighbours = writer.removed_pieces.min(index.page_count()) * PAGE_BYTES_MAX;
             index.pinned_bytes * copies + neighbours + writer.journal.pinned_bytes
         };
-        if (pinned_bytes as u64) < pinned_bytes_max {
-            return store.sled.finish_flush(&store.sled.flush_checked()?);
+        let unpins = pinned_bytes as u64 >= pinned_bytes_max;
+        match &store.medium {
+            PieceMedium::Sled(sled) if unpins => {
+                // Set before the flush, so that reads which have just started end in time.
+                self.is_reopening.store(true, Ordering::Relaxed);
+                sled.flush_checked()?;
+                store.with_direct_reads(|| sled.reopen())?;
+                self.is_reopening.store(false, Ordering::Relaxed);
+            }
+            PieceMedium::Sled(sled) => sled.finish_flush(&sled.flush_checked()?)?,
+            PieceMedium::Memory(memory) => {
+                self.values.sync().map_err(|source| Error::Io { action: "sync the values".into(), source })?;
+                memory.flush()?;
+            }
         }
-        // Set before the flush, so that reads which have just started end in time.
-        self.is_reopening.store(true, Ordering::Relaxed);
-        store.sled.flush_checked()?;
-        store.with_direct_reads(|| store.sled.reopen())?;
-        self.is_reopening.store(false, Ordering::Relaxed);
+        if !unpins {
+            return Ok(());
+        }
         (writer.removed_pieces, writer.journal.pinned_bytes) = (0, 0);
         let unpinned = index.write().unpin();
         unpinned.into_iter().for_each(|(id, page)| cache.insert(id, page));
@@ -117,12 +152,12 @@ impl Drop for PagedEngine {
 
 impl Engine for PagedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.pages.store.sled.check()?;
+        self.pages.store.check()?;
         self.pages.get(key)
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        self.pages.store.sled.check()?;
+        self.pages.store.check()?;
         self.pages.scan(scan)
     }
 
@@ -142,7 +177,10 @@ impl Engine for PagedEngine {
     }
 
     fn size_on_disk(&self) -> Result<u64, Error> {
-        self.pages.store.sled.bytes_below("")
+        match &self.pages.store.medium {
+            PieceMedium::Sled(sled) => sled.bytes_below(""),
+            PieceMedium::Memory(memory) => Ok(memory.size_on_disk()? + self.values.files()?.values().sum::<u64>()),
+        }
     }
 
     /// Pending writes stay in memory, so their stored copy is verified here.
@@ -150,7 +188,7 @@ impl Engine for PagedEngine {
         self.write(|writer| {
             self.flush_within(writer, 0)?;
             self.pages.cache.clear();
-            self.pages.store.sled.evict_from_page_cache();
+            self.pages.store.sled().into_iter().for_each(SledStore::evict_from_page_cache);
             Journal::verify(&self.pages.store)
         })
     }
@@ -162,12 +200,12 @@ impl Engine for PagedEngine {
     fn values(&self) -> Option<&dyn Values> {
         match &self.encrypted_values {
             Some(encrypted) => Some(encrypted),
-            None => Some(&*self.pages.store.sled.values),
+            None => Some(&*self.values),
         }
     }
 
     fn spill(&self, bytes: u64) -> Option<Spill> {
-        let PieceStore { sled, keyring, .. } = &self.pages.store;
-        if keyring.is_some() { None } else { Spill::new(&sled.path, bytes) }
+        let store = &self.pages.store;
+        if store.keyring.is_some() { None } else { Spill::new(&store.sled()?.path, bytes) }
     }
 }

@@ -12,6 +12,7 @@
 //! after a torn tail.
 
 mod linked;
+mod rewrite;
 mod shared;
 mod verified;
 
@@ -30,7 +31,7 @@ pub(super) use self::shared::write_value_file;
 pub(crate) use self::verified::VerifiedValues;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
-use crate::host::{disk_space, io_fault, page_cache, removal};
+use crate::host::{disk_space, io_fault, page_cache};
 
 /// The name of the subdirectory in the store's directory.
 const NAME: &str = "values";
@@ -92,11 +93,6 @@ impl OpenFile {
         Ok(none_if_missing(File::open(path))?.map(|file| Self { file, heads }))
     }
 
-    /// Whether it was removed after it was opened, and so may have been truncated.
-    fn is_removed(&self) -> bool {
-        removal::is_removed(&self.file) || self.heads.as_ref().is_some_and(removal::is_removed)
-    }
-
     /// Reads a value together with its header.
     fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         page_cache::read_exact_at(&self.file, into, offset)?;
@@ -148,6 +144,7 @@ impl ValueFiles {
             file_bytes,
         };
         linked::remove_orphaned_heads(&files.directory)
+            .and_then(|()| files.remove_unfinished_copy())
             .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
         if let Some((last, _)) = files.files()?.last_key_value() {
             files.writing.lock().next = last + 1;
@@ -339,10 +336,11 @@ impl Values for ValueFiles {
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
-        match read_value(&self.directory, owner, at, |into| file.read(into, at.offset)) {
-            Err(Error::Damaged(_)) if file.is_removed() => Ok(None),
-            read => read.map(Some),
-        }
+        read_value(&self.directory, owner, at, |into| file.read(into, at.offset)).map(Some)
+    }
+
+    fn rewrite(&self, owner: &ValueOwner, at: Location, value: &[u8]) -> io::Result<()> {
+        none_if_missing(self.rewrite_value(owner, at, value)).map(drop)
     }
 
     fn read_ahead(&self, at: Location) -> bool {
@@ -378,7 +376,8 @@ impl Values for ValueFiles {
             for entry in none_if_missing(fs::read_dir(&self.directory))?.into_iter().flatten() {
                 let entry = entry?;
                 if let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-                    files.insert(number, entry.metadata()?.len());
+                    // Garbage collection may have just removed it.
+                    files.extend(none_if_missing(entry.metadata())?.map(|file| (number, file.len())));
                 }
             }
             Ok(files)
@@ -409,9 +408,11 @@ impl Values for ValueFiles {
     }
 
     fn remove(&self, file: u64) -> Result<(), Error> {
-        self.writing.lock().close(file);
+        // Held throughout, so that a repair does not bring the file back.
+        let mut writing = self.writing.lock();
+        writing.close(file);
         let paths = [self.path(file), linked::heads_of(&self.path(file))];
-        let removed = paths.iter().try_for_each(|path| none_if_missing(removal::remove_file(path)).map(drop));
+        let removed = paths.iter().try_for_each(|path| none_if_missing(fs::remove_file(path)).map(drop));
         // Close the cached handle of the removed file only after the lock is released, because that may free its space.
         let _open = self.open.write().remove(&file);
         removed.map_err(|source| self.error("remove", file, source))
@@ -438,14 +439,14 @@ mod tests {
     }
 
     #[test]
-    fn an_open_file_that_was_truncated_counts_as_missing_only_if_it_was_removed() {
+    fn an_open_file_that_was_truncated_is_corrupt_until_it_is_removed() {
         let store = tempfile::tempdir().unwrap();
         let files = ValueFiles::open(store.path()).unwrap();
         let at = files.append(&[([0; 12], "value".into())]).unwrap()[0];
         assert_eq!(files.read(&[0; 12], at).unwrap().unwrap(), "value");
         File::create(files.path(at.file)).unwrap();
         assert!(matches!(files.read(&[0; 12], at), Err(Error::Damaged(_))));
-        fs::remove_file(files.path(at.file)).unwrap();
+        files.remove(at.file).unwrap();
         assert_eq!(files.read(&[0; 12], at).unwrap(), None);
     }
 

@@ -58,7 +58,7 @@ impl Location {
     }
 }
 
-/// A file of the Raft log. Its fsynced part never changes.
+/// A file of the Raft log. Only the repair of a value rewrites its fsynced part.
 #[derive(Debug)]
 pub struct LogChunk {
     /// Its path, until it is purged.
@@ -163,6 +163,15 @@ pub trait Values: Send + Sync {
     /// # Errors
     /// [`Error`], local and fatal: [`Error::Damaged`] if the value is corrupt or belongs to another owner.
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error>;
+
+    /// Durably replaces a corrupt value by its original bytes, at the same location. Does nothing if its file was
+    /// removed.
+    ///
+    /// # Errors
+    /// The value can't be written there. The engine stays usable.
+    fn rewrite(&self, _owner: &ValueOwner, _at: Location, _value: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// A hint that a value will be read soon. Returns whether that has started a read of the disk.
     fn read_ahead(&self, _at: Location) -> bool {

@@ -84,6 +84,7 @@ pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, Rol
 pub use selector::Selector;
 pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 pub use settings::SettingsReply;
+pub(crate) use settings::SettingsReport;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 pub(crate) use syntax::{SyntaxErrorInfo, SyntaxReply};
 pub use txn::TxnRequest;

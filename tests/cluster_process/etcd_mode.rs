@@ -1,8 +1,10 @@
-//! The program under the name `etcd`: its version, a start from etcd's variables, and the hint of `serve`.
+//! The program under the name `etcd`: its version, a start from etcd's variables, the flags that restrict access, and
+//! the hint of `serve`.
 
 use std::process::Command;
 
-use crate::cluster_process::process::http;
+use crate::cluster_process::process::{Cluster, Member, Settings, http};
+use crate::cluster_process::returning::returned;
 use crate::cluster_process::setup::alone;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
@@ -59,4 +61,83 @@ async fn the_printed_file_names_the_variables_that_it_lacks_without_their_values
 async fn help_has_gos_spelling_too() {
     let output = Command::new(PROGRAM).args(["etcd", "-help"]).output().unwrap();
     assert!(output.status.success() && output.stdout.starts_with(b"Run one node"), "{output:?}");
+}
+
+fn start_as_etcd(node: &mut Member, flags: &str) {
+    let (dir, clients, peers) = (node.dir.display(), &node.client_addr, &node.peer_addr);
+    node.settings.prelude = Some(format!(
+        "exec \"$0\" etcd --data-dir '{dir}' --listen-client-urls http://{clients} --listen-peer-urls http://{peers} {flags}"
+    ));
+    node.start();
+}
+
+#[apply(concurrent_test!)]
+async fn a_disabled_gateway_serves_no_keys_but_still_the_version_and_health() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    start_as_etcd(node, "--enable-grpc-gateway=false");
+    node.ready().await;
+    for path in ["/v3/kv/range", "/v3beta/kv/range", "/v3/kv/put"] {
+        assert_eq!(http().post(node.url(path)).body(r#"{"key":"YQ=="}"#).send().await.unwrap().status(), 404, "{path}");
+    }
+    for path in ["/version", "/health"] {
+        assert_eq!(http().get(node.url(path)).send().await.unwrap().status(), 200, "{path}");
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn only_an_origin_that_cors_names_can_call_the_gateway_and_it_can_call_nothing_else() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    start_as_etcd(node, "--cors '*, https://App.example:443/'");
+    node.ready().await;
+    assert!(node.logs().contains("wildcards are not supported"));
+    for (method, path, origin, status) in [
+        ("OPTIONS", "/v3/kv/put", "https://app.example", 200),
+        ("POST", "/v3/kv/put", "https://app.example", 200),
+        ("POST", "/v3/kv/unknown", "https://app.example", 404),
+        ("GET", "/health", "https://app.example", 200),
+        ("PUT", "/v1/kv/a", "https://app.example", 403),
+        ("OPTIONS", "/v3/kv/put", "http://app.example", 403),
+        ("POST", "/v3/kv/put", "https://other.example", 403),
+    ] {
+        let request = http().request(method.parse().unwrap(), node.url(path)).header("origin", origin);
+        let response = request.body(if method == "POST" { r#"{"key":"YQ=="}"# } else { "" }).send().await.unwrap();
+        let allowed = response.headers().get("access-control-allow-origin").map(|value| value.to_str().unwrap());
+        assert_eq!(
+            (response.status().as_u16(), allowed),
+            (status, (status != 403).then_some(origin)),
+            "{method} {path}"
+        );
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_root_password_in_the_environment_stops_a_bootstrap_but_not_a_restart() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    node.settings.env = vec![("ETCD_ROOT_PASSWORD".into(), "hunter2".into())];
+    start_as_etcd(node, "");
+    assert_eq!(node.ended().await.code(), Some(2));
+    assert!(node.logs().contains("etcdctl auth enable") && !node.logs().contains("hunter2"));
+    for password in ["", "hunter2"] {
+        node.settings.env[0].1 = password.into();
+        node.start();
+        node.ready().await;
+        node.kill();
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_with_a_root_password_in_its_environment_rejoins_after_it_has_lost_its_disk() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    let listed: Vec<_> = cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer_addr)).collect();
+    let node = &mut cluster.nodes[0];
+    let old = node.status().await.unwrap().id;
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    node.settings.env = vec![("ETCD_ROOT_PASSWORD".into(), "hunter2".into())];
+    start_as_etcd(node, &format!("--name {} --initial-cluster {}", node.name, listed.join(",")));
+    returned(&cluster, 0, old).await;
+    assert!(cluster.nodes[0].logs().contains("bootstraps no cluster"));
 }

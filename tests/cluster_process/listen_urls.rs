@@ -10,6 +10,7 @@ use crate::cluster_process::operator::quorate;
 use crate::cluster_process::probes::{ask, until};
 use crate::cluster_process::process::{address, http};
 use crate::cluster_process::setup::alone;
+use crate::etcd_api::cluster::eventually;
 
 const METRICS_PAGE: &str = include_str!("../../docs/reference/metrics.md");
 
@@ -125,11 +126,30 @@ async fn a_full_store_fails_etcds_health_check_unless_its_alarm_is_excluded() {
     assert!(http().put(node.url("/v1/kv/k")).body(vec![0; 4_096]).send().await.unwrap().status().is_success());
     quorate(node, "", "quota set 1KiB --force").unwrap();
     until(&metrics, "/metrics", 200, "\netcd_server_quota_backend_bytes 1024\n").await;
-    until(&metrics, "/metrics", 200, "\netcd_mvcc_db_total_size_in_bytes 4097\n").await;
+    until(&node.client_addr, "/metrics", 200, "\nquorate_quota_used_bytes{prefix=\"(all)\"} 4097").await;
     until(&metrics, "/health", 503, "ALARM NOSPACE").await;
     until(&metrics, "/health?exclude=NOSPACE", 200, "true").await;
     until(&metrics, "/readyz", 200, "ok").await;
     until(&node.client_addr, "/health", 200, "true").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_history_above_etcds_quota_shows_in_the_size_and_raises_an_alarm_until_it_is_compacted() {
+    let mut cluster = alone(&["--etcd-metrics", "--etcd-quota-bytes=1MiB"]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    until(&node.client_addr, "/metrics", 200, "\netcd_server_quota_backend_bytes 1048576\n").await;
+    let value: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
+    for _ in 0..20 {
+        assert!(http().put(node.url("/v1/kv/k")).body(value.clone()).send().await.unwrap().status().is_success());
+    }
+    until(&node.client_addr, "/v1/alarms", 200, "etcdctl compaction").await;
+    let metrics = async || until(&node.client_addr, "/metrics", 200, "").await;
+    let size = |line: &str| line.strip_prefix("etcd_mvcc_db_total_size_in_bytes ")?.parse::<u64>().ok();
+    eventually(async || metrics().await.lines().find_map(size) >= Some(2_000_000)).await;
+    assert!(metrics().await.contains("quota_history"));
+    quorate(node, "", "compact 20").unwrap();
+    eventually(async || !metrics().await.contains("quota_history")).await;
 }
 
 #[apply(concurrent_test!)]
@@ -147,7 +167,9 @@ async fn etcds_metrics_have_true_values_and_need_no_token() {
     quorate(node, "", "auth enable").unwrap();
 
     let text = until(&node.client_addr, "/metrics", 200, "\netcd_server_proposals_pending 0\n").await;
-    assert!(text.ends_with("# EOF\n") && !text.contains("tenant-a"));
+    assert!(!text.contains("# EOF") && !text.contains("tenant-a"));
+    let open = http().get(node.url("/metrics")).header("accept", "application/openmetrics-text").send().await.unwrap();
+    assert!(open.text().await.unwrap().ends_with("# EOF\n"));
     let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
     for line in [
         "etcd_server_has_leader 1",

@@ -18,7 +18,7 @@ use crate::cluster_process::rebuilding::chunk;
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];
 
 /// `quorate recover` on the directory of a stopped node.
-fn recovery(node: &Member, flags: &[&str]) -> Command {
+pub(crate) fn recovery(node: &Member, flags: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.args(["recover", "--output", "json", "--data-dir"]).arg(&node.dir).args(flags).stdin(Stdio::null());
     command

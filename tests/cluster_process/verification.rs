@@ -7,6 +7,7 @@ mod local_reads;
 mod mirrors;
 mod no_majority;
 mod shared_snapshots;
+mod values;
 mod witness;
 
 use std::fs;
@@ -168,7 +169,7 @@ async fn cluster_of(members: usize, flags: &[&str]) -> Cluster {
     Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await
 }
 
-async fn make_leader(cluster: &Cluster, node: usize) {
+pub(crate) async fn make_leader(cluster: &Cluster, node: usize) {
     let transfer = json!({"to": cluster.nodes[node].status().await.unwrap().id});
     let leads = async || {
         http().post(cluster.nodes[node].url("/v1/cluster/leader")).json(&transfer).send().await.ok()?;

@@ -112,7 +112,7 @@ async fn token(client: &Client, name: &str, password: &str) -> Result<String, St
     Ok(client.unary::<_, pb::AuthenticateResponse>("/etcdserverpb.Auth/Authenticate", request).await?.token)
 }
 
-async fn signed_in(client: &Client, name: &str) -> Client {
+pub(crate) async fn signed_in(client: &Client, name: &str) -> Client {
     with_token(client, &token(client, name, PASSWORD).await.unwrap())
 }
 

@@ -44,7 +44,7 @@ async fn move_leader(client: &Client, target_id: u64) -> Result<pb::MoveLeaderRe
     client.unary("/etcdserverpb.Maintenance/MoveLeader", pb::MoveLeaderRequest { target_id }).await
 }
 
-async fn snapshot(client: &Client) -> Result<Vec<pb::SnapshotResponse>, Status> {
+pub(crate) async fn snapshot(client: &Client) -> Result<Vec<pb::SnapshotResponse>, Status> {
     let request = stream::iter([pb::SnapshotRequest {}]);
     client.stream("/etcdserverpb.Maintenance/Snapshot", request).await?.try_collect().await
 }

@@ -3,7 +3,7 @@
 mod auth;
 mod authority;
 mod client;
-mod cluster;
+pub(crate) mod cluster;
 mod differential;
 mod gateway;
 mod kv;

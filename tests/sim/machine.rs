@@ -36,11 +36,13 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
+use crate::sim::disk::Disk;
 use crate::sim::geography::{Geography, TRUE_RATE};
 use crate::sim::measures::FastPaths;
 use crate::sim::network::{Load, MachineIndex, Outbox, Packet, address};
 use crate::sim::old_level::Advertising;
 use crate::sim::plan::MACHINES;
+use crate::sim::script::Script;
 use crate::sim::serving::{self, paused_runtime};
 use crate::sim::store::Store;
 use crate::sim::syncs::{self, Outside};
@@ -68,6 +70,8 @@ pub(crate) struct Settings {
     pub(crate) local_reads: [bool; crate::sim::plan::MACHINES],
     /// Whether each process has a [`serving`] runtime.
     pub(crate) has_serving_runtime: bool,
+    /// Runs after the planned faults, on machines with a [`Disk`].
+    pub(crate) script: Option<Script>,
 }
 
 /// The settings of the backup target.
@@ -215,7 +219,8 @@ pub(crate) struct Machine {
     host: SimulatedHost,
     pub(crate) store: Store,
     pub(crate) engines: MemoryEngines,
-    folder: PathBuf,
+    pub(crate) folder: PathBuf,
+    pub(crate) disk: Option<Arc<Disk>>,
     random: SmallRng,
     /// The completion step of each pending disk operation.
     due: VecDeque<u64>,
@@ -249,11 +254,17 @@ impl Machine {
             host: SimulatedHost::new(seed),
             store: store.clone(),
             engines: MemoryEngines::default(),
+            disk: None,
             folder: home.join(format!("n{}", place + 1)),
             random: SmallRng::seed_from_u64(seed ^ 0xD15C),
             due: VecDeque::new(),
             process: None,
         }
+    }
+
+    pub(crate) fn add_disk(&mut self) {
+        let disk = Arc::new(Disk::new(&self.folder, &self.log, &self.engines));
+        self.host.set_disk(self.disk.insert(disk).clone());
     }
 
     fn config(&self, settings: &Settings) -> NodeConfig {
@@ -366,6 +377,11 @@ impl Machine {
         self.process.as_ref().and_then(of_process).unwrap_or_default()
     }
 
+    pub(crate) fn gauge(&self, name: &str) -> Option<f64> {
+        let text = self.process.as_ref().and_then(|process| self.within(|_, _| process.metrics.encode()))?;
+        text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+    }
+
     fn update_host(&self, now: u64) {
         let wall = (WALL_BEGIN + now).saturating_add_signed(self.skew);
         self.host.set_wall(WallTime::new(wall));
@@ -438,7 +454,7 @@ impl Machine {
         };
         self.log.crash(keep_log);
         for engine in self.engines.all() {
-            engine.crash(keep_state);
+            engine.crash(if self.disk.is_some() { 0 } else { keep_state });
         }
         self.due.clear();
         (self.disk_fails, self.was_failed, self.ended) = (false, false, None);
@@ -492,7 +508,7 @@ impl Machine {
     }
 
     /// Its snapshot files, the newest last.
-    fn snapshots(&self) -> Vec<PathBuf> {
+    pub(crate) fn snapshots(&self) -> Vec<PathBuf> {
         let Ok(folder) = std::fs::read_dir(self.folder.join("snapshots")) else { return Vec::new() };
         let files = folder.map(|entry| entry.expect("a folder in memory").path());
         let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|end| end == "snapshot")).collect();
@@ -507,7 +523,12 @@ impl Machine {
     /// The state stores on disk, as a starting process would find them. There are two while one replaces the other.
     pub(crate) fn states(&self) -> impl Iterator<Item = StateMachine> {
         let open = |engine| StateMachine::open(Arc::new(engine), StateConfig::new(64 << 20, 0));
-        self.engines.all().into_iter().map(move |engine| open(engine).expect("memory does not fail"))
+        // With a disk, the engines hold pages.
+        self.engines
+            .all()
+            .into_iter()
+            .filter(|_| self.disk.is_none())
+            .map(move |engine| open(engine).expect("memory does not fail"))
     }
 
     pub(crate) fn runs(&self) -> bool {

@@ -6,6 +6,7 @@
 mod calls;
 mod clients;
 mod corruption;
+mod disk;
 mod episodes;
 mod faults;
 mod geography;
@@ -20,10 +21,13 @@ mod processes;
 mod repair;
 mod requests;
 mod scenarios;
+mod script;
 mod serving;
 mod shrink;
 mod standby;
+mod storage;
 mod store;
+mod survivor;
 mod syncs;
 mod trace;
 mod users;
@@ -112,7 +116,10 @@ impl RunOptions {
 }
 
 fn plan_of(seed: u64, steps: u64) -> Plan {
-    corruption::plan(seed).or_else(|| witness::plan(seed)).unwrap_or_else(|| Plan::draw(seed, steps))
+    corruption::plan(seed)
+        .or_else(|| witness::plan(seed))
+        .or_else(|| storage::plan(seed))
+        .unwrap_or_else(|| Plan::draw(seed, steps))
 }
 
 fn command(seed: u64, steps: u64, only: Option<&[usize]>) -> String {

@@ -307,6 +307,7 @@ impl Plan {
         let (timers, near) =
             if let Some(Layout::Zoned(_)) = layout { (Timers::for_rtt(ms(50)), 1) } else { (timers, near) };
         let settings = Settings {
+            script: None,
             timers,
             snapshot_log_bytes: *[24 << 10, 96 << 10, 1 << 20].choose(&mut random).expect("not empty"),
             overlay_bytes: *[32 << 10, 256 << 10].choose(&mut random).expect("not empty"),

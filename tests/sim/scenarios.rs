@@ -68,6 +68,7 @@ impl Scenario {
             read_leases: true,
             local_reads: Default::default(),
             has_serving_runtime: false,
+            script: None,
         };
         Self { settings, writers: writers.to_vec(), readers: readers.to_vec() }
     }

@@ -244,6 +244,7 @@ impl World {
             machine.outside = Some(outside.clone());
             machine.advertise_level(access.level);
         }
+        machines.iter_mut().filter(|_| plan.settings.script.is_some()).for_each(Machine::add_disk);
         store.set_forgets(options.planted == Some(Planted::LostObject));
         let wire =
             Network::new(random_for(plan.seed, 2), plan.link_conditions).with_delays(plan.settings.geography.delays);
@@ -276,7 +277,11 @@ impl World {
             clients,
             ends: Ends::default(),
             // A corrupt replica delivers wrong events until it is found.
-            watchers: if corruption.planned == 0 { Watcher::all() } else { Vec::new() },
+            watchers: if corruption.planned == 0 && plan.settings.script.is_none() {
+                Watcher::all()
+            } else {
+                Vec::new()
+            },
             corruption,
             standby,
             users: Users::new(plan.seed),
@@ -324,7 +329,7 @@ impl World {
             self.step(true)?;
         }
         self.plan.actions = actions;
-        Ok(())
+        self.plan.settings.script.map_or(Ok(()), |script| script(self))
     }
 
     /// The liveness phase: ends all faults and waits for convergence. Returns the steps that it took.
@@ -542,6 +547,7 @@ impl World {
     }
 
     fn check_status(&mut self, place: MachineIndex) -> Result<(), Violation> {
+        self.machines[place].disk.iter().try_for_each(|disk| disk.check())?;
         let both = self.machines[place].within(|node, _| (node.status(), node.local_quotas()));
         let Some((status, quotas)) = both else { return Ok(()) };
         if status.role == Role::Removed && self.members[place] {

@@ -19,7 +19,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/config/ backup settings values verify",
     "src/listener/ accept connection/tracked http2",
     "src/migrate/cluster/ snapshot users",
-    "src/raft/ config store/generations store/preload store/snapshot_store store/space store/startup",
     "src/raft/log_store/ codec flush journal memory metrics origins wal",
     "src/raft/read/ barrier confirmation lease",
     "src/raft/replication/ network pipeline snapshot_transfer/sender",

@@ -6,7 +6,7 @@ const WRITERS: &[&str] = &[
     "src/cli/terminal.rs",
     "src/telemetry.rs",
     // Prints a local failure just before the process exits.
-    "src/raft/store/generations.rs",
+    "src/replica/generations.rs",
 ];
 
 fn writes_directly(source: &Source, mention: &Mention) -> bool {

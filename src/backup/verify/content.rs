@@ -26,7 +26,6 @@ use super::chain::UNUSABLE_OBJECT;
 use super::{Finding, Level, Progress, Report, RestorableRange, VerifyError, VerifyOptions};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
-use crate::host::removal;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{LogContent, LogEntry};
 use crate::types::{ClusterId, LogIndex, LogPosition};
@@ -79,7 +78,7 @@ struct LocalFile(PathBuf);
 impl Drop for LocalFile {
     fn drop(&mut self) {
         // A failure is harmless, because the whole scratch directory is removed at the end.
-        let _ = removal::remove_file(&self.0);
+        let _ = fs::remove_file(&self.0);
     }
 }
 
@@ -317,7 +316,7 @@ async fn replay(
     report.reached = player.reached.or(report.reached);
     drop(player);
     // Free the disk space for the next range.
-    let _ = removal::remove_dir_all(&folder);
+    let _ = fs::remove_dir_all(&folder);
     Ok(())
 }
 

@@ -11,9 +11,10 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::upgrade;
+use crate::cli::etcd_data::quoted;
 use crate::node::{SecuritySettings, advised_rtt};
 use crate::types::redact_url;
-use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReply, StatusReply, Timers, ViewSource};
+use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
 pub(super) const ELECTION_PER_RTT: u64 = 10;
@@ -26,7 +27,7 @@ const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 pub(super) struct MemberReport {
     pub(super) status: StatusReply,
     /// `None` without the admin permission.
-    pub(super) settings: Option<SettingsReply>,
+    pub(super) settings: Option<SettingsReport>,
     /// This machine's time since the Unix epoch, halfway between the request and the response.
     pub(super) local_time: Duration,
     /// Half the request's duration, which bounds the error of the clock offset.
@@ -135,6 +136,7 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Di
     }
     warn_of_alarms(&mut warnings, reports);
     warnings.extend(security_warning(reports));
+    warnings.extend(reports.values().filter_map(etcd_warning));
     Diagnosis {
         cluster_id: cluster.cluster_id,
         term: cluster.term,
@@ -278,6 +280,16 @@ fn security_warning(reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
     let detail = SecuritySettings::differences(&members, false).or_else(|| Some(alarm?.detail.clone()))?;
     let text = format!("the members' security settings differ: {detail}; {}", SecuritySettings::ACTION);
     Some(Warning { code, text })
+}
+
+fn etcd_warning(report: &MemberReport) -> Option<Warning> {
+    let (name, dir) = (&report.status.name, report.settings.as_ref()?.unretired_etcd_dir.as_ref()?);
+    let dir = quoted(dir.as_ref());
+    let text = format!(
+        "etcd can still start on {name}, and would lack all writes since the migration; run this there: quorate \
+         migrate --retire-etcd --from {dir}"
+    );
+    Some(Warning { code: "etcd_not_retired", text })
 }
 
 fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {

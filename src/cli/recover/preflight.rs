@@ -79,6 +79,13 @@ impl Preflight {
         }
     }
 
+    /// Whether a majority of the old voters has reported the old cluster's id.
+    pub(super) fn has_running_majority(&self, survivor: &Survivor) -> bool {
+        let voters = || survivor.survey().members.iter().filter(|(.., votes)| *votes);
+        let runs = |name: &str| self.responding.iter().any(|member| member.is_confirmed && member.name == name);
+        voters().filter(|(_, member, _)| runs(&member.name)).count() > voters().count() / 2
+    }
+
     /// The warning about old members; `None` if none responds.
     pub(super) fn member_warning(&self) -> Option<String> {
         let members: Vec<String> = self.responding.iter().map(RespondingMember::text).collect();

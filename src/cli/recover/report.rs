@@ -23,7 +23,7 @@ pub(super) fn fields(survivor: &Survivor, archives: &Archives<'_>) -> Vec<Field>
     let snapshot = survey.snapshot.as_ref();
     fields.extend([
         ("snapshot", json!(snapshot.map(|file| file.path.display().to_string()))),
-        ("snapshot_at", json!(snapshot.map(|file| time(file.created_at)))),
+        ("snapshot_at", json!(snapshot.filter(|_| !survivor.is_from_etcd).map(|file| time(file.created_at)))),
         ("snapshot_index", json!(snapshot.map(|file| file.position.index.get()))),
         ("snapshot_revision", json!(snapshot.map(|file| file.revision.get()))),
     ]);
@@ -122,7 +122,9 @@ pub(super) fn consequences(survivor: &Survivor, archives: &Archives<'_>) -> Stri
             survey.last
         ));
     }
-    lines.extend(archives.newest().map_or_else(|| outcome_of_survivor(survey), outcome_of_archive));
+    lines.extend(
+        archives.newest().map_or_else(|| outcome_of_survivor(survey, survivor.is_from_etcd), outcome_of_archive),
+    );
     if survivor.witness().is_some() {
         lines.push(
             "Witness: make sure that the other site's members are stopped, not paused or cut off. The new cluster has no \
@@ -142,7 +144,7 @@ pub(super) fn consequences(survivor: &Survivor, archives: &Archives<'_>) -> Stri
     lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")
 }
 
-fn outcome_of_survivor(survey: &Survey) -> Vec<String> {
+fn outcome_of_survivor(survey: &Survey, is_from_etcd: bool) -> Vec<String> {
     let doubtful = survey.doubtful;
     let kept = match doubtful.entries {
         0 => format!("Kept: everything up to {}.", survey.last),
@@ -158,6 +160,9 @@ fn outcome_of_survivor(survey: &Survey) -> Vec<String> {
              their number is unknown.",
             time(at)
         ),
+        _ if is_from_etcd => {
+            "Lost: writes that are not in the snapshot. etcd does not record when it was taken.".to_owned()
+        }
         (None, Some(snapshot)) => format!(
             "Lost: writes that are not in the snapshot. It was taken at {}, by a node that may have been lagging; the \
              number of missing writes is unknown.",

@@ -71,7 +71,7 @@ pub(super) fn for_each_page(
 }
 
 /// Runs work that reads the rebuilt state on a blocking thread.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(in crate::cli) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
 ) -> Result<T, Failure> {
     let done = tokio::task::spawn_blocking(work).await;

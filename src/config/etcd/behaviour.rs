@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::flags::{Flag, Flags};
 use super::table::Table;
 use crate::config::error::ConfigError;
-use crate::config::values::Span;
+use crate::config::values::{ConsoleOrigins, Span};
 use crate::config::{ETCD_DURATION_MAX, PROGRESS_INTERVAL_MIN, RTT_MAX};
 use crate::service::TIMEOUT_MAX;
 use crate::types::limits::{REQUEST_BYTES_CEILING, TXN_OPERATIONS_CEILING};
@@ -24,6 +24,7 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
         "etcd_short_passwords",
         "etcd_shared_leases",
         "etcd_watch_store_revision",
+        "etcd_snapshots",
         "etcd_health_checks",
         "etcd_metrics",
         "exit_when_removed",
@@ -47,6 +48,7 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
         other => return Err(format.error(format!("'{other}' is neither json nor console"))),
     }
     timers(flags, table)?;
+    cors(flags, table, &mut warnings);
     for (name, key, most) in [
         ("max-txn-ops", "txn_ops_max", TXN_OPERATIONS_CEILING as u64),
         ("max-request-bytes", "etcd_request_bytes_max", REQUEST_BYTES_CEILING as u64),
@@ -58,6 +60,21 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
         warnings.extend((limit > most).then(|| format!("{} is {limit}; using the maximum, {most}", flag.source)));
     }
     Ok(warnings)
+}
+
+/// An origin that is left out is only refused, so the node still starts. With `*`, any web page could write.
+fn cors(flags: &mut Flags, table: &mut Table, warnings: &mut Vec<String>) {
+    let Some(flag) = flags.take("cors") else { return };
+    let mut origins = Vec::new();
+    for origin in flag.value.split(',').map(str::trim).filter(|origin| !origin.is_empty()) {
+        match origin.parse::<ConsoleOrigins>() {
+            Ok(_) => origins.push(origin),
+            Err(error) => warnings.push(format!("{}: an origin is ignored: {error}", flag.source)),
+        }
+    }
+    if !origins.is_empty() {
+        table.set("etcd_cors_origin", origins.join(","));
+    }
 }
 
 fn timers(flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {

@@ -63,7 +63,10 @@ fn preferred(urls: &[ListenUrl]) -> Option<(String, bool)> {
 /// Returns whether any URL for clients or metrics uses TLS.
 fn clients(flags: &mut Flags, table: &mut Table) -> Result<bool, ConfigError> {
     let mut listen = urls(&flags.take_or("listen-client-urls", "http://localhost:2379"))?;
-    let has_gateway = flags.get("enable-grpc-gateway").map_or(Ok(true), Flag::is_on)?;
+    let has_gateway = flags.take_or("enable-grpc-gateway", "true").is_on()?;
+    if !has_gateway {
+        table.set("etcd_gateway", false);
+    }
     let mut optional = |name: &str| flags.take(name).as_ref().map_or(Ok(Vec::new()), urls);
     let (mut metrics, advertised) = (optional("listen-metrics-urls")?, optional("advertise-client-urls")?);
     // Without the gateway, etcd's HTTP-only URLs give no access to keys.

@@ -35,6 +35,7 @@ pub(crate) struct Translation {
     pub(crate) warnings: Vec<String>,
     /// etcd's `--wal-dir`, which a migration must read.
     pub(crate) wal_dir: Option<PathBuf>,
+    pub(crate) forces_new_cluster: bool,
     peer_urls: PeerUrls,
 }
 
@@ -52,6 +53,7 @@ impl Translation {
             flags.ignored.extend(replaced.into_ignored());
         }
         refuse_unsupported(&mut flags)?;
+        let forces_new_cluster = flags.take_switch("force-new-cluster")?.is_some();
         let mut table = Table::default();
         let peer_urls = PeerUrls::new(&flags)?;
         let member = member::translate(&mut flags, &mut table)?;
@@ -68,7 +70,7 @@ impl Translation {
             NodeSettings::from_toml(&text, Path::new(file))?;
             own += &text;
         }
-        Ok(Self { table, own, ignored: flags.into_ignored(), warnings, wal_dir, peer_urls })
+        Ok(Self { table, own, ignored: flags.into_ignored(), warnings, wal_dir, forces_new_cluster, peer_urls })
     }
 
     /// The checks for a node without data. Later, etcd ignores its `--initial-*` flags, so they may be stale.
@@ -103,9 +105,6 @@ impl Translation {
 
 /// Fails for flags that it would be unsafe to ignore.
 fn refuse_unsupported(flags: &mut Flags) -> Result<(), ConfigError> {
-    if let Some(flag) = flags.take_switch("force-new-cluster")? {
-        return Err(flag.error("not supported; to recover from a lost quorum, see 'quorate recover --help'"));
-    }
     if let Some(flag) = flags.take("proxy").filter(|flag| flag.value != "off") {
         return Err(flag.error("etcd's v2 proxy is not supported; give clients the members' URLs"));
     }

@@ -166,7 +166,7 @@ fn an_invalid_or_unsafe_flag_is_refused_by_its_name() {
         ("--rtt 1s", "--rtt is a flag of 'quorate serve'; in etcd mode, write --quorate-set rtt="),
         ("--log-level loud", "--log-level: "),
         ("--name", "--name needs a value"),
-        ("--force-new-cluster", "--force-new-cluster: not supported"),
+        ("--force-new-cluster=once", "--force-new-cluster: 'once' is neither true nor false"),
         ("--host-whitelist a", "--host-whitelist: not supported"),
         ("--max-txn-ops many", "--max-txn-ops: 'many'"),
         ("--listen-client-urls 10.0.0.1:2379", "--listen-client-urls: "),

@@ -1,10 +1,11 @@
 //! Migrates the data directory of a stopped etcd member into a folder inside it, so that `--data-dir` stays the same.
 //!
 //! ```text
-//! member/        etcd's files, which are only read
-//! quorate.tmp/   while the migration runs
-//! quorate/       the node's data directory, with an `EtcdOrigin`
-//! quorate.done   an empty file, which shows that there was a node even if its directory is lost
+//! member/          etcd's files, which are only read
+//! member.retired/  the same, once the files `member` and `proxy` keep etcd from starting
+//! quorate.tmp/     while the migration runs
+//! quorate/         the node's data directory, with an `EtcdOrigin`
+//! quorate.done     an empty file, which shows that there was a node even if its directory is lost
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,15 +14,18 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use serde::Deserialize;
 
+use super::restored::{DatabaseContent, extract};
 use super::wal::Wal;
-use super::{Migrated, Migration, snapshot};
+use super::{Migrated, Migration, snapshot, valid_revision};
+use crate::clock;
 use crate::etcd_proto::etcdserverpb;
 use crate::migrate::Error;
 use crate::migrate::etcd_snapshot::Database;
 use crate::migrate::formats::excerpt;
-use crate::node::{EtcdMember, EtcdOrigin, is_directory_in_use};
+use crate::node::{ClusterBuilder, EtcdMember, EtcdOrigin, RestoreDirectory, guard_against_etcd, is_directory_in_use};
 use crate::types::{ClusterId, HostPort, Member, Name, NodeId};
 
 const LOCAL_HOSTS: [&str; 4] = ["//127.", "//localhost:", "//[::1]", "//0.0.0.0:"];
@@ -48,6 +52,7 @@ pub(crate) struct StoppedMember<'a> {
     directory: EtcdDirectory<'a>,
     file: File,
     pub(crate) origin: EtcdOrigin,
+    is_restored: bool,
     warnings: Vec<String>,
 }
 
@@ -91,6 +96,10 @@ impl EtcdDirectory<'_> {
         self.0.join("quorate.done")
     }
 
+    pub(crate) fn retired(self) -> PathBuf {
+        self.0.join("member.retired")
+    }
+
     fn unfinished(self) -> PathBuf {
         self.0.join("quorate.tmp")
     }
@@ -105,6 +114,18 @@ impl EtcdDirectory<'_> {
         self.etcd_files().is_dir() && ["snap/db", "wal"].into_iter().any(may_exist)
     }
 
+    fn wal_dir(self, flag: Option<&Path>) -> PathBuf {
+        flag.map_or_else(|| self.etcd_files().join("wal"), Path::to_owned)
+    }
+
+    /// Whether `etcdutl snapshot restore` wrote etcd's files, and etcd has not elected a leader since.
+    pub(crate) fn is_freshly_restored(self, wal_dir: Option<&Path>) -> bool {
+        // Look for its snapshot of term 1 first, because any other log can be long.
+        let mut files = fs::read_dir(self.etcd_files().join("snap")).into_iter().flatten().flatten();
+        files.any(|file| file.file_name().to_string_lossy().starts_with("0000000000000001-"))
+            && Wal::read(&self.wal_dir(wal_dir), 0).is_ok_and(|wal| wal.is_freshly_restored())
+    }
+
     /// The record of the migration, if one was completed.
     pub(crate) fn origin(self) -> Result<Option<EtcdOrigin>, Error> {
         EtcdOrigin::read(&self.migrated()).map_err(|error| Error::invalid(error.to_string()))
@@ -115,6 +136,31 @@ impl EtcdDirectory<'_> {
         let file = self.lock(File::try_lock_shared)?;
         let database = self.database(&file)?;
         Ok((database.transaction(), applied_index(&database)?) != (origin.transaction, origin.applied))
+    }
+
+    /// Keeps etcd from starting until the file is dropped; `None` if it has no data here. Fails if it runs.
+    pub(crate) fn keep_stopped(self) -> Result<Option<File>, Error> {
+        self.has_etcd_data().then(|| self.lock(File::try_lock_shared)).transpose()
+    }
+
+    /// Renames etcd's folder, and guards the directory. It can be repeated after a crash.
+    pub(crate) fn retire(self) -> Result<(), Error> {
+        let (folder, retired) = (self.etcd_files(), self.retired());
+        if folder.is_dir() && retired.exists() {
+            return Err(Error::invalid(format!(
+                "{} is left from an earlier migration; move it away",
+                retired.display()
+            )));
+        }
+        let retire = || {
+            // The guard comes first too, because etcd would serve an empty store without its folder.
+            guard_against_etcd(self.0)?;
+            if folder.is_dir() {
+                fs::rename(&folder, &retired)?;
+            }
+            guard_against_etcd(self.0)
+        };
+        retire().map_err(|error| failed("retire", &folder, &error))
     }
 
     /// Opens the database for reading, and takes the lock that a running etcd holds.
@@ -143,7 +189,7 @@ impl<'a> StoppedMember<'a> {
     /// Reads the member's position in etcd's log, and its cluster's members.
     pub(crate) fn open(directory: EtcdDirectory<'a>, wal_dir: Option<&Path>) -> Result<Self, Error> {
         let (file, mut warnings) = (directory.lock(File::try_lock)?, Vec::new());
-        let wal_dir = wal_dir.map_or_else(|| directory.etcd_files().join("wal"), Path::to_owned);
+        let (is_restored, wal_dir) = (directory.is_freshly_restored(wal_dir), directory.wal_dir(wal_dir));
         if !wal_dir.is_dir() {
             return Err(Error::invalid(format!("{} is not a folder; give etcd's --wal-dir", wal_dir.display())));
         }
@@ -157,7 +203,7 @@ impl<'a> StoppedMember<'a> {
                 EtcdOrigin::REPAIR
             )));
         }
-        Ok(Self { directory, file, origin, warnings })
+        Ok(Self { directory, file, origin, is_restored, warnings })
     }
 
     /// Returns whether there is an earlier copy that has never served. Fails if a new one could lose writes.
@@ -203,6 +249,13 @@ impl<'a> StoppedMember<'a> {
 
     /// Builds this member's copy, with all of etcd's members.
     pub(crate) async fn migrate(&mut self, mut migration: Migration) -> Result<Migrated, Error> {
+        if self.is_restored && DatabaseContent::read(&self.directory.database(&self.file)?)?.embedded.is_some() {
+            return Err(Error::invalid(format!(
+                "{} was restored from a snapshot of Quorate, and needs no migration; start 'quorate etcd' with etcd's \
+                 flags",
+                self.directory.0.display()
+            )));
+        }
         self.origin.with_users = migration.with_users;
         // The first start proves that no later revision was served.
         migration.bump = Some(0);
@@ -214,8 +267,33 @@ impl<'a> StoppedMember<'a> {
         Ok(migrated)
     }
 
+    /// Builds and installs this member's copy of a restored snapshot, and retires etcd's files. Revisions continue
+    /// above all that clients can have seen. Returns warnings.
+    pub(crate) async fn adopt(mut self, target: RestoreDirectory) -> Result<Vec<String>, Error> {
+        let database = self.directory.database(&self.file)?;
+        let DatabaseContent { fingerprint, revision, embedded, warning } = DatabaseContent::read(&database)?;
+        let (last, me) = (valid_revision(revision)?, self.origin.me.clone());
+        let unseen = last.above_unseen(clock::wall());
+        let cluster = if let Some(embedded) = embedded {
+            let mut builder = ClusterBuilder::from_snapshot(target, |path| extract(&database, &embedded, path))?;
+            builder.set_members(me.id, &self.origin.members);
+            builder.finish_restore(unseen, me.member).await?
+        } else {
+            let mut builder = ClusterBuilder::new(target)?;
+            builder.set_members(me.id, &self.origin.members);
+            let migration = Migration::new(builder, me.member, true, Some(unseen.get() - last.get()));
+            let mut migrated = Box::pin(snapshot::read_database(&database, migration, b"")).await?;
+            self.warnings.append(&mut migrated.warnings);
+            migrated.cluster
+        };
+        self.origin.record_adoption(cluster.founder.cluster, last.get(), fingerprint);
+        self.install()?;
+        self.directory.retire()?;
+        Ok(self.warnings.drain(..).chain(warning).collect())
+    }
+
     /// Moves the complete copy into place.
-    pub(crate) fn install(self) -> Result<(), Error> {
+    pub(crate) fn install(&self) -> Result<(), Error> {
         let (migrated, unfinished) = (self.directory.migrated(), self.directory.unfinished());
         self.origin.write(&unfinished).map_err(|error| Error::invalid(error.to_string()))?;
         let install = || {
@@ -248,16 +326,18 @@ fn read_origin(
 ) -> Result<EtcdOrigin, Error> {
     let (applied, repair) = (applied_index(database)?, EtcdOrigin::REPAIR);
     let mut stored: BTreeMap<u64, StoredMember> = BTreeMap::new();
-    database.visit("members", |_, value| {
+    let mut add_member = |value: Bytes| {
         let member: StoredMember = serde_json::from_slice(&value)
             .map_err(|error| Error::Corrupt(format!("a member in etcd's database is corrupt: {error}")))?;
         stored.insert(member.id, member);
         Ok(())
-    })?;
+    };
+    database.visit("members", |_, value| add_member(value))?;
     let unreadable = |error: io::Error| {
         Error::Corrupt(format!("can't read etcd's write-ahead log in {}: {error}; {repair}", wal_dir.display()))
     };
     let wal = Wal::read(wal_dir, applied).map_err(unreadable)?;
+    wal.restored_members().try_for_each(add_member)?;
     let roles = wal.members(&directory.etcd_files().join("snap"), |id| stored.contains_key(&id)).map_err(unreadable)?;
     stored.retain(|id, _| roles.contains_key(id));
     for (id, fields) in wal.member_updates(&directory.etcd_files().join("snap")).map_err(unreadable)? {

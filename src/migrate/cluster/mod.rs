@@ -4,7 +4,9 @@
 //! node would serve. `snapshot` reads a file, and `running` follows a running etcd until the cut-over. `directory`
 //! reads the data directory of a stopped member.
 
+mod conversion;
 mod directory;
+mod restored;
 mod running;
 mod snapshot;
 mod spool;
@@ -15,6 +17,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+pub(crate) use conversion::{convert_snapshot, needs_conversion};
 pub(crate) use directory::{EtcdDirectory, StoppedMember};
 pub(crate) use running::{LiveMigration, MigrationEvent};
 pub(crate) use snapshot::SnapshotInput;
@@ -154,8 +157,8 @@ impl Migration {
         self.end_revision()?;
         let Some((key, reason)) = self.oversized.first_key_value().filter(|_| !self.is_check) else { return Ok(()) };
         Err(Error::invalid(format!(
-            "keys that can't be migrated ({}): '{}': {reason}; delete them in etcd, and start again. --check lists \
-             all of them",
+            "keys that can't be migrated ({}): '{}': {reason}; delete them in etcd, and start again. 'quorate migrate \
+             --check' lists all of them",
             self.oversized.len(),
             excerpt(key)
         )))

@@ -9,26 +9,20 @@ use prost::Message;
 
 use super::users::EtcdAuth;
 use super::{Metadata, Migrated, Migration};
+use crate::codec::bbolt;
 use crate::encryption::DataFile;
+use crate::etcd_proto::StoredLease;
 use crate::etcd_proto::mvccpb::KeyValue;
 use crate::migrate::Error;
-use crate::migrate::etcd_snapshot::{Database, NO_KEYS, REVISION_BYTES, is_revision_bump, is_snapshot};
+use crate::migrate::etcd_snapshot::{Database, NO_KEYS, REVISION_BYTES, is_revision_bump};
 use crate::migrate::input::{GZIP_MAGIC, unsupported};
+use crate::state::snapshot::EmbeddedSnapshot;
 
 /// Enough of a file's start to detect its format.
-const HEAD_BYTES: u64 = 512;
+pub(super) const HEAD_BYTES: u64 = 512;
 
 /// A stream is copied to a temporary file in parts of this size.
-const BUFFER_BYTES: usize = 1024 * 1024;
-
-/// A record of etcd's bucket `lease`.
-#[derive(Message)]
-struct StoredLease {
-    #[prost(int64, tag = "1")]
-    id: i64,
-    #[prost(int64, tag = "2")]
-    ttl: i64,
-}
+pub(super) const BUFFER_BYTES: usize = 1024 * 1024;
 
 /// A file that begins like an etcd snapshot.
 pub(crate) enum SnapshotInput {
@@ -39,13 +33,13 @@ pub(crate) enum SnapshotInput {
 }
 
 /// The first bytes of a stream, and the whole stream.
-fn peek(mut stream: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
+pub(super) fn peek(mut stream: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
     let mut head = Vec::new();
     stream.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok((head.clone(), Box::new(Cursor::new(head).chain(stream))))
 }
 
-fn unreadable(error: io::Error) -> Error {
+pub(super) fn unreadable(error: io::Error) -> Error {
     Error::invalid(format!("can't read the etcd snapshot: {error}"))
 }
 
@@ -54,8 +48,20 @@ pub(super) fn decode<T: Message + Default>(bytes: &[u8]) -> Result<T, Error> {
 }
 
 /// Decodes the main revision from etcd's on-disk pair of main and sub revision.
-fn main_revision(bytes: &[u8]) -> i64 {
+pub(super) fn main_revision(bytes: &[u8]) -> i64 {
     bytes.first_chunk().copied().map_or(0, i64::from_be_bytes)
+}
+
+/// The revision of the last compaction, which may have removed the last record. An empty etcd is at revision 1.
+pub(super) fn compacted_revision(database: &Database<'_>) -> Result<i64, Error> {
+    let mut last = 1;
+    database.visit("meta", |name, value| {
+        if matches!(&name[..], b"finishedCompactRev" | b"scheduledCompactRev") {
+            last = main_revision(&value).max(last);
+        }
+        Ok(())
+    })?;
+    Ok(last)
 }
 
 impl SnapshotInput {
@@ -67,12 +73,15 @@ impl SnapshotInput {
         if is_gzip {
             (head, stream) = peek(MultiGzDecoder::new(stream)).map_err(unreadable)?;
         }
-        if !is_snapshot(&head) {
+        if !bbolt::is_database(&head) {
             let advice = unsupported(&head).filter(|advice| advice.contains("quorate restore")).unwrap_or(
                 "this is not an etcd snapshot; give a file from 'etcdctl snapshot save', as it is or compressed with \
                  gzip, or use 'quorate import' for other formats",
             );
             return Err(Error::invalid(advice));
+        }
+        if EmbeddedSnapshot::offset_in(&head).is_some() {
+            return Err(Error::invalid("Quorate wrote this snapshot; use 'quorate restore', which keeps all of it"));
         }
         let is_file = file.metadata().map_err(unreadable)?.is_file();
         Ok(if is_file && !is_gzip { Self::File(file) } else { Self::Stream(stream) })
@@ -102,14 +111,7 @@ pub(super) async fn read_database(
     prefix: &[u8],
 ) -> Result<Migrated, Error> {
     let auth = if migration.with_users { EtcdAuth::read(database)? } else { EtcdAuth::default() };
-    // An empty etcd is at revision 1. A compaction may have removed the last revision, if that was a delete.
-    let mut last = 1;
-    database.visit("meta", |name, value| {
-        if matches!(&name[..], b"finishedCompactRev" | b"scheduledCompactRev") {
-            last = main_revision(&value).max(last);
-        }
-        Ok(())
-    })?;
+    let mut last = compacted_revision(database)?;
     let has_keys = database.visit("key", |revision, value| {
         // Take the revision from the bbolt key, because a tombstone's value has none. Its key ends with a marker.
         let kv = KeyValue { mod_revision: main_revision(&revision), ..decode(&value)? };
@@ -135,7 +137,7 @@ pub(super) async fn read_database(
     migration.finish(last, metadata, prefix.is_empty()).await
 }
 
-async fn migrate(database: &Database<'_>, migration: Migration, prefix: &[u8]) -> Result<Migrated, Error> {
+pub(super) async fn migrate(database: &Database<'_>, migration: Migration, prefix: &[u8]) -> Result<Migrated, Error> {
     let mut migrated = Box::pin(read_database(database, migration, prefix)).await?;
     if !database.has_hash() {
         migrated.warnings.push(

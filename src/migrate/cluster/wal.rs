@@ -64,6 +64,8 @@ struct Entry {
 
 #[derive(Message)]
 struct HardState {
+    #[prost(uint64, tag = "1")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     commit: u64,
 }
@@ -158,6 +160,7 @@ pub(super) struct Wal {
     pub(super) ids: EtcdIds,
     /// The index of the last entry that the database includes.
     applied: u64,
+    term: u64,
     commit: u64,
     last_index: u64,
     /// The indexes of the writes after `applied`, in order.
@@ -251,7 +254,10 @@ impl Wal {
         match kind {
             METADATA => self.ids = EtcdIds::decode(data)?,
             ENTRY => self.add_entry(Entry::decode(data)?)?,
-            HARD_STATE => self.commit = self.commit.max(HardState::decode(data)?.commit),
+            HARD_STATE => {
+                let HardState { term, commit } = HardState::decode(data)?;
+                (self.term, self.commit) = (self.term.max(term), self.commit.max(commit));
+            }
             SNAPSHOT => self.snapshots.push(SnapshotMarker::decode(data)?),
             CHECKSUM => {}
             _ => return Err(io::Error::other(format!("a record has the unknown type {kind}"))),
@@ -278,6 +284,19 @@ impl Wal {
             self.writes.push(index);
         }
         Ok(())
+    }
+
+    /// Whether this is the log that `etcdutl snapshot restore` writes: one entry for each member, and a snapshot of
+    /// them, in term 1. etcd's first election raises the term.
+    pub(super) fn is_freshly_restored(&self) -> bool {
+        let has_snapshot = self.snapshot().is_ok_and(|snapshot| snapshot.index == self.last_index);
+        self.term == 1 && has_snapshot && self.last_index > 0 && self.last_index == self.changes.len() as u64
+    }
+
+    /// The members of a freshly restored log, in JSON. The restore of etcd 3.4 leaves them out of the database.
+    pub(super) fn restored_members(&self) -> impl Iterator<Item = Bytes> {
+        let changes = if self.is_freshly_restored() { &self.changes[..] } else { &[] };
+        changes.iter().map(|(_, change)| change.context.clone())
     }
 
     /// The newest committed snapshot. A new WAL begins with an empty one.

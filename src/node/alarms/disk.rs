@@ -64,13 +64,19 @@ impl Disk {
         DiskCollector(self.data_dir.clone())
     }
 
-    pub(super) fn causes(&mut self, gauge: &DiskGauge) -> Causes {
+    pub(super) fn causes(&mut self, gauge: &DiskGauge, awaits_refill: bool) -> Causes {
         let space = fullest_disk(&self.data_dir);
         let mut cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
         if let Some(cause) = cause.as_mut().filter(|_| gauge.is_catch_up_blocked()) {
             cause.detail = format!("the leader's snapshot does not fit, so this member lags: {}", cause.detail);
             cause.action = "free disk space or enlarge the disk: a catch-up needs free space for up to twice the data";
         }
+        if let Some(cause) = cause.as_mut().filter(|_| awaits_refill) {
+            cause.action = "this quarantined member needs the space for its refill, so deleting keys does not help; \
+                            puts resume after the refill. If that fails, see \
+                            docs/runbooks.md#a-replica-is-quarantined";
+        }
+        let cause = cause.or_else(|| gauge.lacks_catch_up_space().then(no_catch_up_space));
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()
     }
 
@@ -91,7 +97,7 @@ impl Disk {
         let detail = match usage.filter(|_| by_reserve[at]) {
             Some(DiskUsage { space, reserve, .. }) => {
                 format!(
-                    "{}; the node reserves {} for checkpoints, snapshots and compaction",
+                    "{}; the node reserves {} for checkpoints, snapshots, compaction and a catch-up",
                     free(space),
                     shown(reserve)
                 )
@@ -99,6 +105,20 @@ impl Disk {
             None => free(fullest),
         };
         Some(Cause { name: LEVELS[at].name, since: None, detail, action: LEVELS[at].action })
+    }
+}
+
+/// Writes are still accepted if other files take the space, or if an earlier release has filled the store this far.
+fn no_catch_up_space() -> Cause {
+    let detail =
+        "a snapshot from the leader would not fit, so this member may not return after an outage or corruption"
+            .to_owned();
+    Cause {
+        name: "disk_low",
+        since: None,
+        detail,
+        action: "remove the old data of a repair ('diverged', 'damaged-*'), give the node disk space for six times the \
+                 data, or delete keys",
     }
 }
 

@@ -40,7 +40,7 @@ use super::cluster::probes::Prober;
 use super::cluster::security::is_local;
 use super::context::Context;
 use super::events::log::EventLog;
-use super::kv::quotas::QuotaAlarms;
+use super::kv::quotas::{QuotaAlarms, QuotaManager};
 use super::mirrors::MirrorManager;
 use crate::audit::AuditLog;
 use crate::clock;
@@ -138,6 +138,7 @@ pub(super) struct AlarmChecks {
     pub(super) auth: Arc<AuthState>,
     pub(super) audit: Option<AuditLog>,
     pub(super) mirrors: Arc<MirrorManager>,
+    pub(super) quotas: Arc<QuotaManager>,
 }
 
 impl AlarmChecks {
@@ -157,9 +158,10 @@ impl AlarmChecks {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
                 found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
-                found.extend(disk.causes(self.raft.disk()));
+                found.extend(disk.causes(self.raft.disk(), self.raft.integrity().status().has_fenced_state()));
                 found.extend(stall.cause(self.raft.pending_flush()));
                 found.extend(quotas.causes(&self.raft));
+                found.extend(self.quotas.history_cause(&self.raft));
                 found.extend(self.mirrors.alarm_causes());
                 found.extend(open_files_low());
                 found.extend(neighbours::causes(&self.context, &self.prober, &self.raft));

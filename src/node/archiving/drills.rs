@@ -30,7 +30,6 @@ use crate::backup::schedule::Schedule;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::Options;
 use crate::clock;
-use crate::host::removal;
 use crate::latest_value;
 use crate::types::{ClusterId, WallTime};
 
@@ -169,7 +168,7 @@ pub(super) fn folder(context: &ArchiverContext) -> PathBuf {
 
 /// Removes the files of a drill.
 pub(super) fn clear(folder: &Path) {
-    if let Some(error) = removal::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+    if let Some(error) = std::fs::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
         tracing::warn!(%error, folder = %folder.display(), "cannot remove the drill directory");
     }
 }

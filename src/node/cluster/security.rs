@@ -24,7 +24,7 @@ const SETUP_SECRET: &str = "setup_secret_file";
 const PLAINTEXT_URL: &str = "a plaintext URL in client_listen";
 
 /// Members exchange the settings by position, so new ones go last.
-const SETTINGS: [(&str, Comparison); 22] = [
+const SETTINGS: [(&str, Comparison); 24] = [
     ("encryption_key_from", Comparison::Presence),
     ("tls_cert", Comparison::Presence),
     ("tls_auto", Comparison::Presence),
@@ -47,6 +47,8 @@ const SETTINGS: [(&str, Comparison); 22] = [
     ("etcd_shared_leases", Comparison::Presence),
     (SETUP_SECRET, Comparison::Presence),
     (PLAINTEXT_URL, Comparison::Presence),
+    ("etcd_gateway", Comparison::Presence),
+    ("etcd_cors_origin", Comparison::Value),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -23,7 +23,8 @@ pub(super) const LOST_AND_FOUND: &str = "lost+found";
 const LOG_LOCK: &str = "LOCK";
 
 /// The files in `log/` that have a fixed name.
-const LOG_FILES: [&str; 5] = [LOG_LOCK, "end", "fork.json", "backup-targets.json", "former-members.json"];
+const LOG_FILES: [&str; 6] =
+    [LOG_LOCK, "end", "reserves-catch-up", "fork.json", "backup-targets.json", "former-members.json"];
 
 /// Whether a part exists, and is not just an empty folder that was prepared for it.
 pub(super) fn holds_data(part: &Path) -> Result<bool, DirectoryError> {

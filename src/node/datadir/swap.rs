@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::DirectoryError;
 use super::files::{exists, failed, names, sync};
+use super::forced_start::FORCED_MARKER;
 use super::parts::{self, LOST_AND_FOUND, PARTS};
 use crate::audit;
 use crate::encryption::KEYRING;
@@ -64,9 +65,10 @@ pub(super) fn is_leftover(name: &str) -> bool {
 /// Whether an entry of a data directory is no data of a member: the lock, the keyring, the audit log, files for syncs,
 /// leftovers of a crash, and empty folders that were prepared for the data.
 pub(in crate::node) fn is_not_data(dir: &Path, name: &str) -> bool {
-    ["LOCK", audit::FOLDER, "sync-files", LOST_AND_FOUND].contains(&name)
+    ["LOCK", audit::FOLDER, "sync-files", FORCED_MARKER, LOST_AND_FOUND].contains(&name)
         || name.trim_end_matches(UNFINISHED) == KEYRING
         || is_leftover(name)
+        || super::etcd_guard::is_guard(dir, name)
         || parts::is_empty_part(dir, name)
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -68,11 +69,13 @@ pub(in crate::node) struct QuotaManager {
     level: Arc<FormatLevel>,
     /// Held while the bytes under a prefix are counted.
     counting: Mutex<()>,
+    /// Whether the store's quota comes from etcd's setting, which operators expect to bound the history too.
+    is_etcds: AtomicBool,
 }
 
 impl QuotaManager {
     pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
-        Self { context, level, counting: Mutex::default() }
+        Self { context, level, counting: Mutex::default(), is_etcds: AtomicBool::new(false) }
     }
 
     /// The quotas in the state that this node has applied.
@@ -134,6 +137,7 @@ impl QuotaManager {
     /// Spawns the task that sets the quota of the whole store from this node's settings. It does so once, so that
     /// members with different settings do not compete, and an operator can change the limit without a restart.
     pub(in crate::node) fn spawn_declaration(self: &Arc<Self>, submitter: Submitter, limit_bytes: u64) {
+        self.is_etcds.store(true, Ordering::Relaxed);
         let manager = Arc::clone(self);
         self.context.tasks.spawn_until_stopped(async move {
             while let Err(error) = manager.declare(&submitter, limit_bytes).await {
@@ -144,6 +148,18 @@ impl QuotaManager {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         });
+    }
+
+    /// The leader's alarm for a history that would have filled etcd's quota. It rejects no write here.
+    pub(in crate::node) fn history_cause(&self, raft: &RaftNode) -> Option<(String, Cause)> {
+        let applied = raft.reader().applied();
+        let (kept, limit) = (applied.timeline.kept_bytes(), applied.quotas.get(b"")?.limit_bytes);
+        (kept > limit && self.is_etcds.load(Ordering::Relaxed) && raft.leads()).then(|| {
+            let detail = format!("the history has about {}, and the quota is {}", shown(kept), shown(limit));
+            let action = "compact with 'etcdctl compaction REVISION', and set --auto-compaction-retention or --history; \
+                          the quota counts only live keys, so the history grows until the disk is full";
+            (label(b""), Cause { name: "quota_history", since: None, detail, action })
+        })
     }
 
     async fn declare(&self, submitter: &Submitter, limit_bytes: u64) -> Result<(), WriteError> {
@@ -273,7 +289,6 @@ impl QuotaAlarms {
             };
             let Some(at) = (0..THRESHOLDS.len()).find(is_above) else { continue };
             let Quota { prefix, limit_bytes, used_bytes } = quota;
-            let shown = |bytes| bytesize::ByteSize(bytes).display().iec().to_string();
             let (used, limit) = (shown(used_bytes.unwrap_or_default()), shown(limit_bytes));
             let detail = format!("{used} of the quota of {limit} are used");
             let Threshold { name, action, .. } = THRESHOLDS[at];
@@ -282,6 +297,10 @@ impl QuotaAlarms {
         }
         found
     }
+}
+
+fn shown(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 /// The name of a quota in metrics and alarms.

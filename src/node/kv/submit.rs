@@ -22,7 +22,9 @@ use crate::node::context::Context;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::{ProposeError, RaftNode};
 use crate::state::command::{Command, Operation};
-use crate::state::{Applied, Denial, INLINE_COST_MAX, Level, Principal, Rejection, Reply, ResponseUsage, StateView};
+use crate::state::{
+    Applied, Denial, INLINE_COST_MAX, Level, LostValues, Principal, Rejection, Reply, ResponseUsage, StateView,
+};
 use crate::storage;
 use crate::types::{Revision, WallTime};
 
@@ -88,6 +90,9 @@ impl Submitter {
             Box::pin(self.note_full_disk(raft, &command)).await;
         }
         let in_flight = admitted?;
+        if let Some(unreadable) = raft.integrity().corrupt_values().unreadable() {
+            Box::pin(check_values(raft, unreadable, &command)).await?;
+        }
         let outcome = if needs_check_before_proposing(&raft.reader().applied(), &command) {
             Box::pin(self.check_and_propose(raft, command, deadline)).await
         } else {
@@ -200,6 +205,21 @@ impl Submitter {
             Err(_) => Err(WriteError::NotReady("it is still counting the stored responses".to_owned())),
         }
     }
+}
+
+/// Refuses a command that may need a corrupt value, because all later writes would wait for it. If the value is lost,
+/// every member that was asked for it knows.
+async fn check_values(raft: &RaftNode, unreadable: Arc<LostValues>, command: &Command) -> Result<(), WriteError> {
+    if raft.integrity().corrupt_values().is_apply_stuck() {
+        return Err(WriteError::NotReady("applying the log waits for a lost value; see 'quorate alarms'".into()));
+    }
+    let (reader, checked) = (raft.reader(), command.clone());
+    if let Ok(false) = host::blocking(move || unreadable.are_needed_by(&checked, &reader)).await {
+        return Ok(());
+    }
+    // The refusal shows that the key exists.
+    authorize(&raft.reader().view(), &raft.reader().applied(), command).await?;
+    Err(WriteError::NotReady("the write may read a value that is corrupt; try again, or see 'quorate alarms'".into()))
 }
 
 /// Authorizes a command, on a blocking thread if it is costly: checking a lease revocation can read thousands of keys.

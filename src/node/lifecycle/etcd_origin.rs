@@ -87,6 +87,24 @@ impl EtcdOrigin {
         host::replace_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body)).map_err(failed("write", &dir.join(FILE)))
     }
 
+    /// Marks this as the copy of a restored snapshot, which `fingerprint` identifies.
+    pub(crate) fn record_adoption(&mut self, copy: ClusterId, revision: u64, fingerprint: u64) {
+        (self.copy, self.revision) = (copy, revision);
+        // Members compare their copies only if this id is equal.
+        self.etcd_cluster ^= fingerprint;
+        // Two restored snapshots can have the same transaction id, so etcd's files never count as unchanged.
+        self.transaction = 0;
+    }
+
+    pub(crate) fn is_adopted(&self) -> bool {
+        self.transaction == 0
+    }
+
+    /// Whether the migration has replaced a name that is invalid or not unique.
+    pub(crate) fn has_replaced_name(&self) -> bool {
+        self.me.member.name == format!("{:x}", self.me.etcd_id)
+    }
+
     pub(crate) fn others(&self) -> impl Iterator<Item = &EtcdMember> {
         self.members.iter().filter(|other| other.id != self.me.id)
     }

@@ -20,6 +20,7 @@ use crate::node::verify;
 use crate::raft::{
     self, DataSource, InitialMember, LogConfig, LogOutline, LostEnd, Recovered, RevisionBump, Survey, WitnessLocation,
 };
+use crate::state::LostValues;
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
 
 /// The id of a member restored from a snapshot file: that of the first member of any cluster. The ids of later members
@@ -118,6 +119,10 @@ pub struct Survivor {
     /// `None` for a snapshot file.
     identity: Option<Identity>,
     survey: Survey,
+    /// The values that are corrupt in the surveyed snapshot.
+    pub(crate) lost_values: LostValues,
+    /// Whether the file was converted from etcd's snapshot. Its time and its members then mean nothing.
+    pub(crate) is_from_etcd: bool,
     log: LogConfig,
 }
 
@@ -151,7 +156,7 @@ impl Survivor {
     /// Locks and inspects the directory of a stopped member. Blocks on the disk for a while.
     ///
     /// # Errors
-    /// [`RecoverError`]; nothing is changed.
+    /// [`RecoverError`]; nothing is changed, except that the log is repaired as at a start.
     pub async fn open(data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
         // Checked first, because `Directory::open` would create a missing directory.
         let has_identity = data_dir.join("identity").is_file();
@@ -169,8 +174,15 @@ impl Survivor {
         verify::check_not_quarantined(data_dir)?;
         let identity = directory.with_log(identity)?;
         let source = DataSource::Member { dir: data_dir.to_owned(), cluster: identity.cluster };
-        let survey = raft::survey(source, log.clone()).await?;
-        Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: Some(identity), survey, log })))
+        let (survey, lost_values) = raft::survey_except(source, None, log.clone()).await?;
+        Ok(RecoverySource::Survivor(Box::new(Self {
+            directory,
+            identity: Some(identity),
+            survey,
+            lost_values,
+            is_from_etcd: false,
+            log,
+        })))
     }
 
     /// Reads a whole snapshot file, to recover from it into an empty or new directory.
@@ -190,7 +202,8 @@ impl Survivor {
         follows_at_once: bool,
     ) -> Result<RecoverySource, RecoverError> {
         let skipped = follows_at_once.then(|| file.to_owned());
-        let survey = raft::survey_except(DataSource::File(file.to_owned()), skipped, log.clone()).await?;
+        let (survey, lost_values) =
+            raft::survey_except(DataSource::File(file.to_owned()), skipped, log.clone()).await?;
         let directory = Directory::open(data_dir)?;
         if let Some(swap) = swap::unfinished(data_dir)? {
             return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, swap }));
@@ -199,7 +212,14 @@ impl Survivor {
         if names.iter().any(|name| !swap::is_not_data(data_dir, name)) {
             return Err(RecoverError::NotEmpty(data_dir.to_owned()));
         }
-        Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: None, survey, log })))
+        Ok(RecoverySource::Survivor(Box::new(Self {
+            directory,
+            identity: None,
+            survey,
+            lost_values,
+            is_from_etcd: false,
+            log,
+        })))
     }
 
     /// The result of inspecting the data.
@@ -225,7 +245,8 @@ impl Survivor {
     /// The old members that are not part of the new cluster.
     pub fn cut_off(&self) -> impl Iterator<Item = &(NodeId, Member, bool)> {
         let me = self.identity.as_ref().map(|identity| identity.id);
-        self.survey.members.iter().filter(move |(id, member, _)| Some(*id) != me && !member.is_witness())
+        let members = self.survey.members.iter().filter(|_| !self.is_from_etcd);
+        members.filter(move |(id, member, _)| Some(*id) != me && !member.is_witness())
     }
 
     /// The witness of the old cluster.
@@ -233,11 +254,15 @@ impl Survivor {
         self.survey.members.iter().find_map(|(_, member, _)| WitnessLocation::from_member(member))
     }
 
-    /// Whether the survivor is a quorum by itself: it is the only voter, and its log is intact.
+    /// Whether the survivor is a quorum by itself: it is the only voter, and its log and values are intact.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let votes = self.member().is_some_and(|(.., voter)| *voter);
-        votes && self.survey.lost_end.is_none() && !self.cut_off().any(|(.., voter)| *voter) && self.witness().is_none()
+        votes
+            && self.survey.lost_end.is_none()
+            && self.lost_values.is_empty()
+            && !self.cut_off().any(|(.., voter)| *voter)
+            && self.witness().is_none()
     }
 
     /// Checks the preconditions of a recovery, without changing anything.

@@ -333,6 +333,12 @@ pub(crate) fn unchecked_state_at(
     Ok((machine, reached, mismatches))
 }
 
+/// Loads a snapshot file into a temporary store under `folder`. Blocks on the disk.
+pub(crate) fn state_of_snapshot(file: &Path, cluster: ClusterId, folder: &Path) -> Result<StateMachine, RestoreError> {
+    let (engine, state) = BuildMemory::SPARING.open_engine(folder)?;
+    Ok(rebuild::load(engine, state, cluster, file, None)?.0)
+}
+
 /// As [`unchecked_state_at`]. If a snapshot `draft` is given, the loaded records are added to it, and it is returned.
 fn build(
     memory: BuildMemory,

@@ -261,6 +261,7 @@ impl Node {
             auth: parts.auth.clone(),
             audit: audit.clone(),
             mirrors: parts.mirrors.clone(),
+            quotas: parts.quotas.clone(),
         };
         checks.spawn(parts.alarms.clone(), data_dir, metrics);
         metrics.register(|registry| {

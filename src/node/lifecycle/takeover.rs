@@ -56,7 +56,7 @@ async fn await_choice(transport: &dyn Transport, mine: &EtcdOrigin) -> Result<Co
         let (mut all, mut waiting) = (vec![mine.clone()], Vec::new());
         let mut calls = Vec::new();
         for other in mine.others() {
-            calls.push(origin_of(transport, mine.etcd_cluster, other));
+            calls.push(origin_of(transport, mine, other));
         }
         for response in join_all(calls).await {
             match response {
@@ -79,7 +79,10 @@ async fn await_choice(transport: &dyn Transport, mine: &EtcdOrigin) -> Result<Co
             }
         }
         if attempt % ATTEMPTS_PER_NOTICE == 1 {
-            tracing::warn!(waiting_for = waiting.join("; "), "the first start after a migration needs all members");
+            tracing::warn!(
+                waiting_for = waiting.join("; "),
+                "the first start after a migration or restore needs all members"
+            );
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
@@ -98,14 +101,29 @@ fn check_not_outdated(choice: CopyChoice, mine: &EtcdOrigin) -> Result<CopyChoic
     ))
 }
 
-async fn origin_of(transport: &dyn Transport, etcd_cluster: u64, other: &EtcdMember) -> Result<EtcdOrigin, String> {
+async fn origin_of(transport: &dyn Transport, mine: &EtcdOrigin, other: &EtcdMember) -> Result<EtcdOrigin, String> {
     let reason = match ask(transport, &other.member.peer_addr, &Request::EtcdOrigin).await {
         Ok(Response::EtcdOrigin(theirs))
-            if (theirs.etcd_cluster, theirs.me.etcd_id) == (etcd_cluster, other.etcd_id) =>
+            if (theirs.etcd_cluster, theirs.me.etcd_id) == (mine.etcd_cluster, other.etcd_id) =>
         {
-            return Ok(*theirs);
+            let omits_mine = |choice: &CopyChoice| choice.cluster != mine.copy && !choice.replaced.contains(&mine.copy);
+            // Joining that cluster would silently drop this restore.
+            if !(mine.is_adopted() && theirs.choice.as_ref().is_some_and(omits_mine)) {
+                return Ok(*theirs);
+            }
+            "it has served since an earlier restore of this snapshot; restore that member again too, or let this \
+             node join with an empty directory"
+                .to_owned()
         }
         Ok(Response::Refused(reason)) | Err(reason) => reason,
+        Ok(Response::EtcdOrigin(theirs)) if theirs.is_adopted() != mine.is_adopted() => {
+            "one of these two members was migrated, and the other was restored; to restore, do so on all members, and \
+             start them without 'quorate migrate'"
+                .to_owned()
+        }
+        Ok(_) if mine.is_adopted() => "it has other data; restore the same file on all members, with the same \
+            --initial-cluster, --initial-cluster-token and --bump-revision"
+            .to_owned(),
         Ok(_) => "it has the data of another etcd member or cluster".to_owned(),
     };
     Err(format!("{} at {}: {reason}", other.member.name, other.member.peer_addr))

@@ -5,6 +5,8 @@
 
 use super::{DifferenceReport, DifferingRange, Verifier};
 use crate::node::alarms::cause::{Cause, Causes};
+use crate::replica::corrupt_values::CorruptValues;
+use crate::state::LostValues;
 
 /// The most key ranges in an alarm. `quorate verify --status` shows all.
 const RANGES_SHOWN: usize = 3;
@@ -18,6 +20,29 @@ fn describe(report: &DifferenceReport) -> String {
         1..=RANGES_SHOWN => format!("{reason}; differing: {}", shown.join(", ")),
         all => format!("{reason}; differing: {} and {} more ranges", shown.join(", "), all - RANGES_SHOWN),
     }
+}
+
+pub(super) fn describe_lost(lost: &LostValues) -> String {
+    format!("no reachable member has an intact copy of these values: {lost}")
+}
+
+fn lost_values(values: &CorruptValues, write_error: Option<&str>) -> Option<Cause> {
+    let lost = Some(values.lost()).filter(|lost| !lost.is_empty())?;
+    let (detail, action) = match write_error {
+        Some(error) => (
+            format!("these values are corrupt here: {lost}; an intact copy has arrived, but can't be stored: {error}"),
+            "free disk space or raise the limit on this member; do not change the keys",
+        ),
+        None if values.is_apply_stuck() => (
+            format!("{}; applying the log waits for one of them", describe_lost(&lost)),
+            "bring back any member that is down; otherwise see docs/runbooks.md#a-value-is-lost",
+        ),
+        None => (
+            format!("{}; reads of them fail, and so do full backups and catch-ups by snapshot", describe_lost(&lost)),
+            "bring back any member that is down, or write the keys again and compact; see docs/runbooks.md#a-value-is-lost",
+        ),
+    };
+    Some(Cause { name: "value_lost", since: None, detail, action })
 }
 
 impl Verifier {
@@ -61,6 +86,8 @@ impl Verifier {
                 "check this machine's disk and memory, then remove the folder 'diverged' in its data directory";
             causes.push(about("replica_repaired", report, "this member was refilled", action));
         }
+        let lost = lost_values(&self.raft.integrity().corrupt_values(), state.value_write_error.as_deref());
+        causes.extend(lost.map(|cause| (self.name.clone(), cause)));
         for (subject, what) in &state.corrupt_files {
             let action = "check this machine's disk, then run 'quorate verify'; see docs/runbooks.md#the-scrub-found-a-corrupt-file";
             let cause = Cause { name: "scrub_corrupt_file", since: None, detail: what.clone(), action };

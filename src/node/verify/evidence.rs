@@ -43,6 +43,14 @@ struct Marker {
     report: DifferenceReport,
 }
 
+/// Removes the old state and snapshots from the folder of a repair.
+pub(super) fn remove_data(folder: &Path) -> io::Result<()> {
+    [folder.join("snapshots"), folder.join("state")]
+        .iter()
+        .filter(|part| part.exists())
+        .try_for_each(fs::remove_dir_all)
+}
+
 /// The quarantine files of one member. All methods block on the disk.
 #[derive(Clone)]
 pub(super) struct Evidence {
@@ -116,9 +124,7 @@ impl Evidence {
     pub(super) fn prepare_folder(&self, report: &DifferenceReport) -> io::Result<PathBuf> {
         let folder = self.folder(report);
         for (age, earlier) in self.folders().into_iter().rev().filter(|earlier| *earlier != folder).enumerate() {
-            let parts =
-                if age < REPORTS_KEPT { vec![earlier.join("state"), earlier.join("snapshots")] } else { vec![earlier] };
-            parts.iter().filter(|part| part.exists()).try_for_each(fs::remove_dir_all)?;
+            if age < REPORTS_KEPT { remove_data(&earlier) } else { fs::remove_dir_all(earlier) }?;
         }
         fs::create_dir_all(&folder)?;
         Ok(folder)

@@ -1,7 +1,7 @@
 //! Answers the verification requests of other members, and sends snapshots for their refills.
 //!
-//! A quarantined member reports only its status. A member that suspects its own replica offers no snapshot. Disk reads
-//! are limited in concurrency, and snapshots in bandwidth (`--catchup-limit`).
+//! A quarantined member sends only its status and single values. A member that suspects its own replica offers no
+//! snapshot. Disk reads are limited in concurrency, and snapshots in bandwidth (`--catchup-limit`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -120,6 +120,11 @@ impl Verifier {
             Request::Status { start } => {
                 start.into_iter().for_each(|speed| self.request_scrub(speed));
                 Response::Status(Box::new(self.status()))
+            }
+            // The receiver checks it against its own record.
+            Request::Value { key, owner, .. } => {
+                let _permit = self.donor.slice_reads.acquire().await.map_err(io::Error::other)?;
+                self.copy_value(key, owner).await?
             }
             _ if self.is_fenced() => Response::Quarantined,
             Request::RangeDigest(_) | Request::UndisputedMark(_) if self.raft.integrity().status().is_disputed => {

@@ -14,17 +14,21 @@ use serde::{Deserialize, Serialize};
 
 use super::{DigestScope, ReplicaStatus, ScrubSpeed, Verifier};
 use crate::clock;
-use crate::node::peer_call::{MessageType, PeerRequest, Route};
+use crate::node::peer_call::{CallResult, MessageType, PeerRequest, Route};
 use crate::raft::StateMark;
 use crate::state::{Digest, Slice, SliceEntry};
+use crate::storage::ValueOwner;
 use crate::transport::Channel;
-use crate::types::{LogIndex, LogPosition, NodeId};
+use crate::types::{Key, LogIndex, LogPosition, NodeId};
 
 /// The minimum timeout for a response from memory. The election timeout is used if it is longer.
-const QUICK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+pub(super) const QUICK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// How long the response about a slice may take.
 const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The slowest rate at which a value arrives in time.
+const VALUE_BYTES_PER_SECOND: u64 = 128 * 1024;
 
 /// How long the offer of a snapshot, or one of its parts, may take.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,6 +51,8 @@ pub(super) enum Request {
     RangeDigest(DigestScope),
     /// Like [`Self::Mark`], but refused by a member with an undecided mismatch. Release 0.2.0 does not answer.
     UndisputedMark(LogIndex),
+    /// The value of one record, which has about this many bytes. Releases before 0.3.0 do not answer.
+    Value { key: Key, owner: ValueOwner, bytes: u64 },
 }
 
 impl PeerRequest for Request {
@@ -58,9 +64,12 @@ impl PeerRequest for Request {
         match self {
             Self::Mark(_) | Self::UndisputedMark(_) | Self::Status { .. } => Channel::Control,
             // These read the disk.
-            Self::Digest(_) | Self::Entries(_) | Self::RangeDigest(_) | Self::Offer(_) | Self::Part { .. } => {
-                Channel::Snapshot
-            }
+            Self::Digest(_)
+            | Self::Entries(_)
+            | Self::RangeDigest(_)
+            | Self::Offer(_)
+            | Self::Part { .. }
+            | Self::Value { .. } => Channel::Snapshot,
         }
     }
 }
@@ -91,6 +100,8 @@ pub(super) enum Response {
         hash: u128,
         has_more: bool,
     },
+    /// `None` if compaction has removed the record.
+    Value(Option<Bytes>),
 }
 
 impl Response {
@@ -102,15 +113,21 @@ impl Response {
 impl Verifier {
     /// Sends a request to another member; `None` if it does not answer.
     pub(super) async fn ask(&self, to: NodeId, request: Request) -> Option<Response> {
+        self.call(to, request).await?.ok()?.ok()
+    }
+
+    /// Like [`Self::ask`], with the reason for a failure; `None` if the member has no address.
+    pub(super) async fn call(&self, to: NodeId, request: Request) -> Option<CallResult<Response>> {
         let quick = self.peers.timers.election_min.max(QUICK_TIMEOUT_MIN);
         let timeout = match request {
             Request::Mark(_) | Request::UndisputedMark(_) | Request::Status { .. } => quick,
             Request::Digest(_) | Request::Entries(_) | Request::RangeDigest(_) => SLICE_TIMEOUT.max(quick),
             Request::Offer(_) | Request::Part { .. } => TRANSFER_TIMEOUT,
+            Request::Value { bytes, .. } => quick + Duration::from_secs(bytes / VALUE_BYTES_PER_SECOND),
         };
         let address = self.raft.address_of(to).or_else(|| self.peers.peer_addr(to))?;
         let response = self.peers.call(to, &address, &request, clock::now() + timeout).await;
-        response.inspect_err(|error| tracing::debug!(%error, "a verification request failed")).ok()?.ok()
+        Some(response.inspect_err(|error| tracing::debug!(%error, "a verification request failed")))
     }
 }
 

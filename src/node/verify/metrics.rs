@@ -16,6 +16,7 @@ pub(super) struct VerifyMetrics {
     pub(super) last_scrub: Gauge,
     pub(super) quarantined: Gauge,
     pub(super) repairs: Counter,
+    pub(super) repaired_values: Counter,
 }
 
 impl VerifyMetrics {
@@ -35,6 +36,8 @@ impl VerifyMetrics {
         let help = "1 while this replica is quarantined and serves nothing";
         registry.register("verify_quarantined", help, metrics.quarantined.clone());
         registry.register("verify_repairs", "Times this replica was refilled", metrics.repairs.clone());
+        let help = "Corrupt values that this replica has rewritten from an intact copy";
+        registry.register("verify_repaired_values", help, metrics.repaired_values.clone());
         metrics
     }
 }

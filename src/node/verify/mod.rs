@@ -3,6 +3,7 @@
 //! - `compare` compares the state hash with the other members' at equal log positions, and judges this replica.
 //! - `scrub` rereads the disk. It checks the records against the state hash, and compares the index of keys.
 //! - `slices` narrows a difference down to key ranges.
+//! - `values` repairs single long values, without a quarantine.
 //! - `repair` refills a quarantined replica, and `evidence` keeps the quarantine across restarts.
 //! - `fault_record` has the cluster record a fault, for its feeds and mirrors.
 //! - `confirm` has a majority confirm data before it leaves the cluster.
@@ -24,6 +25,7 @@ mod repair;
 mod scrub;
 mod slices;
 mod status;
+mod values;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +56,7 @@ use super::tasks::Tasks;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::RaftNode;
+use crate::state::LostValues;
 use crate::telemetry::Metrics;
 use crate::types::{LogIndex, NodeId, Revision};
 
@@ -132,6 +135,10 @@ struct State {
     last_scrub: Option<ScrubSummary>,
     /// What the last scrub of the log or the snapshots has found, by alarm subject.
     corrupt_files: BTreeMap<&'static str, String>,
+    /// The values that were repaired since a scrub last reported them.
+    repaired_values: LostValues,
+    /// Why the last intact copy of a value was not written.
+    value_write_error: Option<String>,
     /// Whether the startup has rebuilt the state during the present quarantine.
     is_rebuilt: bool,
     /// Why the last attempt at a repair failed.
@@ -207,6 +214,7 @@ impl Verifier {
     pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks, board: Board, transfers: Transfers) {
         tasks.spawn_until_stopped(Arc::clone(self).compare_regularly(board));
         tasks.spawn_until_stopped(Arc::clone(self).report_corruption());
+        tasks.spawn_until_stopped(Arc::clone(self).repair_values());
         tasks.spawn_until_stopped(Arc::clone(self).work());
         tasks.spawn_until_stopped(Arc::clone(self).yield_leadership(transfers));
     }

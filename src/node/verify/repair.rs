@@ -11,12 +11,14 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::compare::Answers;
+use super::evidence::remove_data;
 use super::messages::{Request, Response};
 use super::verdict::{self, FindingKind};
 use super::{DifferenceReport, Verifier, VerifyPhase};
 use crate::clock;
 use crate::encryption::DataFile;
 use crate::host;
+use crate::state::StateReader;
 use crate::types::NodeId;
 
 /// A machine that needs more repairs than this in [`REPAIRS_WINDOW_MS`] keeps corrupting its data.
@@ -47,6 +49,11 @@ fn check_space(file: &Path, needed: u64) -> io::Result<()> {
         ))),
         None => Ok(()),
     }
+}
+
+/// A state from a recent snapshot does not get the garbage of the old one.
+fn new_state_bytes(reader: &StateReader) -> u64 {
+    reader.engine_bytes().unwrap_or(0).saturating_sub(reader.live_and_garbage_bytes().1)
 }
 
 impl Verifier {
@@ -111,7 +118,7 @@ impl Verifier {
         let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
         let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
             RefillSource::Member(id) => {
-                let refill = async { self.raft.refill(self.fetch(id).await?, &folder).await };
+                let refill = async { self.raft.refill(self.fetch(id, &folder).await?, &folder).await };
                 (self.names(&[id].into()).concat(), Box::pin(refill).await)
             }
             RefillSource::OwnLog => ("its own snapshot and log".to_owned(), Box::pin(self.rebuild(&folder)).await),
@@ -122,6 +129,7 @@ impl Verifier {
             let _ = host::blocking(move || std::fs::remove_file(path)).await;
             return Err(io::Error::other(format!("the refill from {name} failed: {error}")));
         }
+        self.raft.disk().set_refill_blocked(false);
         tracing::warn!(source = name, quarantine = %folder.display(), "the state of this replica was replaced");
         let after = *self.raft.applied().borrow();
         if after.revision < before.revision || (after.position == before.position && after.hash != before.hash) {
@@ -162,6 +170,7 @@ impl Verifier {
             return Ok(());
         }
         let (path, reader) = (self.raft.refill_path(), self.raft.reader());
+        // The garbage counts, because the replay may write those versions again.
         host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await??;
         self.state().is_rebuilt = false;
         self.raft.rebuild_state(quarantine).await
@@ -169,7 +178,7 @@ impl Verifier {
 
     /// Downloads a snapshot that covers everything applied here, so that no local snapshot is needed any more, and the
     /// entries that led to the difference are not replayed. Returns its SHA-256.
-    async fn fetch(&self, source: NodeId) -> io::Result<[u8; 32]> {
+    async fn fetch(&self, source: NodeId, quarantine: &Path) -> io::Result<[u8; 32]> {
         let failure = |response: Option<Response>| {
             io::Error::other(match response {
                 Some(Response::Failed(reason)) => reason,
@@ -184,9 +193,19 @@ impl Verifier {
             other => return Err(failure(other)),
         };
         let (path, reader) = (self.raft.refill_path(), self.raft.reader());
+        let (disk, quarantine) = (self.raft.disk().clone(), quarantine.to_owned());
         let create = move || {
-            check_space(&path, file_bytes.saturating_add(reader.engine_bytes().unwrap_or(0)))?;
-            DataFile::create(&path)
+            let needed = file_bytes.saturating_add(new_state_bytes(&reader));
+            // The load leaves some space for the log, and would fail only after the whole download.
+            let check =
+                || check_space(&path, needed).and_then(|()| disk.check_snapshot(&path.with_file_name("."), needed));
+            // A restart just after the swap repeats the refill, and no reserve covers a third state.
+            if check().is_err() && quarantine.join("state").exists() {
+                remove_data(&quarantine)?;
+            }
+            let checked = check();
+            disk.set_refill_blocked(checked.is_err());
+            checked.and_then(|()| DataFile::create(&path))
         };
         let mut file = host::blocking(create).await??;
         let (mut offset, mut tries) = (0, 0);
@@ -194,8 +213,13 @@ impl Verifier {
             match self.ask(source, Request::Part { sha256, offset }).await {
                 Some(Response::Part(bytes)) if !bytes.is_empty() => {
                     (offset, tries) = (offset + bytes.len() as u64, 0);
-                    // Each part is synced, because one large fsync would delay those of the log.
-                    let write = move || file.write_all(&bytes).and_then(|()| file.sync_all()).map(|()| file);
+                    let (disk, path) = (self.raft.disk().clone(), self.raft.refill_path());
+                    let write = move || {
+                        // The log has grown since the first check.
+                        disk.check_snapshot(&path, bytes.len() as u64)?;
+                        // Each part is synced, because one large fsync would delay those of the log.
+                        file.write_all(&bytes).and_then(|()| file.sync_all()).map(|()| file)
+                    };
                     file = host::blocking(write).await??;
                     self.set_progress(VerifyPhase::Refilling, offset, file_bytes);
                 }

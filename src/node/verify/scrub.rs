@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::alarms::describe_lost;
 use super::messages::{Request, Response};
 use super::slices::{RETRIES, retry_pause};
 use super::verdict::{self, FindingKind};
@@ -45,6 +46,7 @@ const COMPARISON_POLL: Duration = Duration::from_millis(20);
 /// The subjects of the alarm `scrub_corrupt_file`.
 const SNAPSHOTS: &str = "snapshots";
 const LOG: &str = "log";
+const VALUES: &str = "values";
 
 /// Why a part of a scrub did not pass.
 enum Fault {
@@ -187,11 +189,23 @@ impl Scrub<'_> {
             FindingKind::Keys(_) => keys == ScrubResult::Ok || self.are_keys_confirmed,
             FindingKind::Hash => false,
         });
-        let snapshots = result_of(Box::pin(self.check_snapshots()).await);
-        self.note_files(SNAPSHOTS, &snapshots);
+        let values = verifier.raft.integrity().corrupt_values();
+        values.wait_for_search().await;
+        let lost = values.lost();
+        // Each snapshot would count as corrupt, and so would the one that replaces it.
+        let mut snapshots = ScrubResult::Corrupt(describe_lost(&lost));
+        if lost.is_empty() {
+            snapshots = result_of(Box::pin(self.check_snapshots()).await);
+            self.note_files(SNAPSHOTS, &snapshots);
+        }
         let log = result_of(Box::pin(self.check_log()).await);
         self.note_files(LOG, &log);
-        records.max(keys).max(snapshots).max(log)
+        let repaired = match std::mem::take(&mut verifier.state().repaired_values) {
+            repaired if repaired.is_empty() => ScrubResult::Ok,
+            repaired => ScrubResult::Corrupt(format!("corrupt values were repaired: {repaired}")),
+        };
+        self.note_files(VALUES, &repaired);
+        if lost.is_empty() { records.max(keys).max(snapshots).max(log).max(repaired) } else { snapshots }
     }
 
     /// Raises or clears the alarm about one kind of files.

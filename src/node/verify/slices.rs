@@ -73,7 +73,19 @@ impl Verifier {
             }
             false
         };
-        let is_complete = tokio::time::timeout(NARROWING_TIME_MAX, searching).await.unwrap_or(false);
+        // A quarantined member frees nothing, so writes use up the space for its refill meanwhile.
+        let is_refill_urgent = async {
+            let disk = self.raft.disk();
+            disk.first_measurement.cancelled().await;
+            if !self.is_fenced() || disk.usage().is_none_or(|usage| !usage.is_tight()) {
+                std::future::pending::<()>().await;
+            }
+        };
+        let is_complete = tokio::select! {
+            biased;
+            () = is_refill_urgent => false,
+            searched = tokio::time::timeout(NARROWING_TIME_MAX, searching) => searched.unwrap_or(false),
+        };
         tracing::warn!(keys = search.keys.len(), is_complete, "searched for the keys that differ");
         let mut state = self.state();
         if let Some(known) = state.report.as_mut().filter(|known| known.detected_at == report.detected_at) {

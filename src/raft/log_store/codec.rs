@@ -235,6 +235,13 @@ pub(super) fn append_record_position(record: &[u8]) -> Option<LogPosition> {
     LogPosition::decode(record.get(4..)?).ok()
 }
 
+/// The entry in the append record at the start of `record`, whatever its checksum.
+pub(super) fn unverified_entry(record: &[u8], keyring: Option<&Keyring>) -> Option<Entry> {
+    let position = append_record_position(record)?;
+    let payload = WalPayload::decode(record.get(BODY_AT as usize - HEAD_BYTES..)?).ok()?;
+    payload.decrypted(keyring, position).ok()?.decode_entry(position).ok()
+}
+
 impl Encode for WalPayload {
     fn encode<W: Write>(&self, mut to: W) -> io::Result<usize> {
         to.write_all(&self.head())?;

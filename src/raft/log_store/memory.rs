@@ -304,7 +304,9 @@ impl MemoryLog {
         JournalStats { cached_entries, cached_bytes: medium.visible.bytes, ..medium.stats }
     }
 
-    pub(super) fn size(&self) -> u64 {
+    /// The bytes that the entries would take on a disk.
+    #[must_use]
+    pub fn size(&self) -> u64 {
         self.0.lock().visible.bytes
     }
 }

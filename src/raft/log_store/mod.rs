@@ -329,7 +329,7 @@ impl LogStore {
             wal: RwLock::new(wal),
             context: Arc::new(context),
             archived: Mutex::new(Some(0)),
-            held_chunks: wal::held_chunk_permits(dir),
+            held_chunks: wal::held_chunk_permits(),
         };
         let (inner, enabling) = (Arc::new(inner), AuthEntries::default());
         Ok((Self { inner, enabling, hides_committed: false, defers_reads: false }, lost))
@@ -403,7 +403,7 @@ impl LogStore {
         self.inner.wal.read().log.marks().purged
     }
 
-    /// Retains the entries after index `archived` for the archive, up to a limit (`raft::store::retention`). `None`
+    /// Retains the entries after index `archived` for the archive, up to a limit (`replica::retention`). `None`
     /// means that nothing waits to be archived. Until the first call, all entries are retained.
     pub fn retain_after(&self, archived: Option<u64>) {
         *self.inner.archived.lock() = archived;

@@ -22,8 +22,9 @@ use super::LogError;
 use super::codec::{self, RECORD_OVERHEAD_BYTES, WalPayload, WalTypes, WalVote};
 use super::end_mark::EndMark;
 use super::scan::{self, Chunk};
+use crate::encryption;
 use crate::host::{self, io_fault};
-use crate::raft::types::Payload;
+use crate::raft::types::{Entry, Payload};
 use crate::types::{LogIndex, LogPosition};
 
 /// A purge that makes a corrupt log valid, and loses nothing but entries that a snapshot covers.
@@ -78,6 +79,23 @@ impl PrefixPurge {
             return Ok(Some(Self { dir: dir.to_owned(), covered, newest, replaced, earlier: chunks }));
         }
         Ok(None)
+    }
+
+    /// Calls `visit` for each entry of the log that can be decoded. Checksums are ignored, because a corrupt entry can have
+    /// intact values.
+    pub(in crate::raft) fn each_entry(&self, mut visit: impl FnMut(Entry) -> io::Result<()>) -> io::Result<()> {
+        let keyring = encryption::keyring_of(&self.dir);
+        for Chunk { path, .. } in scan::list(&self.dir).map_err(io::Error::other)? {
+            let (bytes, mut offset) = (read(&path)?.0, 0);
+            while let Some(rest) = bytes.get(offset..) {
+                let len = codec::append_record_bytes(rest).filter(|len| *len <= rest.len() as u64);
+                if let Some(entry) = len.and_then(|_| codec::unverified_entry(rest, keyring.as_deref())) {
+                    visit(entry)?;
+                }
+                offset += len.unwrap_or(1) as usize;
+            }
+        }
+        Ok(())
     }
 
     /// The caller must have verified the snapshot. The purge is durable on return.

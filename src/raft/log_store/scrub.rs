@@ -11,7 +11,7 @@ use raft_log::codeq::Decode;
 
 use super::codec::WalTypes;
 use super::{LogError, LogStore, REPLAY_BUFFER_BYTES, scan};
-use crate::host::{page_cache, removal};
+use crate::host::page_cache;
 
 /// A step ends with the record that reaches this many bytes.
 const STEP_BYTES: u64 = 4 * 1024 * 1024;
@@ -69,9 +69,6 @@ impl LogScrub {
         while reader.limit() > 0 && before - reader.limit() < STEP_BYTES {
             let offset = bytes - reader.limit();
             if let Err(error) = RaftLogRecord::<WalTypes>::decode(&mut reader) {
-                if removal::is_removed(reader.get_ref().get_ref()) {
-                    return Ok(Some(before));
-                }
                 return Err(LogError::Damaged { file: path, offset, reason: error.to_string() });
             }
         }

@@ -174,27 +174,26 @@ async fn purged_chunks_are_deleted() {
 }
 
 #[tokio::test]
-async fn purged_chunks_are_freed_in_steps_unless_the_state_links_them() {
+async fn purged_chunks_are_removed_and_closed_and_a_link_of_the_state_stays_whole() {
     let (dir, state) = (store_dir().unwrap(), store_dir().unwrap());
     let mut store = open(dir.path());
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
     let (chunks, link) = (chunk_files(dir.path()), state.path().join("link"));
     std::fs::hard_link(&chunks[0], &link).unwrap();
-    let (linked_bytes, freed) = (std::fs::read(&link).unwrap(), std::fs::File::open(&chunks[1]).unwrap());
-    let len = freed.metadata().unwrap().len();
+    let (linked_bytes, permits) = (std::fs::read(&link).unwrap(), store.inner.held_chunks.available_permits());
     store.purge(id(1, 150)).await.unwrap();
-    let shrinking = async {
-        while freed.metadata().unwrap().len() == len {
+    let freeing = async {
+        while chunks[1].exists() || store.inner.held_chunks.available_permits() < permits {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), shrinking).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), freeing).await.unwrap();
     assert_eq!(std::fs::read(&link).unwrap(), linked_bytes);
     assert_eq!(all(&mut store).await, (151..200).map(|index| entry(1, index)).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn a_scrub_reports_a_chunk_that_shrinks_under_it_unless_the_chunk_was_removed() {
+async fn a_scrub_reports_a_chunk_that_shrinks_under_it_but_not_one_that_is_removed() {
     let dir = store_dir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     let large =
@@ -203,11 +202,11 @@ async fn a_scrub_reports_a_chunk_that_shrinks_under_it_unless_the_chunk_was_remo
     let (mut first, mut second) = (store.scrub().unwrap(), store.scrub().unwrap());
     assert!(first.step().unwrap().is_some() && second.step().unwrap().is_some());
     let chunk = &chunk_files(dir.path())[0];
-    std::fs::File::create(chunk).unwrap();
-    assert!(matches!(first.step(), Err(LogError::Damaged { .. })));
+    let file = std::fs::File::options().write(true).open(chunk).unwrap();
     std::fs::remove_file(chunk).unwrap();
-    assert!(second.step().unwrap().is_some());
-    assert_eq!(second.step().unwrap(), None);
+    while second.step().unwrap().is_some() {}
+    file.set_len(0).unwrap();
+    assert!(matches!(first.step(), Err(LogError::Damaged { .. })));
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@
 //!
 //! Writes reach the disk in the order of the calls.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,6 @@ use super::origins::Origins;
 use super::{COMMITTED_QUIET, COMMITTED_TICK, LogError};
 use crate::encryption::Keyring;
 use crate::host;
-use crate::host::removal::{self, HeldFile};
 use crate::raft::types::{Entry, Payload};
 use crate::storage::open_value_files_max;
 use crate::types::LogPosition;
@@ -47,9 +47,8 @@ pub(super) enum Content {
 
 /// A permit for each purged chunk that may be kept open. Most use the descriptors that are reserved for the value files
 /// of a second state, which opens few of them while it is loaded.
-pub(super) fn held_chunk_permits(dir: &Path) -> Arc<Semaphore> {
-    let permits = if removal::has_steps(dir) { SPARE_DESCRIPTORS + open_value_files_max() } else { 0 };
-    Arc::new(Semaphore::new(permits))
+pub(super) fn held_chunk_permits() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(SPARE_DESCRIPTORS + open_value_files_max()))
 }
 
 /// The state that all handles of a log share.
@@ -280,7 +279,7 @@ impl Inner {
         let permits = Arc::clone(&self.held_chunks);
         let hold = move |chunk: &PathBuf| {
             let permit = Arc::clone(&permits).try_acquire_owned().ok()?;
-            Some((HeldFile::open(chunk)?, permit))
+            Some((File::open(chunk).ok()?, permit))
         };
         let purge = move |wal: &mut Wal| {
             // Otherwise the writer would free their space itself, and no append would be flushed meanwhile.
@@ -295,10 +294,8 @@ impl Inner {
         let chunks = self.write(PURGE_BYTES, purge).await?;
         if !chunks.is_empty() {
             drop(host::blocking(move || {
-                // After a failure of the writer, their removal may not be durable.
-                if matches!(removed.blocking_recv(), Ok(Ok(()))) {
-                    chunks.into_iter().for_each(|(chunk, _permit)| chunk.free());
-                }
+                let _ = removed.blocking_recv();
+                drop(chunks);
             }));
         }
         Ok(())

@@ -38,7 +38,6 @@ use crate::state::command::Command;
 use crate::telemetry::stages::{self, Stage, StageTimes};
 use crate::types::NodeId;
 
-pub(super) mod clocks;
 mod rounds;
 mod sender;
 pub(super) mod sizes;

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Inner, RaftNode, corrupt_log};
+use super::{Inner, RaftNode};
 use crate::clock;
 use crate::host;
 use crate::raft::batching::ServingRuntime;
@@ -20,14 +20,13 @@ use crate::raft::config::{RaftConfig, Timers};
 use crate::raft::early_commit::EarlyCommit;
 use crate::raft::election::failover::Failover;
 use crate::raft::election::votes::VoteGate;
-use crate::raft::fatal::Fatal;
 use crate::raft::health;
 use crate::raft::idle;
 use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
 use crate::raft::leadership::Leadership;
 use crate::raft::log_store::{LogError, LogMedium, LogStore};
 use crate::raft::maintenance::{Maintenance, watch_leadership};
-use crate::raft::metrics::{LatencyMetrics, ProposerMetrics, StateMetrics};
+use crate::raft::metrics::{LatencyMetrics, ProposerMetrics};
 use crate::raft::proposer::Proposer;
 use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
 use crate::raft::read::lease::ReadLease;
@@ -45,13 +44,16 @@ use crate::raft::replication::snapshot_transfer::{
     LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
 };
 use crate::raft::replication::voter_logs::VoterLogs;
-use crate::raft::store::generations::Generations;
-use crate::raft::store::preload::Preloader;
-use crate::raft::store::snapshot_store::{SnapshotStore, SnapshotStoreError};
+use crate::raft::store::corrupt_log;
 use crate::raft::store::startup::{StartupError, UncheckedState, open_machine};
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
 use crate::raft::witness;
+use crate::replica::fatal::Fatal;
+use crate::replica::generations::Generations;
+use crate::replica::metrics::StateMetrics;
+use crate::replica::preload::Preloader;
+use crate::replica::snapshot_store::{SnapshotStore, SnapshotStoreError};
 use crate::telemetry::Metrics;
 use crate::transport::{BoxFuture, Transport};
 use crate::types::{ClusterId, NodeId};
@@ -223,8 +225,8 @@ async fn open_or_repair_stores(
         Err(OpenError::Log(error)) if error.is_damage() && config.log.medium == LogMedium::Disk => error,
         opened => return opened,
     };
-    let (dir, generations) = (config.data_dir.clone(), generations(config));
-    let repairing = host::blocking(move || corrupt_log::repair(&dir, cluster, &generations, corruption));
+    let dir = config.data_dir.clone();
+    let repairing = host::blocking(move || corrupt_log::repair(&dir, cluster, corruption));
     repairing.await.map_err(io::Error::other)??;
     open_stores(config, cluster, metrics, fatal).await
 }

@@ -16,17 +16,17 @@ use std::time::Duration;
 use super::RaftNode;
 use crate::clock::Instant;
 use crate::host;
-use crate::raft::background;
-use crate::raft::integrity::Integrity;
+use crate::host::background;
 use crate::raft::log_store::{LogScrub, READ_BYTES_MAX};
 use crate::raft::read::barrier::BarrierError;
-use crate::raft::store::copy_marker::CopyMarker;
-use crate::raft::store::generations::Generation;
-use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle};
-use crate::raft::store::space::{checkpoint_space, has_space_for_load, page_bytes};
-use crate::raft::store::startup::{StartedMachine, mark_if_corrupt};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::{AppliedTo, LogError};
+use crate::replica::copy_marker::CopyMarker;
+use crate::replica::generations::{Generation, StartedMachine};
+use crate::replica::integrity::Integrity;
+use crate::replica::load::mark_if_corrupt;
+use crate::replica::snapshot_store::{EXTENSION, SnapshotHandle};
+use crate::replica::space::{checkpoint_space, has_space_for_load, page_bytes};
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
 use crate::storage::Engine as _;
@@ -56,6 +56,12 @@ impl RaftNode {
     /// The snapshot files that are not known to be corrupt.
     pub(crate) fn snapshot_files(&self) -> Vec<SnapshotHandle> {
         self.0.state.snapshots.all()
+    }
+
+    /// All snapshot files, and the position after which the log begins.
+    pub(crate) fn local_sources(&self) -> (Vec<SnapshotHandle>, Option<LogPosition>) {
+        let purged = self.0.log.purged();
+        (self.0.state.snapshots.all_with_corrupt(), purged)
     }
 
     /// Starts a scrub of the fsynced part of the log. Blocks on the disk.

@@ -348,6 +348,25 @@ impl Cluster {
     }
 
     async fn write(&self, id: u64, key: &str) {
+        self.try_write(id, key).await.unwrap();
+    }
+
+    /// When a cut heals, a candidate can depose the leader that resumes at that moment. A write to that leader then has
+    /// an unknown outcome, and is repeated.
+    async fn write_after_outage(&self, id: u64, key: &str) {
+        loop {
+            let oldest_term = self.members.values().map(|member| member.node.term()).min();
+            match self.try_write(id, key).await {
+                Err(ProposeError::Unknown(reason)) => {
+                    let has_new_term = || self.members.values().all(|member| Some(member.node.term()) > oldest_term);
+                    until(&format!("an election that explains: {reason}"), has_new_term).await;
+                }
+                result => return result.unwrap(),
+            }
+        }
+    }
+
+    async fn try_write(&self, id: u64, key: &str) -> Result<(), ProposeError> {
         let deadline = soon(20_000);
         loop {
             self.wait_for_leader(id).await;
@@ -355,7 +374,7 @@ impl Cluster {
                 // After a partition heals, the member may just have learned that it was deposed. The write was not
                 // proposed, so retry.
                 Err(ProposeError::NoQuorum | ProposeError::NoLeader) if clock::now() < deadline => {}
-                result => return drop(result.unwrap().unwrap()),
+                result => return result.map(|outcome| drop(outcome.unwrap())),
             }
         }
     }

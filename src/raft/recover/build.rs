@@ -18,16 +18,17 @@ use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
 use super::former_members::FormerMembers;
+use super::salvage::{Placeholders, SalvageReport};
 use super::source::{OpenSource, blocking, listed, unreadable, unusable};
 use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
 use crate::clock;
 use crate::raft::log_store::{LogConfig, LogStore};
-use crate::raft::store::generations::Generations;
 use crate::raft::store::membership::{decode_membership, encode_membership};
-use crate::raft::store::snapshot_store::{file_name, file_name_at};
-use crate::raft::store::startup::load_from;
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
 use crate::raft::witness::record::WitnessLocation;
+use crate::replica::generations::Generations;
+use crate::replica::load::load_from;
+use crate::replica::snapshot_store::{file_name, file_name_at};
 use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotReader, SnapshotSummary};
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
 use crate::storage::{self, Values as _};
@@ -69,12 +70,19 @@ pub(crate) struct RecoveredState {
     pub(crate) last_command_at: Option<WallTime>,
     /// The last membership, encoded. A replay of archived entries does not update the one in the machine.
     pub(crate) membership: Bytes,
+    pub(crate) placeholders: Placeholders,
     draft: Draft,
 }
 
 impl RecoveredState {
     fn new(machine: StateMachine, draft: Draft) -> Self {
-        Self { membership: machine.applied().membership.clone(), machine, last_command_at: None, draft }
+        Self {
+            membership: machine.applied().membership.clone(),
+            machine,
+            last_command_at: None,
+            placeholders: Placeholders::default(),
+            draft,
+        }
     }
 
     /// The old cluster's last witness.
@@ -94,10 +102,19 @@ impl RecoveredState {
     ) -> Result<Self, RecoverError> {
         let mut source = OpenSource::reopen(survey, config).await?;
         source.replay.end = source.replay.end.min(until.next().get());
-        let (mut machine, draft) = load_initial_state(&source, into, may_link).await?;
-        source.each_entry(|entry| replay(&mut machine, entry)).await?;
+        let (mut machine, draft, mut placeholders) = load_initial_state(&source, into, may_link).await?;
+        source.each_entry(|entry| replay(&mut machine, entry, &mut placeholders)).await?;
         machine.publish();
-        Ok(Self { last_command_at: survey.last_command_at, ..Self::new(machine, draft) })
+        Ok(Self { last_command_at: survey.last_command_at, placeholders, ..Self::new(machine, draft) })
+    }
+
+    /// Removes the values that were corrupt in the snapshot. Fails if one is needed, unless it `may_salvage`.
+    pub(crate) fn remove_lost_values(
+        &mut self,
+        raise: RevisionBump,
+        may_salvage: bool,
+    ) -> Result<SalvageReport, RecoverError> {
+        std::mem::take(&mut self.placeholders).remove(&mut self.machine, raise, may_salvage)
     }
 
     /// A revision above all that clients can have seen. `elsewhere` is the highest revision known outside this state.
@@ -109,13 +126,14 @@ impl RecoveredState {
 
     /// Creates the new cluster's only member, in a term above `term` and that of the last entry.
     pub(crate) async fn finish(
-        self,
+        mut self,
         term: Term,
         initial_member: &InitialMember,
         raise: RevisionBump,
         into: &Path,
         config: LogConfig,
     ) -> Result<Recovered, RecoverError> {
+        self.remove_lost_values(raise, false)?;
         let witness = self.witness();
         let Self { mut machine, membership, draft, .. } = self;
         let mut position = next_position(&machine, initial_member.id)?;
@@ -261,7 +279,7 @@ async fn load_initial_state(
     source: &OpenSource,
     into: &Path,
     may_link: bool,
-) -> Result<(StateMachine, Draft), RecoverError> {
+) -> Result<(StateMachine, Draft, Placeholders), RecoverError> {
     let (generations, mut draft) = (Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
     let snapshot = source.snapshot.clone();
     let loaded = blocking(move || {
@@ -269,9 +287,9 @@ async fn load_initial_state(
         let generation = generations.open_fresh()?;
         generation.begin_bulk_load();
         let Some(snapshot) = snapshot else {
-            return Ok((StateMachine::open(generation, config)?, draft));
+            return Ok((StateMachine::open(generation, config)?, draft, Placeholders::default()));
         };
-        let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_unused_sha256();
+        let mut reader = snapshot.open_for_recovery().map_err(LoadError::Records)?;
         reader.copy_to(draft.unless_shareable(may_link));
         let machine = match load_from(generation, &mut reader, None, &|_| true, &config) {
             Err(LoadError::Records(error)) if !matches!(error, snapshot::SnapshotError::Io { .. }) => {
@@ -282,14 +300,15 @@ async fn load_initial_state(
             }
             loaded => loaded?.machine,
         };
+        let placeholders = Placeholders::new(reader.lost_values());
         draft = reader.into_draft().expect("the loaded snapshot was read to its end");
-        Ok((machine, draft))
+        Ok((machine, draft, placeholders))
     });
     loaded.await
 }
 
 /// Applies one entry, as a running node would. It may block, because no requests are served during recovery.
-fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> {
+fn replay(machine: &mut StateMachine, entry: Entry, placeholders: &mut Placeholders) -> Result<(), RecoverError> {
     let position = LogPosition::from(entry.log_id);
     if !machine.has_capacity() {
         // A checkpoint writes only published records.
@@ -304,7 +323,7 @@ fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> 
         }
         EntryPayload::Normal(batch) => {
             let commands = batch.commands().map_err(|error| unreadable(entry.log_id.index, &error))?;
-            machine.apply_entry(position, &commands)?;
+            placeholders.apply_entry(machine, position, &commands)?;
         }
     }
     Ok(())

@@ -19,13 +19,14 @@
 //! caller continue a member's data with archived entries.
 //!
 //! If the log has lost its end, it is read up to there, and the survey reports the loss. The source is not modified,
-//! except that a torn tail is truncated as at any start, and the remains of a lost end are moved to a file next to the
+//! except that the log is repaired as at any start, and the remains of a lost end are moved to a file next to the
 //! log. The result is verified and synced on return. `node::lifecycle::recover` writes the identity and swaps the
 //! directories.
 
 mod build;
 mod former_members;
 mod outline;
+mod salvage;
 mod source;
 #[cfg(test)]
 pub(super) mod tests;
@@ -34,8 +35,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::log_store::{LogError, LostEnd};
-use super::store::membership::MembershipError;
-use super::store::snapshot_store::SnapshotStoreError;
+use crate::replica::membership::MembershipError;
+use crate::replica::snapshot_store::SnapshotStoreError;
 use crate::state::LoadError;
 use crate::state::snapshot::{SnapshotError, WriteError};
 use crate::storage;
@@ -238,7 +239,7 @@ impl RecoverError {
             Self::Log(error) => error.is_damage(),
             Self::Snapshot { source, .. } => source.is_damage(),
             Self::Membership(error) => matches!(error, MembershipError::Malformed(_)),
-            Self::Unrecoverable { .. } | Self::Entry { .. } => true,
+            Self::Unrecoverable { .. } | Self::Entry { .. } | Self::Storage(storage::Error::Damaged(_)) => true,
             Self::Load(error) => !matches!(error, LoadError::Engine(_)),
             Self::Empty
             | Self::Changed

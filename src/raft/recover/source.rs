@@ -10,8 +10,11 @@ use openraft::EntryPayload;
 
 use super::{DataSource, EntryCounts, RecoverError, Survey, SurveyedSnapshot};
 use crate::raft::log_store::{LogConfig, LogStore, LostEnd, READ_BYTES_MAX};
-use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle, SnapshotStoreError};
+use crate::raft::store::corrupt_log;
+use crate::raft::store::membership::decode_membership;
 use crate::raft::types::{Entry, Membership};
+use crate::replica::snapshot_store::{EXTENSION, SnapshotHandle, SnapshotStoreError};
+use crate::state::LostValues;
 use crate::state::snapshot::{self, SnapshotError};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, WallTime};
 
@@ -22,6 +25,8 @@ pub(super) struct OpenSource {
     pub(super) log: Option<LogStore>,
     /// What the log has lost at its end.
     lost_end: Option<LostEnd>,
+    /// The corrupt values of the snapshot, if it was read.
+    lost_values: LostValues,
     /// The entries that continue the snapshot.
     pub(super) replay: Range<u64>,
     /// The last entry of the snapshot and the log together.
@@ -33,15 +38,16 @@ pub(super) struct OpenSource {
 /// # Errors
 /// [`RecoverError`].
 pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, RecoverError> {
-    survey_except(source, None, config).await
+    Ok(survey_except(source, None, config).await?.0)
 }
 
 /// Like [`survey`], but reads only the header of the snapshot file `skipped`. A recovery verifies it while it loads it.
+/// Also returns the snapshot's corrupt values.
 pub(crate) async fn survey_except(
     source: DataSource,
     skipped: Option<PathBuf>,
     config: LogConfig,
-) -> Result<Survey, RecoverError> {
+) -> Result<(Survey, LostValues), RecoverError> {
     let opened = OpenSource::open(&source, skipped, config).await?;
     let mut committed = opened.snapshot.as_ref().and_then(|file| file.meta().position);
     let mut term = opened.last.term;
@@ -51,13 +57,14 @@ pub(crate) async fn survey_except(
     }
     let mut tally = EntryCounter { committed, ..EntryCounter::default() };
     opened.each_entry(|entry| tally.add(&entry)).await?;
-    let in_snapshot = opened.snapshot.as_ref().map(|file| file.raft_meta().last_membership.membership().clone());
+    let stored = opened.snapshot.as_ref().map(|file| decode_membership(&file.meta().membership)).transpose()?;
+    let in_snapshot = stored.map(|stored| stored.membership().clone());
     let members = tally.membership.or(in_snapshot);
     let cluster = match (&source, &opened.snapshot) {
         (DataSource::Member { cluster, .. }, _) => *cluster,
         (DataSource::File(_), file) => file.as_ref().map_or(ClusterId::ZERO, |file| file.meta().cluster_id),
     };
-    Ok(Survey {
+    let survey = Survey {
         cluster,
         snapshot: opened.snapshot.as_ref().and_then(surveyed),
         committed,
@@ -69,7 +76,8 @@ pub(crate) async fn survey_except(
         last_command_at: tally.last_command_at,
         members: members.as_ref().map(listed).unwrap_or_default(),
         source,
-    })
+    };
+    Ok((survey, opened.lost_values))
 }
 
 pub(super) fn unusable(path: &Path, error: SnapshotStoreError) -> RecoverError {
@@ -148,30 +156,43 @@ impl OpenSource {
         match source.clone() {
             DataSource::File(path) => {
                 let file = blocking(move || {
-                    let open = || -> Result<SnapshotHandle, SnapshotStoreError> {
+                    let open = || -> Result<(LostValues, SnapshotHandle), SnapshotStoreError> {
                         let cluster = snapshot::inspect(&path)?.cluster_id;
                         let file = SnapshotHandle::open(path.clone(), cluster)?;
-                        verify_unless(&file, verified.as_deref())?;
-                        Ok(file)
+                        Ok((verify_unless(&file, verified.as_deref())?, file))
                     };
                     open().map_err(|error| unusable(&path, error))
                 });
-                let file = file.await?;
+                let (lost_values, file) = file.await?;
                 let last = file.meta().position.ok_or(RecoverError::Empty)?;
-                Ok(Self { snapshot: Some(file), log: None, lost_end: None, replay: 0..0, last })
+                Ok(Self { snapshot: Some(file), log: None, lost_end: None, lost_values, replay: 0..0, last })
             }
             DataSource::Member { dir, cluster } => {
                 let opening = move || {
-                    let (log, lost_end) = LogStore::open_for_recovery(&dir.join("log"), config)?;
+                    let open = || LogStore::open_for_recovery(&dir.join("log"), config.clone());
+                    let (log, lost_end) = match open() {
+                        Err(error) if error.is_damage() => {
+                            corrupt_log::repair(&dir, cluster, error).and_then(|()| open())
+                        }
+                        opened => opened,
+                    }?;
                     let snapshot = snapshot_for(&dir, cluster, &log, verified.as_deref())?;
                     Ok((log, lost_end, snapshot))
                 };
                 let (mut log, lost_end, snapshot) = blocking(opening).await?;
+                let (snapshot, lost_values) = snapshot.unzip();
                 let snapshot_end = snapshot.as_ref().and_then(|file| file.meta().position);
                 let replay = replay_range(snapshot_end, &mut log).await?;
                 let last = if replay.is_empty() { snapshot_end } else { log.last() };
                 let last = last.ok_or(RecoverError::Empty)?;
-                Ok(Self { snapshot, log: Some(log), lost_end, replay, last })
+                Ok(Self {
+                    snapshot,
+                    log: Some(log),
+                    lost_end,
+                    lost_values: lost_values.unwrap_or_default(),
+                    replay,
+                    last,
+                })
             }
         }
     }
@@ -208,17 +229,18 @@ impl OpenSource {
     }
 }
 
-fn verify_unless(file: &SnapshotHandle, verified: Option<&Path>) -> Result<(), SnapshotError> {
-    if verified == Some(file.path()) { Ok(()) } else { file.verify_again() }
+fn verify_unless(file: &SnapshotHandle, verified: Option<&Path>) -> Result<LostValues, SnapshotError> {
+    if verified == Some(file.path()) { Ok(LostValues::default()) } else { file.find_lost_values() }
 }
 
-/// Finds the newest intact snapshot of a member that its log continues.
+/// Finds the newest intact snapshot of a member that its log continues. If there is none, and the log is not complete,
+/// finds the one with the fewest corrupt values.
 fn snapshot_for(
     dir: &Path,
     cluster: ClusterId,
     log: &LogStore,
     verified: Option<&Path>,
-) -> Result<Option<SnapshotHandle>, RecoverError> {
+) -> Result<Option<(SnapshotHandle, LostValues)>, RecoverError> {
     let purged = log.purged();
     let (mut candidates, mut read_error) = (Vec::new(), None::<RecoverError>);
     let mut record_error = |error| read_error = read_error.take().filter(|other| !other.is_damage()).or(Some(error));
@@ -232,9 +254,11 @@ fn snapshot_for(
         }
     }
     candidates.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
+    let mut incomplete = Vec::new();
     for file in candidates {
         match verify_unless(&file, verified) {
-            Ok(()) => return Ok(Some(file)),
+            Ok(lost) if lost.is_empty() => return Ok(Some((file, lost))),
+            Ok(lost) => incomplete.push((file, lost)),
             Err(error) => record_error(unusable(file.path(), error.into())),
         }
     }
@@ -243,6 +267,7 @@ fn snapshot_for(
         // The file may be intact, and unreadable only for this version or user. So do not report the member as
         // unrecoverable.
         (Some(_), Some(error)) if !error.is_damage() => Err(error),
+        (Some(_), _) if !incomplete.is_empty() => Ok(incomplete.into_iter().min_by_key(|(_, lost)| lost.len())),
         (Some(purged), _) => Err(RecoverError::Unrecoverable { purged: purged.index.get() }),
     }
 }

@@ -323,7 +323,7 @@ async fn a_file_that_the_survey_has_skipped_is_verified_while_it_is_loaded() {
     for bytes in [fs::read(&file).unwrap(), whole[..whole.len() - 1].to_vec(), wrong_etcd_digest] {
         fs::write(&file, bytes).unwrap();
         let (source, into) = (DataSource::File(file.clone()), store_dir().unwrap());
-        let surveyed = survey_except(source, Some(file.clone()), LogConfig::default()).await.unwrap();
+        let (surveyed, _) = survey_except(source, Some(file.clone()), LogConfig::default()).await.unwrap();
         let refused = recover(&surveyed, &initial_member(), 0, into.path(), LogConfig::default()).await.unwrap_err();
         assert!(matches!(refused, RecoverError::Snapshot { .. }) && refused.is_damage(), "{refused}");
     }

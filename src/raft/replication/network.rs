@@ -31,9 +31,9 @@ use super::wire;
 use crate::clock::{self, Instant};
 use crate::raft::election::votes::VoteGate;
 use crate::raft::read::lease::ReadLease;
-use crate::raft::store::snapshot_store::SnapshotHandle;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::raft::witness::adapter::{self, WitnessClient};
+use crate::replica::snapshot_store::SnapshotHandle;
 use crate::transport::{CallError, Channel, Pipe};
 use crate::types::{Member, NodeId};
 

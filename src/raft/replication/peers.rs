@@ -15,9 +15,9 @@ use super::messages::{
     Envelope, LeaderTimes, LeadershipStatus, Request, Response, decode_timed_response, encode_request,
 };
 use crate::clock;
-use crate::raft::proposer::clocks::Clocks;
 use crate::raft::types::TypeConfig;
 use crate::raft::witness::state::WitnessState;
+use crate::replica::clocks::Clocks;
 use crate::transport::{BoxFuture, CallError, Channel, Pipe, Transport};
 use crate::types::{ClusterId, Member, NodeId};
 

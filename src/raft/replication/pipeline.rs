@@ -198,7 +198,6 @@ mod tests {
 
     use super::super::wire::AppendResponse;
     use super::*;
-    use crate::raft::proposer::clocks::Clocks;
     use crate::raft::replication::address_book::{AddressBook, MemberLocation};
     use crate::raft::replication::compression::{MessageCompressor, MessageDecompressor};
     use crate::raft::replication::messages::{Form, decode_request, encode_response, form};
@@ -206,6 +205,7 @@ mod tests {
     use crate::raft::replication::peers::Peers;
     use crate::raft::replication::snapshot_transfer::{LogHolds, OutgoingTransfers, TransferMetrics};
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
+    use crate::replica::clocks::Clocks;
     use crate::state::Batch;
     use crate::transport::{BoxFuture, CallError, Channel, Transport};
     use crate::types::{ClusterId, Member, NodeId, Term};

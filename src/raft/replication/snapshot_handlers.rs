@@ -12,10 +12,11 @@ use super::messages::{Response, SnapshotOffer, SnapshotPart};
 use super::server::PeerServer;
 use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
 use crate::host;
-use crate::raft::background;
-use crate::raft::store::snapshot_store::{Fingerprint, SnapshotStore};
+use crate::host::background;
+use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
-use crate::raft::types::{Snapshot, TypeConfig};
+use crate::raft::types::TypeConfig;
+use crate::replica::snapshot_store::{Fingerprint, SnapshotStore};
 use crate::types::LogPosition;
 
 impl PeerServer {
@@ -135,7 +136,7 @@ async fn install(
         }
     };
     tracing::info!(file = %handle.path().display(), bytes = handle.file_bytes(), preloaded = is_preloaded, "installing a snapshot from the leader");
-    let snapshot = Snapshot { meta: handle.raft_meta().clone(), snapshot: handle.clone() };
+    let snapshot = as_openraft(handle.clone())?;
     let response = raft.install_full_snapshot(offer.vote, snapshot).await.map_err(io::Error::other)?;
     // Raft ignores a snapshot from a deposed leader, and one that the log has overtaken.
     if let Some(unused) = handle.take_preloaded() {

@@ -11,25 +11,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::raft::types::{LeaderId, Membership, StoredMembership};
+use crate::raft::types::{LeaderId, Membership, Snapshot, SnapshotMeta, StoredMembership};
+use crate::replica::membership::{MEMBERSHIP_VERSION, MEMBERSHIP_VERSION_1, MembershipError};
+use crate::replica::snapshot_store::SnapshotHandle;
 use crate::types::{MemberV1, NodeId};
-
-/// The newest format.
-const MEMBERSHIP_VERSION: u8 = 2;
-
-/// The previous format.
-const MEMBERSHIP_VERSION_1: u8 = 1;
-
-/// Why a membership can't be decoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MembershipError {
-    /// From a newer program.
-    #[error("membership format {0} is newer than the newest this program knows ({MEMBERSHIP_VERSION})")]
-    Newer(u8),
-    /// Not a membership.
-    #[error("the membership can't be decoded: {0}")]
-    Malformed(String),
-}
 
 /// Encodes a membership.
 pub(in crate::raft) fn encode_membership(membership: &StoredMembership) -> Bytes {
@@ -53,6 +38,13 @@ pub(in crate::raft) fn decode_membership(bytes: &[u8]) -> Result<StoredMembershi
         }
         Some((&version, _)) => Err(MembershipError::Newer(version)),
     }
+}
+
+/// A snapshot with its header, as openraft's type.
+pub(in crate::raft) fn as_openraft(snapshot: SnapshotHandle) -> std::io::Result<Snapshot<SnapshotHandle>> {
+    let last_membership = decode_membership(&snapshot.meta().membership).map_err(std::io::Error::other)?;
+    let meta = SnapshotMeta { last_log_id: snapshot.meta().position.map(Into::into), last_membership };
+    Ok(Snapshot { meta, snapshot })
 }
 
 /// Converts a membership of format 1 to the current format.

@@ -17,14 +17,14 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use tokio::task::JoinError;
 
-use super::generations::{Generation, Generations};
-use super::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::host;
 use crate::raft::log_store::LogStore;
 use crate::raft::types::LogId;
-use crate::state::snapshot::{SnapshotError, SnapshotReader};
-use crate::state::{self, Applied, HasSpace, LoadError, StateConfig, StateMachine};
-use crate::storage::{self, Engine as _};
+use crate::replica::generations::{Generations, StartedMachine, UNREPAIRABLE};
+use crate::replica::load::{load_or_replace, load_with_corrupt_values, mark_if_corrupt};
+use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore};
+use crate::state::{Applied, LoadError, StateConfig, StateMachine};
+use crate::storage;
 use crate::types::LogPosition;
 
 /// The state and the snapshots are opened while a log of this size is read. With a shorter log that saves little, and a
@@ -61,12 +61,6 @@ pub enum StartupError {
         /// Why the snapshot can't be read.
         why: String,
     },
-}
-
-/// A state machine that is ready to replay the rest of the log.
-pub(in crate::raft) struct StartedMachine {
-    pub(in crate::raft) machine: StateMachine,
-    pub(in crate::raft) generation: Arc<Generation>,
 }
 
 /// Where the log begins and ends.
@@ -112,7 +106,7 @@ pub(in crate::raft) async fn open_machine(
         Err(reason) => {
             tracing::warn!(reason, "the state store can't be trusted; rebuilding it from snapshot and log");
             let snapshots = Arc::clone(snapshots);
-            host::blocking(move || rebuild(&generations, &snapshots, &extent, &config))
+            host::blocking(move || rebuild(&generations, &snapshots, &extent, &config, !reason.contains(UNREPAIRABLE)))
                 .await
                 .map_err(|panic| StartupError::Log(panic.into()))??
         }
@@ -177,29 +171,6 @@ fn newest_first(snapshots: &SnapshotStore) -> impl Iterator<Item = SnapshotHandl
         .filter_map(|position| snapshots.all().into_iter().find(|file| file.meta().position == position))
 }
 
-/// Loads a snapshot beside the `old` state. If it does not fit there, it replaces that state and the older snapshots,
-/// which may link the same value files.
-fn load_or_replace(
-    generations: &Generations,
-    snapshots: &SnapshotStore,
-    snapshot: &SnapshotHandle,
-    old: &mut Option<StartedMachine>,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    if generations.has_space(0) {
-        match load_within(generations, snapshot, &|bytes| generations.has_space(bytes), config) {
-            Err(LoadError::Engine(error)) if error.is_no_space() => {}
-            loaded => return loaded,
-        }
-    }
-    // If the snapshot is corrupt, the old state may be the only copy of the data.
-    state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
-    *old = None;
-    generations.free_space_for_rebuild();
-    snapshots.forget_before(snapshot.meta().position.unwrap_or_default());
-    load_snapshot(generations, snapshot, config)
-}
-
 /// Makes the log continue the state at the committed `position`. If the log ends before it, a power cut lost entries
 /// that were applied but not flushed, and the log restarts after it. If the log holds another entry there, that one and
 /// all later ones were never committed, and the power cut lost their truncation.
@@ -224,15 +195,6 @@ async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogS
     let committed = log.read_committed().await.map_err(StartupError::Log)?;
     log.truncate_after(extent.purged.max(committed)).await.map_err(StartupError::Log)?;
     log.reset_to(position).await.map_err(|error| StartupError::Log(std::io::Error::other(error)))
-}
-
-/// Logs a failed load, and marks the snapshot as corrupt unless it is only temporarily unreadable or from a newer
-/// program.
-pub(in crate::raft) fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
-    tracing::error!(file = %snapshot.path().display(), %error, "can't load a snapshot");
-    if matches!(error, LoadError::Records(error) if error.is_damage()) {
-        snapshot.mark_corrupt(error);
-    }
 }
 
 fn open_newest(generations: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
@@ -279,16 +241,18 @@ fn show(id: Option<LogId>) -> String {
     id.map_or_else(|| "the beginning".into(), |id| id.to_string())
 }
 
-/// Loads the newest intact snapshot that the log continues into a new generation.
+/// Loads the newest intact snapshot that the log continues into a new generation. If there is none, and
+/// `may_repair_values`, a snapshot will do in which only linked values are corrupt.
 fn rebuild(
     generations: &Generations,
     snapshots: &SnapshotStore,
     extent: &LogExtent,
     config: &StateConfig,
+    may_repair_values: bool,
 ) -> Result<StartedMachine, StartupError> {
-    let mut unread = snapshots.unread(extent.purged.map(Into::into));
+    let (mut unread, mut linked) = (snapshots.unread(extent.purged.map(Into::into)), Vec::new());
     for snapshot in newest_first(snapshots) {
-        if snapshot.raft_meta().last_log_id < extent.purged {
+        if snapshot.meta().position < extent.purged.map(Into::into) {
             break;
         }
         match load_or_replace(generations, snapshots, &snapshot, &mut None, config) {
@@ -300,11 +264,28 @@ fn rebuild(
                     && !error.is_damage()
                 {
                     unread = Some(error.to_string());
+                } else if may_repair_values && snapshot.has_links() {
+                    linked.push(snapshot);
+                } else if snapshot.has_copies() {
+                    // The old state may have the intact value, so startup must not replace it.
+                    tracing::error!(
+                        "if this node does not start, 'quorate recover --salvage' may save its intact values"
+                    );
                 }
             }
         }
     }
     if let Some(purged) = extent.purged.map(|purged| purged.index) {
+        for snapshot in linked {
+            match load_with_corrupt_values(generations, &snapshot, config) {
+                Ok(started) => {
+                    snapshot.clear_corrupt();
+                    return Ok(started);
+                }
+                Err(LoadError::Engine(error)) if error.is_resource_error() => return Err(error.into()),
+                Err(error) => tracing::error!(%error, "can't load a snapshot without its corrupt values either"),
+            }
+        }
         // An unreadable snapshot may be intact, so it does not make the member unrecoverable.
         return Err(unread.map_or(StartupError::Unrecoverable { purged }, |why| StartupError::Unread { purged, why }));
     }
@@ -313,40 +294,6 @@ fn rebuild(
     }
     let generation = generations.open_fresh()?;
     Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
-}
-
-/// Loads a snapshot into the next generation.
-pub(in crate::raft) fn load_snapshot(
-    generations: &Generations,
-    snapshot: &SnapshotHandle,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    load_within(generations, snapshot, &|_| true, config)
-}
-
-fn load_within(
-    generations: &Generations,
-    snapshot: &SnapshotHandle,
-    has_space: HasSpace<'_>,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
-    let (generation, folder) = (generations.open_fresh()?, snapshot.folder().filter(|_| !snapshot.has_copies()));
-    load_from(Arc::clone(&generation), &mut reader, folder, has_space, config).inspect_err(|_| generation.discard())
-}
-
-/// As [`load_snapshot`], from a file that is open, into an empty generation. The files in `folder` are linked.
-pub(in crate::raft) fn load_from(
-    generation: Arc<Generation>,
-    reader: &mut SnapshotReader,
-    folder: Option<&Path>,
-    has_space: HasSpace<'_>,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    state::fill_linking(&*generation, reader, folder, has_space)?;
-    generation.flush()?;
-    let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
-    Ok(StartedMachine { machine, generation })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! - All ready entries are applied together and become visible at once, before their writers get a response.
 //! - An entry that may take long is applied on a blocking thread, so that heartbeats and other requests continue.
 //! - The leader pauses between applies while checkpoints or compaction lag (`throttle`).
+//! - An entry that needs a corrupt value waits for its repair.
 //! - A snapshot is pinned between two applies, and written by `snapshot_builder` while writes continue.
 //! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
 
@@ -16,33 +17,33 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use futures::future::Either;
 use futures::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _};
 use parking_lot::Mutex;
 
-use self::snapshot_builder::{SnapshotBuilder, SnapshotGuard, as_openraft};
-use super::checkpoint::{CheckpointDisk, CheckpointThread};
-use super::generations::{Generation, Generations};
-use super::membership::{decode_membership, encode_membership};
-use super::snapshot_store::{SnapshotHandle, SnapshotStore};
-use super::startup::{StartedMachine, load_snapshot};
-use super::throttle::WriteThrottle;
+use self::snapshot_builder::{SnapshotBuilder, SnapshotGuard};
+use super::membership::{as_openraft, decode_membership, encode_membership};
 use crate::clock;
 use crate::host;
+use crate::host::background;
 use crate::latest_value;
-use crate::raft::background;
 use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
-use crate::raft::fatal::Fatal;
-use crate::raft::integrity::Integrity;
 use crate::raft::log_store::{DeferredReader, LogStore, Origins};
-use crate::raft::metrics::StateMetrics;
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::replica::checkpoint::{CheckpointDisk, CheckpointThread};
+use crate::replica::fatal::Fatal;
+use crate::replica::generations::{Generation, Generations, StartedMachine};
+use crate::replica::integrity::Integrity;
+use crate::replica::load::load_snapshot;
+use crate::replica::metrics::StateMetrics;
+use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore};
+use crate::replica::throttle::WriteThrottle;
 use crate::state::command::Command;
 use crate::state::{
     Applied, Batch, INLINE_COST_MAX, Level, Mirrors, Outcome, Quotas, StateConfig, StateMachine, StateReader, Targets,
     Users, WriteBacklog,
 };
-use crate::storage::Engine;
+use crate::storage::{self, CorruptValue, Engine};
 use crate::types::{InternalRevision, LogPosition, Revision};
 
 /// The entries that a replay applies together.
@@ -222,12 +223,12 @@ impl StateStore {
     }
 
     /// `spent` is the cost of the entries that this task has applied since it last yielded.
-    async fn apply_entry(&mut self, entry: Entry, spent: &mut usize) -> io::Result<ApplyReply> {
+    async fn apply_entry(&mut self, entry: &Entry, spent: &mut usize) -> io::Result<ApplyReply> {
         let position = LogPosition::from(entry.log_id);
-        match entry.payload {
+        match &entry.payload {
             EntryPayload::Blank => self.machine.lock().apply_blank(position),
             EntryPayload::Membership(membership) => {
-                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                 self.machine.lock().apply_membership(position, encode_membership(&self.membership));
             }
             EntryPayload::Normal(batch) => return self.apply_batch(position, batch, spent).await.map(ApplyReply),
@@ -238,7 +239,7 @@ impl StateStore {
     async fn apply_batch(
         &mut self,
         position: LogPosition,
-        batch: Batch,
+        batch: &Batch,
         spent: &mut usize,
     ) -> io::Result<Vec<Outcome>> {
         let (commands, origins) = batch.decode_logged(self.origins.take(position)).map_err(io::Error::other)?;
@@ -278,7 +279,8 @@ impl StateStore {
     }
 
     /// Applies the committed log at startup. Returns `false` if it stopped early, because a checkpoint lacks disk
-    /// space. openraft's own replay would wait, and the member could neither vote nor serve stale reads meanwhile.
+    /// space or a value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the
+    /// others meanwhile.
     pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
         let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
         let (from, to) = (next(self.applied.borrow().position), next(log.committed()));
@@ -306,6 +308,10 @@ impl StateStore {
     }
 
     fn fail(&self, error: &io::Error) {
+        // Only a shutdown ends the wait for a repair with this error.
+        if corrupt_value(error).is_some() {
+            return;
+        }
         if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
             self.generation.mark_corrupt(error);
         }
@@ -333,7 +339,20 @@ impl StateStore {
                 self.fatal.check()?;
             }
             let log_id = entry.log_id;
-            let reply = self.apply_entry(entry, &mut spent).await?;
+            let reply = loop {
+                let result = self.apply_entry(&entry, &mut spent).await;
+                let Some(corrupt) = result.as_ref().err().and_then(corrupt_value) else { break result? };
+                let applied = self.machine.lock().publish();
+                self.notify_subscribers(&applied);
+                respond(std::mem::take(&mut replies), std::mem::take(&mut deliveries));
+                if is_replay {
+                    return Ok(false);
+                }
+                tracing::warn!(entry = %log_id, "applying the log waits for the repair of a value");
+                if !self.generation.corrupt_values.wait_for_repair(corrupt.owner).await {
+                    break result?;
+                }
+            };
             self.integrity.note_applied(self.machine.lock().applied());
             count += 1;
             if let Some(responder) = responder {
@@ -348,10 +367,7 @@ impl StateStore {
         if !replies.is_empty() {
             self.throttle.charge(backlog, self.reader.load().write_backlog(), started.elapsed());
         }
-        for (responder, reply) in replies {
-            responder.send(reply);
-        }
-        deliveries.into_iter().for_each(Delivery::send);
+        respond(replies, deliveries);
         self.metrics.entries_per_apply.observe(f64::from(count));
         self.metrics.apply_seconds.observe(started.elapsed().as_secs_f64());
         Ok(true)
@@ -442,6 +458,8 @@ impl StateStore {
     /// Checkpoints all applied entries to the engine.
     #[cfg(test)]
     pub(in crate::raft) async fn checkpoint_now(&self) {
+        // The first one may have started before the last entry was applied.
+        self.checkpoint.wait_for_checkpoint().await;
         self.checkpoint.wait_for_checkpoint().await;
     }
 
@@ -475,11 +493,22 @@ impl StateStore {
         let newest = self.snapshots.newest();
         if newest.is_some() || !self.snapshots.any_corrupt() || self.integrity.is_fenced() {
             // openraft stops if it gets none. A corrupt one is never sent.
-            return Ok(newest.or_else(|| self.snapshots.corrupt_shared()));
+            return Ok(newest.or_else(|| self.snapshots.all_with_corrupt().into_iter().next()));
         }
         let mut builder = self.get_snapshot_builder().await;
         Ok(Some(builder.build_snapshot().await?.snapshot))
     }
+}
+
+fn respond(replies: Vec<(ApplyResponder<TypeConfig>, ApplyReply)>, deliveries: Vec<Delivery>) {
+    for (responder, reply) in replies {
+        responder.send(reply);
+    }
+    deliveries.into_iter().for_each(Delivery::send);
+}
+
+fn corrupt_value(error: &io::Error) -> Option<CorruptValue> {
+    error.get_ref()?.downcast_ref::<storage::Error>()?.corrupt_value()
 }
 
 /// Returns an entry once `reader`, if there is one, has cached what applying it looks up.
@@ -528,6 +557,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         SnapshotBuilder {
             pinned: Some(self.machine.lock().pin()),
             guard: None,
+            corrupt_values: self.generation.corrupt_values.clone(),
             reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
             metrics: self.metrics.clone(),
@@ -541,7 +571,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
-        Ok(self.valid_snapshot().await?.map(as_openraft))
+        self.valid_snapshot().await?.map(as_openraft).transpose()
     }
 }
 

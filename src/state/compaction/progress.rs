@@ -164,7 +164,7 @@ pub(in crate::state) struct CompactionState {
 
 impl CompactionState {
     pub(in crate::state) fn open([users, internal]: &[RecordSpace; 2], applied: &Applied) -> Result<Self, Error> {
-        Ok(Self {
+        let mut state = Self {
             removals: [
                 SpaceCompaction::open(users, applied.removable_revision())?,
                 SpaceCompaction::open(internal, applied.internal.revision())?,
@@ -179,7 +179,10 @@ impl CompactionState {
             disk_bytes: 0,
             backlog: 0,
             files: FileTable::open(&*users.engine)?,
-        })
+        };
+        // Compaction may have finished since the debt was stored.
+        state.note_step(0, 0);
+        Ok(state)
     }
 
     /// Records that readers now see a new compacted revision.

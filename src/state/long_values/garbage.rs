@@ -4,7 +4,7 @@ use std::ops::Bound::{Excluded, Included};
 
 use bytes::Bytes;
 
-use super::{Cursor, UsageDeltas};
+use super::{Cursor, GarbageLimits, UsageDeltas};
 use crate::state::reader::StateReader;
 use crate::state::rows::{decode_file_ref, relocate};
 use crate::state::schema::{StorageKey, decode_owner, decode_record_key, owner};
@@ -19,16 +19,8 @@ const STEP_VALUES: usize = if cfg!(test) { 3 } else { 250 };
 const STEP_BYTES: u64 = 8 * 1024 * 1024;
 
 impl StateReader {
-    /// Sets how much garbage the value files may hold together, in percent of their live bytes. With `None`, each file
-    /// is collected once it is less than half live.
-    pub(crate) fn set_garbage_budget(&self, percent: Option<u64>) {
-        self.store.compaction.lock().files.budget_percent = percent;
-        self.store.wake();
-    }
-
-    /// Lowers that budget to the garbage for which the disk has space.
-    pub(crate) fn set_garbage_bytes_max(&self, bytes: Option<u64>) {
-        self.store.compaction.lock().files.garbage_bytes_max = bytes;
+    pub(crate) fn set_garbage_limits(&self, limits: GarbageLimits) {
+        self.store.compaction.lock().files.limits = limits;
         self.store.wake();
     }
 
@@ -38,17 +30,12 @@ impl StateReader {
         (files.live_bytes(), files.excess_bytes(0))
     }
 
-    /// Once files of this many bytes have been removed, only files that are less than half live are collected, and none
-    /// up to the last one that a snapshot links.
-    pub(crate) fn limit_garbage_collection(&self, removable_bytes: Option<u64>, last_in_snapshot: Option<u64>) {
-        let mut compaction = self.store.compaction.lock();
-        compaction.files.removable_bytes = removable_bytes;
-        compaction.files.last_in_snapshot = last_in_snapshot;
-        drop(compaction);
-        self.store.wake();
+    /// The bytes of replaced long values by which compaction lags.
+    pub(crate) fn compaction_debt_bytes(&self) -> u64 {
+        self.store.compaction.lock().files.compaction_debt
     }
 
-    /// Whether the bytes of [`Self::limit_garbage_collection`] are used up.
+    /// Whether the [`GarbageLimits::removable_bytes`] are used up.
     pub(crate) fn is_garbage_collection_limited(&self) -> bool {
         self.store.compaction.lock().files.is_limited()
     }
@@ -109,7 +96,13 @@ impl Store {
                 break;
             }
             if let Some((key, body)) = record_at(engine, owner, *location, durable)? {
-                let value = values.read(owner, *location)?;
+                let value = match values.read(owner, *location) {
+                    Err(error) if error.corrupt_value().is_some() => {
+                        self.compaction.lock().files.corrupt.insert(file);
+                        return Ok(true);
+                    }
+                    value => value?,
+                };
                 let value = value.ok_or_else(|| Error::Damaged(format!("value file {file} is missing")))?;
                 bytes += location.stored_bytes();
                 moved.push((*owner, value));

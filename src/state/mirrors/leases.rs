@@ -85,10 +85,19 @@ pub(super) fn forget(
     key: &[u8],
     changes: &mut InternalChanges,
 ) -> Result<(), Error> {
-    if internal::get(&store.internal, LeaseKey(name, key), applied.internal.turn)?.is_some() {
+    if has_source_lease(store, applied, name, key)? {
         changes.set(LeaseKey(name, key), None);
     }
     Ok(())
+}
+
+pub(in crate::state) fn has_source_lease(
+    store: &Store,
+    applied: &Applied,
+    name: &str,
+    key: &[u8],
+) -> Result<bool, Error> {
+    Ok(internal::get(&store.internal, LeaseKey(name, key), applied.internal.turn)?.is_some())
 }
 
 impl StateView {

@@ -6,6 +6,7 @@
 use std::io;
 
 use super::format::{BLOCK_BYTES_MAX, HEADER_BYTES_MAX};
+use crate::codec::bbolt;
 use crate::types::{Key, Revision};
 
 /// Why a snapshot can't be read. Offsets are in bytes from the beginning of the file.
@@ -21,7 +22,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The file is not a snapshot.
-    #[error("not a snapshot: it begins with \"{}\"; check the path", .found.escape_ascii())]
+    #[error("{}", describe_foreign(.found))]
     NotASnapshot {
         /// Its first bytes.
         found: Vec<u8>,
@@ -65,6 +66,16 @@ pub enum SnapshotError {
         /// What is wrong.
         what: String,
     },
+}
+
+fn describe_foreign(start: &[u8]) -> String {
+    if bbolt::is_database(start) {
+        "etcd wrote this snapshot; check it with 'quorate restore plan --from FILE'".to_owned()
+    } else if start.starts_with(b"\x1f\x8b") {
+        "the file is compressed with gzip; unpack it with 'gzip -dc FILE'".to_owned()
+    } else {
+        format!("not a snapshot: it begins with \"{}\"; check the path", start.escape_ascii())
+    }
 }
 
 impl SnapshotError {

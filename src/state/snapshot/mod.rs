@@ -13,6 +13,7 @@
 //! Scheduling, retention, transfer and encryption of snapshots are in `raft`, `backup` and `encryption`.
 
 mod draft;
+mod embedded;
 mod error;
 mod export;
 mod format;
@@ -20,6 +21,7 @@ mod reader;
 mod references;
 mod scrub;
 mod shared;
+mod tables;
 mod totals;
 mod writer;
 
@@ -33,6 +35,7 @@ use super::{Applied, Targets};
 use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 pub use draft::Draft;
+pub(crate) use embedded::{ContentDigest, EmbeddedSnapshot};
 pub use error::{SnapshotError, WriteError};
 pub(crate) use export::{export, export_bytes_estimate, export_bytes_max, export_summary};
 pub(super) use format::SHARED_BLOCK_BYTES_MAX;
@@ -41,6 +44,7 @@ pub use reader::{SnapshotReader, inspect, verify, verify_stream};
 pub(crate) use references::{ValueFolder, folder_index};
 pub(crate) use scrub::SnapshotScrub;
 pub(crate) use shared::SharedWriter;
+pub(crate) use tables::InternalTables;
 pub use writer::write;
 pub(crate) use writer::write_temporary;
 

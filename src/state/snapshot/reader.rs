@@ -3,32 +3,35 @@
 //! Every byte is verified by a checksum before it is used. Memory use is at most three blocks ([`BLOCK_BYTES_MAX`]
 //! each) plus the read buffer. No records are returned after an error.
 
+mod source;
 mod targets;
+mod values;
 
 use std::fmt;
 use std::io::{self, BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Decompressor;
 
+use self::source::{Source, failed};
+use super::embedded::EnclosingFile;
 use super::format::{
     BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BlockHead, FLAG_SKIPPABLE, FLAG_ZSTD, FOOTER_BYTES, FORMAT_INTERNAL,
     FORMAT_LEVELS, FORMAT_PLAIN, FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, MAGIC,
     PREAMBLE_BYTES, RECORD_BYTES_MIN, Records, SECTION_END, SECTION_INTERNAL, SECTION_PADDING, SECTION_RECORDS,
     decode_preamble, section_of,
 };
-use super::references::{ValueFolder, resolve};
+use super::references::ValueFolder;
 use super::totals::{RecordOrder, RecordTotals};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
-use crate::codec::sha256::Sha256;
-use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
+use crate::encryption::{DataFile, FILE_MAGIC};
 use crate::host::io_fault;
 use crate::state::rows::{LocatedRecord, ShallowRecord};
-use crate::state::{Level, VersionedRecord};
-use crate::storage::{self, SharedValues};
+use crate::state::{Level, LostValues, VersionedRecord};
+use crate::storage::SharedValues;
 
 /// The size of the read buffer. It is smaller than a block of records, so that most of a block bypasses it, and no
 /// smaller than an encrypted block.
@@ -46,6 +49,9 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     folder: Option<ValueFolder>,
     /// The files in that folder, if the snapshot's path is known.
     values: Option<Box<SharedValues>>,
+    /// The values that were replaced by placeholders; `None` if a corrupt value is an error.
+    lost: Option<LostValues>,
+    spare_folders: Vec<PathBuf>,
     decompressor: Decompressor<'static>,
     /// A reusable buffer for the compressed block.
     stored: Vec<u8>,
@@ -73,14 +79,20 @@ struct OpenBlock {
 }
 
 impl SnapshotReader {
-    /// Opens a file and reads its header.
+    /// Opens a file and reads its header. In a file of etcd's format that Quorate wrote, it reads the embedded snapshot.
     ///
     /// # Errors
     /// [`SnapshotError`] if the file can't be opened, or does not begin as a snapshot that this program reads.
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
-        let file = io_fault::with_retry(|| DataFile::open(path))
+        let open = || {
+            let mut file = DataFile::open(path)?;
+            let Some(offset) = EnclosingFile::offset_in(&file) else { return Ok((file, None)) };
+            file.seek_to(offset)?;
+            Ok((file, Some(EnclosingFile::File(Box::new(DataFile::open(path)?), offset))))
+        };
+        let (file, enclosing) = io_fault::with_retry(open)
             .map_err(|source| failed(format!("open the snapshot {}", path.display()), 0, source))?;
-        let mut reader = Self::from_stream(BufReader::with_capacity(READ_BUFFER_BYTES, file))?;
+        let mut reader = Self::from_source(Source::new(BufReader::with_capacity(READ_BUFFER_BYTES, file), enclosing))?;
         reader.values = reader.folder.map(|folder| Box::new(SharedValues::new(folder.path(path, &reader.meta))));
         Ok(reader)
     }
@@ -99,7 +111,10 @@ impl<R: Read> SnapshotReader<R> {
     /// # Errors
     /// [`SnapshotError`] if the stream fails or does not begin as a snapshot that this program reads.
     pub fn from_stream(stream: R) -> Result<Self, SnapshotError> {
-        let mut source = Source { stream, at: 0, sha256: Some(Sha256::new()) };
+        Self::from_source(Source::new(stream, None))
+    }
+
+    fn from_source(mut source: Source<R>) -> Result<Self, SnapshotError> {
         let (meta, folder, order, chain) = read_header(&mut source)?;
         let decompressor = Decompressor::new()
             .map_err(|source| SnapshotError::Io { action: "set up decompression".into(), source })?;
@@ -108,6 +123,8 @@ impl<R: Read> SnapshotReader<R> {
             meta,
             folder,
             values: None,
+            lost: None,
+            spare_folders: Vec::new(),
             decompressor,
             stored: Vec::new(),
             block: OpenBlock::default(),
@@ -229,18 +246,7 @@ impl<R: Read> SnapshotReader<R> {
         let Some(file_ref) = shallow.file_ref else {
             return Ok(Some(LocatedRecord { record: shallow.record, hash, file_ref: None }));
         };
-        let Some(values) = &mut self.values else {
-            let why = "its values are in a folder beside it; give it by its path, or use 'quorate snapshot save'";
-            return Err(self.source.failed(io::Error::other(why)));
-        };
-        match resolve(values, shallow).map_err(storage::Error::on_read) {
-            Ok(record) => Ok(Some(LocatedRecord { record, hash, file_ref: Some(file_ref) })),
-            Err(storage::Error::Io { action, source }) => Err(SnapshotError::Io { action, source }),
-            Err(error) => {
-                let what = format!("it needs the folder of value files beside it, which has {error}");
-                Err(SnapshotError::damaged(self.block.at_byte, what))
-            }
-        }
+        Ok(Some(LocatedRecord { record: self.read_value(shallow, file_ref)?, hash, file_ref: Some(file_ref) }))
     }
 
     /// Like [`Self::read_record`], without reading a referenced value. Do not call it again after `None` or an error.
@@ -402,9 +408,7 @@ impl<R: Read> SnapshotReader<R> {
             return Err(damaged(&what));
         }
         self.totals.check(&self.meta).map_err(|what| damaged(&format!("header and records differ: {what}")))?;
-        if !self.source.ends_here()? {
-            return Err(SnapshotError::damaged(self.source.at, "trailing bytes after the end of the snapshot"));
-        }
+        self.source.check_end()?;
         self.summary = Some(SnapshotSummary {
             meta: self.meta.clone(),
             records: footer.records,
@@ -466,8 +470,7 @@ pub fn inspect(path: &Path) -> Result<SnapshotMeta, SnapshotError> {
 fn read_header<R: Read>(
     source: &mut Source<R>,
 ) -> Result<(SnapshotMeta, Option<ValueFolder>, RecordOrder, u32), SnapshotError> {
-    let mut magic = Vec::new();
-    source.read_up_to(&mut magic, MAGIC.len())?;
+    let magic = source.read_magic()?;
     if magic == FILE_MAGIC {
         let why = "it is encrypted at rest; give it by its path, next to or below the node's 'keyring' file, with --encryption-key-from";
         return Err(source.failed(io::Error::other(why)));
@@ -536,90 +539,6 @@ fn check_lengths(head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
         }
     }
     Ok(())
-}
-
-/// The stream, with the current offset and the digest of the bytes read.
-struct Source<R> {
-    stream: R,
-    at: u64,
-    /// `None` if the digest is not needed.
-    sha256: Option<Sha256>,
-}
-
-impl<R: Read> Source<R> {
-    /// Reads exactly `out.len()` bytes.
-    fn fill(&mut self, out: &mut [u8]) -> Result<(), SnapshotError> {
-        let mut done = 0;
-        while done < out.len() {
-            match io_fault::with_retry(|| self.stream.read(&mut out[done..])) {
-                Ok(0) => return Err(SnapshotError::Cut { at_byte: self.at }),
-                Ok(len) => {
-                    self.at += len as u64;
-                    done += len;
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(self.failed(source)),
-            }
-        }
-        self.digest(out);
-        Ok(())
-    }
-
-    /// Reads `len` bytes, or fewer if the stream ends before.
-    fn read_up_to(&mut self, out: &mut Vec<u8>, len: usize) -> Result<(), SnapshotError> {
-        let mut stream = self.stream.by_ref().take(len as u64);
-        io_fault::with_retry(|| stream.read_to_end(out)).map_err(|source| self.failed(source))?;
-        self.at += out.len() as u64;
-        self.digest(out);
-        Ok(())
-    }
-
-    fn digest(&mut self, bytes: &[u8]) {
-        if let Some(sha256) = &mut self.sha256 {
-            sha256.update(bytes);
-        }
-    }
-
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
-        let mut out = [0; N];
-        self.fill(&mut out)?;
-        Ok(out)
-    }
-
-    /// Reads the stored body of a block into `out`, and verifies its checksum. Its length must have been checked.
-    fn fill_checked(&mut self, out: &mut Vec<u8>, head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
-        out.resize(head.stored_len as usize, 0);
-        self.fill(out)?;
-        if crc32c::crc32c(out) != head.body_crc {
-            return Err(SnapshotError::damaged(at_byte, "the checksum of the block does not match"));
-        }
-        Ok(())
-    }
-
-    /// Whether nothing follows, or only the zeros and the SHA-256 that end a file from `etcdctl snapshot save`.
-    fn ends_here(&mut self) -> Result<bool, SnapshotError> {
-        let (padding, mut rest) = (super::etcd_padding(self.at), Vec::new());
-        let mut stream = self.stream.by_ref().take(padding as u64 + 33);
-        io_fault::with_retry(|| stream.read_to_end(&mut rest)).map_err(|source| self.failed(source))?;
-        let Some((zeros, digest)) = rest.split_last_chunk::<32>() else { return Ok(rest.is_empty()) };
-        let is_digest_right = |mut sha256: Sha256| {
-            sha256.update(zeros);
-            sha256.finalize() == *digest
-        };
-        Ok(zeros == vec![0; padding] && self.sha256.clone().is_none_or(is_digest_right))
-    }
-
-    fn failed(&self, source: io::Error) -> SnapshotError {
-        failed(format!("read the snapshot at byte {}", self.at), self.at, source)
-    }
-}
-
-fn failed(action: String, at_byte: u64, source: io::Error) -> SnapshotError {
-    match source.downcast::<NotAuthentic>() {
-        Ok(error) => SnapshotError::damaged(at_byte, error.to_string()),
-        Err(source) if io_fault::is_unreadable(&source) => SnapshotError::damaged(at_byte, source.to_string()),
-        Err(source) => SnapshotError::Io { action, source },
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 //! read from the store and written into the snapshot. So the writer needs no lock: garbage collection may move values
 //! and remove files at any time, and records may still be in the overlay.
 //!
+//! A lost value keeps its reference, so that the log can still be purged.
+//!
 //! The folder may hold copies instead. Each byte is then copied once, and later snapshots link the copy.
 
 use std::collections::BTreeMap;
@@ -125,8 +127,11 @@ impl<'a> SharedWriter<'a> {
                 if let Some(file_ref) = shallow.file_ref.filter(|file_ref| !self.verify(&shallow, file_ref.location)) {
                     // If the value or the row is corrupt, this read or the check of the state hash reports it.
                     let engine = &*self.pinned.store.engine;
-                    let value = history::external_value(engine, shallow.id(), ExternalValue::File(file_ref));
-                    shallow = shallow.with_value(value.map_err(WriteError::Records)?).into();
+                    let has_file = self.files.get(&file_ref.location.file) != Some(&LinkStatus::Failed);
+                    match history::external_value(engine, shallow.id(), ExternalValue::File(file_ref)) {
+                        Err(error) if has_file && error.corrupt_value().is_some_and(|value| value.is_lost) => {}
+                        value => shallow = shallow.with_value(value.map_err(WriteError::Records)?).into(),
+                    }
                 }
                 let reference_bytes = shallow.file_ref.as_ref().map_or(0, size_of_val);
                 before_record(shallow.record.payload_len() + reference_bytes).map_err(WriteError::Records)?;

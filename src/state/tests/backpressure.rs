@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::super::*;
 use super::harness::{Harness, command, declare, delete, hash_of, key, operation, put, records};
+use crate::state::GarbageLimits;
 use crate::state::command::Operation;
 use crate::storage::{self, Engine, Error, MemoryEngine, Scan};
 use crate::types::{LeaseId, Revision};
@@ -121,7 +122,7 @@ fn overwritten_long_values_slow_writes_down_while_a_snapshot_holds_compaction_ba
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::NEWEST)));
     let reader = harness.machine.reader();
-    reader.set_garbage_budget(Some(20));
+    reader.set_garbage_limits(GarbageLimits { percent: Some(20), ..GarbageLimits::default() });
     let lag_after_puts = |harness: &mut Harness, prefix: &str| {
         (0..6).for_each(|number| harness.done(put(format!("{prefix}{number}"), vec![0; 512 * 1024])));
         (0..6).for_each(|_| harness.done(put("counter", "1")));
@@ -136,8 +137,16 @@ fn overwritten_long_values_slow_writes_down_while_a_snapshot_holds_compaction_ba
     assert_eq!(["b"; 4].map(|prefix| lag_after_puts(&mut harness, prefix)), [0, 250, 400, 400]);
     assert!(harness.machine.checkpointer().has_urgent_garbage());
     drop(snapshot);
+    let lag_after_restart = |harness: &mut Harness| {
+        harness.crash_and_replay(0);
+        harness.machine.reader().set_garbage_limits(GarbageLimits { percent: Some(20), ..GarbageLimits::default() });
+        harness.machine.reader().write_backlog().garbage_lag_percent
+    };
+    assert_eq!(lag_after_restart(&mut harness), 400);
     harness.compact().unwrap();
-    assert_eq!(reader.write_backlog().garbage_lag_percent, 0);
+    assert_eq!(harness.machine.reader().write_backlog().garbage_lag_percent, 0);
+    harness.machine.checkpointer().flush().unwrap();
+    assert_eq!(lag_after_restart(&mut harness), 0);
 }
 
 #[test]
@@ -154,7 +163,7 @@ fn history_from_before_a_restart_stays_urgent_while_compaction_only_keeps_pace_w
     harness.machine.checkpointer().compact().unwrap();
     harness.machine.checkpointer().flush().unwrap();
     harness.crash_and_replay(0);
-    harness.machine.reader().set_garbage_budget(Some(1_000));
+    harness.machine.reader().set_garbage_limits(GarbageLimits { percent: Some(1_000), ..GarbageLimits::default() });
     let checkpointer = harness.machine.checkpointer();
     let compact_one_record = || checkpointer.compact_within(1, u64::MAX).unwrap().unwrap().0.versions;
     assert_eq!(checkpointer.compact().unwrap().versions, 0, "the first step looks for deletes that were kept");

@@ -9,7 +9,7 @@ use super::edits::RoleRangesKey;
 use super::{Role, UserChange, UserTables, Users};
 use crate::state::caller::Principal;
 use crate::state::internal;
-use crate::state::internal_keys::{self, InternalChanges, InternalKey};
+use crate::state::internal_keys::{AUTH_ENABLED, InternalChanges, ROLE, TOKEN, USER};
 use crate::state::level::Level;
 use crate::state::permissions::{Grant, ScopedGrant};
 use crate::state::rejection::Rejection;
@@ -38,14 +38,19 @@ pub(in crate::state) fn apply(
     Ok(Ok(()))
 }
 
+/// The kinds of the internal records that [`from_records`] reads.
+pub(in crate::state) const RECORD_KINDS: [u8; 5] = [AUTH_ENABLED, ROLE, RoleRangesKey::KIND, USER, TOKEN];
+
+/// Returns the keys and values of the internal records of one kind.
+type RecordsOfKind<'a> = &'a dyn Fn(u8) -> Result<Vec<(Bytes, Bytes)>, Error>;
+
 /// Loads all users, roles and tokens at an internal revision.
 pub(in crate::state) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Users, Error> {
-    fn all<T: serde::de::DeserializeOwned>(
-        space: &RecordSpace,
-        kind: u8,
-        at: InternalRevision,
-    ) -> Result<BTreeMap<String, T>, Error> {
-        let found = internal::page(space, &[kind], None, at, usize::MAX)?;
+    from_records(&|kind| internal::page(space, &[kind], None, at, usize::MAX))
+}
+
+pub(in crate::state) fn from_records(records: RecordsOfKind<'_>) -> Result<Users, Error> {
+    fn all<T: serde::de::DeserializeOwned>(found: Vec<(Bytes, Bytes)>) -> Result<BTreeMap<String, T>, Error> {
         let named = |(key, value): (Bytes, Bytes)| {
             let name = String::from_utf8(key[1..].to_vec());
             let name = name.map_err(|error| Error::Damaged(format!("the name of a user, role or token: {error}")))?;
@@ -53,16 +58,16 @@ pub(in crate::state) fn load(space: &RecordSpace, at: InternalRevision) -> Resul
         };
         found.into_iter().map(named).collect()
     }
-    let roles: BTreeMap<String, Vec<Grant>> = all(space, internal_keys::ROLE, at)?;
-    let mut ranges: BTreeMap<String, Vec<ScopedGrant>> = all(space, RoleRangesKey::KIND, at)?;
+    let roles: BTreeMap<String, Vec<Grant>> = all(records(ROLE)?)?;
+    let mut ranges: BTreeMap<String, Vec<ScopedGrant>> = all(records(RoleRangesKey::KIND)?)?;
     let role = |(name, grants): (String, _)| {
         let role = Role::new(grants, ranges.remove(&name).unwrap_or_default());
         (name, role)
     };
     Ok(Users(Arc::new(UserTables {
-        is_on: internal::get_as(space, InternalKey::UsersAsked, at)?.unwrap_or(false),
+        is_on: all(records(AUTH_ENABLED)?)?.remove("").unwrap_or(false),
         roles: roles.into_iter().map(role).collect(),
-        users: Arc::new(all(space, internal_keys::USER, at)?),
-        tokens: all(space, internal_keys::TOKEN, at)?,
+        users: Arc::new(all(records(USER)?)?),
+        tokens: all(records(TOKEN)?)?,
     })))
 }

@@ -9,7 +9,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::index::PageMeta;
 use crate::encryption::Keyring;
-use crate::storage::engine::Error;
+use crate::storage::engine::{Engine as _, Error, Write};
+use crate::storage::memory::MemoryEngine;
 use crate::storage::sled::{DirectReader, SledStore};
 
 /// sled's smallest fan-out. A leaf splits at this many entries, so ascending keys leave one entry in each leaf.
@@ -36,9 +37,16 @@ impl PieceKey {
     }
 }
 
-/// A directory of sled, and its keyring if it is encrypted.
+/// Where the entries are.
+pub(super) enum PieceMedium {
+    Sled(Box<SledStore<LEAF_FANOUT>>),
+    /// Stands in for sled in a simulation. A crash must keep none of its unflushed batches.
+    Memory(MemoryEngine),
+}
+
+/// The entries of one store, and its keyring if it is encrypted.
 pub(super) struct PieceStore {
-    pub(super) sled: SledStore<LEAF_FANOUT>,
+    pub(super) medium: PieceMedium,
     pub(super) keyring: Option<Arc<Keyring>>,
     /// Set while sled is reopened. It stays locked while a page is read, so that reopening does not begin meanwhile.
     direct: RwLock<Option<DirectReader>>,
@@ -59,13 +67,26 @@ fn assemble(meta: PageMeta, get: impl Fn(PieceKey) -> Result<Option<Bytes>, Erro
 }
 
 impl PieceStore {
-    pub(super) fn new(sled: SledStore<LEAF_FANOUT>, keyring: Option<Arc<Keyring>>) -> Self {
-        Self { sled, keyring, direct: RwLock::default() }
+    pub(super) fn new(medium: PieceMedium, keyring: Option<Arc<Keyring>>) -> Self {
+        Self { medium, keyring, direct: RwLock::default() }
+    }
+
+    pub(super) fn sled(&self) -> Option<&SledStore<LEAF_FANOUT>> {
+        match &self.medium {
+            PieceMedium::Sled(sled) => Some(sled),
+            PieceMedium::Memory(_) => None,
+        }
+    }
+
+    /// Fails if sled is broken.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        self.sled().map_or(Ok(()), SledStore::check)
     }
 
     /// Runs `work` while pages are read directly from the files of sled, which must be flushed.
     pub(super) fn with_direct_reads<T>(&self, work: impl FnOnce() -> T) -> T {
-        let direct = DirectReader::open(&self.sled.path).inspect_err(
+        let Some(sled) = self.sled() else { return work() };
+        let direct = DirectReader::open(&sled.path).inspect_err(
             |error| tracing::debug!(%error, "can't read sled's metadata; reads wait while it is reopened"),
         );
         *self.direct.write() = direct.ok();
@@ -88,13 +109,21 @@ impl PieceStore {
     }
 
     pub(super) fn is_empty(&self) -> Result<bool, Error> {
-        self.sled.short_call("scan", |db| Ok(db.iter().next().transpose()?.is_none()))
+        match &self.medium {
+            PieceMedium::Sled(sled) => sled.short_call("scan", |db| Ok(db.iter().next().transpose()?.is_none())),
+            PieceMedium::Memory(memory) => Ok(memory.size_on_disk()? == 0),
+        }
     }
 
     pub(super) fn get(&self, key: PieceKey) -> Result<Option<Bytes>, Error> {
         let encoded = key.encode();
-        let stored = self.sled.short_call("read a page of", |db| db.get(&encoded)).map_err(Error::on_read)?;
-        stored.map(|stored| self.decrypt(&encoded, Bytes::from_owner(stored))).transpose()
+        let stored = match &self.medium {
+            PieceMedium::Sled(sled) => {
+                sled.short_call("read a page of", |db| db.get(&encoded)).map_err(Error::on_read)?.map(Bytes::from_owner)
+            }
+            PieceMedium::Memory(memory) => memory.get(&encoded)?,
+        };
+        stored.map(|stored| self.decrypt(&encoded, stored)).transpose()
     }
 
     fn decrypt(&self, key: &[u8], stored: Bytes) -> Result<Bytes, Error> {
@@ -110,10 +139,16 @@ impl PieceStore {
             Some(keyring) => keyring.encrypt(&key, &piece).into(),
             None => piece,
         };
-        self.sled.short_call("write a page to", |db| db.insert(&key, stored).map(drop))
+        match &self.medium {
+            PieceMedium::Sled(sled) => sled.short_call("write a page to", |db| db.insert(&key, stored).map(drop)),
+            PieceMedium::Memory(memory) => memory.commit(vec![Write::Put(key.into(), Bytes::from_owner(stored))]),
+        }
     }
 
     pub(super) fn remove(&self, key: PieceKey) -> Result<(), Error> {
-        self.sled.short_call("remove a page of", |db| db.remove(key.encode()).map(drop))
+        match &self.medium {
+            PieceMedium::Sled(sled) => sled.short_call("remove a page of", |db| db.remove(key.encode()).map(drop)),
+            PieceMedium::Memory(memory) => memory.commit(vec![Write::Delete(key.encode().into())]),
+        }
     }
 }

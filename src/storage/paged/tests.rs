@@ -56,7 +56,7 @@ fn fill(engine: &PagedEngine, keys: impl Iterator<Item = u32>, value: &'static s
 }
 
 fn sled_entries(engine: &PagedEngine) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let entries: Vec<_> = engine.pages.store.sled.short_call("scan", |db| db.iter().collect()).unwrap();
+    let entries: Vec<_> = engine.pages.store.sled().unwrap().short_call("scan", |db| db.iter().collect()).unwrap();
     entries.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
 }
 
@@ -274,9 +274,9 @@ fn a_long_journal_is_read_in_order_and_any_missing_piece_is_corruption() {
     assert!(pieces.len() > 16, "{}", pieces.len());
     let store = &engine.pages.store;
     for (key, piece) in pieces {
-        store.sled.short_call("change", |db| db.remove(&key)).unwrap();
+        store.sled().unwrap().short_call("change", |db| db.remove(&key)).unwrap();
         assert!(matches!(Journal::verify(store), Err(Error::Damaged(text)) if text.ends_with("is missing")));
-        store.sled.short_call("change", |db| db.insert(&key, piece)).unwrap();
+        store.sled().unwrap().short_call("change", |db| db.insert(&key, piece)).unwrap();
     }
     Journal::verify(store).unwrap();
 }
@@ -303,7 +303,7 @@ fn reopening_is_announced_and_cached_rows_stay_readable_meanwhile() {
     fill(&engine, 0..100, "old");
     std::thread::scope(|scope| {
         // sled can't be reopened during this call.
-        let read = engine.pages.store.sled.short_call("read", |_| {
+        let read = engine.pages.store.sled().unwrap().short_call("read", |_| {
             let flush = scope.spawn(|| engine.flush().unwrap());
             while !engine.may_stall() && !flush.is_finished() {
                 std::thread::yield_now();
@@ -326,7 +326,7 @@ fn direct_reads_need_no_call_to_sled() {
         engine.commit(vec![Write::Put(key(1), vec![7; 10_000].into())]).unwrap();
         let (rows, store) = (engine.scan(ALL).unwrap(), &engine.pages.store);
         engine.drop_caches().unwrap();
-        store.sled.mark_broken(Error::Damaged("for the test".into()));
+        store.sled().unwrap().mark_broken(Error::Damaged("for the test".into()));
         assert_eq!(store.with_direct_reads(|| engine.pages.scan(ALL)).unwrap(), rows);
         engine.pages.cache.clear();
         assert!(engine.pages.scan(ALL).is_err());

@@ -23,7 +23,7 @@ use crate::storage::values::{HEAD_BYTES, LINKED_BYTES_MIN, LinkedFile, Location,
 
 const EXTENSION: &str = "heads";
 const PREAMBLE: &[u8] = b"QHED\x01";
-const SLOT_BYTES: usize = HEAD + 8;
+pub(super) const SLOT_BYTES: usize = HEAD + 8;
 
 /// A log chunk is linked only for at least this many bytes of values. Less is copied, which is fast and does not keep
 /// the chunk on disk.

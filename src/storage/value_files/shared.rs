@@ -11,9 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::linked::{heads_of, slot};
+use super::rewrite::{extend_to, rewrite};
 use super::{HEAD, OpenFile, PREAMBLE, SYNC_EVERY_BYTES, head, none_if_missing, open_value_files_max, read_value};
 use crate::encryption::{self, Keyring};
-use crate::host::{io_fault, removal};
+use crate::host::io_fault;
 use crate::storage::engine::Error;
 use crate::storage::values::{HEAD_BYTES, Location, ValueOwner, value_context};
 
@@ -92,6 +93,20 @@ impl SharedValues {
         detach(&heads_of(&path), old.filter(|_| is_reused).map(|old| heads_of(&old)).as_deref(), before_write)
     }
 
+    /// The length of a value's plaintext.
+    pub(crate) fn plain_len(&self, at: Location) -> usize {
+        (at.len as usize).saturating_sub(if self.keyring.is_some() { encryption::OVERHEAD_BYTES } else { 0 })
+    }
+
+    /// Repairs a value in place, even in a missing or truncated file. No store may have the file open.
+    pub(crate) fn rewrite(&mut self, owner: &ValueOwner, at: Location, value: &[u8]) -> io::Result<()> {
+        self.open.clear();
+        let encrypted = self.keyring.as_ref().map(|keyring| keyring.encrypt(&value_context(owner), value));
+        let path = self.folder.join(at.file.to_string());
+        extend_to(&path, at)?;
+        rewrite(&path, owner, at, encrypted.as_deref().unwrap_or(value))
+    }
+
     /// The plaintext of a value. A missing file is [`Error::Damaged`].
     pub(crate) fn read(&mut self, owner: &ValueOwner, at: Location) -> Result<Bytes, Error> {
         let path = || self.folder.join(at.file.to_string());
@@ -122,9 +137,7 @@ fn detach(
 ) -> Result<bool, Error> {
     let error = |source| Error::Io { action: format!("copy {}", path.display()), source };
     let source = File::open(path).map_err(error)?;
-    // Without a link of ours, the store's removal of the file would truncate it.
-    let source_link = path.with_extension("source");
-    fs::rename(path, &source_link).map_err(error)?;
+    fs::remove_file(path).map_err(error)?;
     let is_reused =
         old.is_some_and(|old| begins_with(&source, old).unwrap_or(false) && fs::hard_link(old, path).is_ok());
     let copy = File::options().write(true).create_new(!is_reused).open(path).map_err(error)?;
@@ -141,7 +154,6 @@ fn detach(
             copy.sync_data().map_err(error)?;
         }
     }
-    removal::remove_file(&source_link).map_err(error)?;
     Ok(is_reused)
 }
 
@@ -182,7 +194,7 @@ impl CachedFile {
             into[..len].copy_from_slice(&cached[..len]);
             (into, offset) = (&mut into[len..], offset + len as u64);
         }
-        io_fault::with_retry(|| self.file.read_exact_at(into, offset))
+        io_fault::with_retry(|| io_fault::read_exact_at(&self.file, into, offset))
     }
 
     /// The rest of the block that contains `offset`; empty if it is not cached and can't be loaded.
@@ -194,7 +206,8 @@ impl CachedFile {
             (self.credit, *cached_start) = (credit, start);
             block.resize(BLOCK_BYTES as usize, 0);
             // After an error, the caller's uncached read reports it.
-            let len = self.file.read_at(block, start).unwrap_or(0);
+            let readable = io_fault::check_sectors(&self.file, start, block.len());
+            let len = readable.and_then(|()| self.file.read_at(block, start)).unwrap_or(0);
             block.truncate(len);
         }
         block.get(within..).unwrap_or_default()
@@ -212,7 +225,7 @@ mod tests {
         fs::write(&original, &bytes).unwrap();
         link(&original, &copy).unwrap();
         let mut remove = |_| {
-            removal::remove_file(&original).unwrap();
+            fs::remove_file(&original).unwrap();
             Ok(())
         };
         SharedValues::new(folder.path().into()).detach(1, None, &mut remove).unwrap();

@@ -1,8 +1,11 @@
 //! Disks that are filled by value files, which the snapshots link.
 
+use rand::Rng as _;
+
 use super::*;
 use crate::cluster_process::rebuilding::snapshot_files;
-use crate::cluster_process::verification::quorate;
+use crate::cluster_process::returning::returned;
+use crate::cluster_process::verification::{make_leader, quorate};
 
 const DATA_BYTES: usize = DISK_BYTES / 2;
 
@@ -10,6 +13,10 @@ async fn start_sharing(small: usize) -> Cluster {
     let cluster = start_with(small, &["--snapshot-log-bytes", "512KiB"]).await;
     until("the newest level", async || (quorate(&cluster.nodes[0], "", "level raise").await.0 == 0).then_some(()))
         .await;
+    // A member enforces it at once only if it has measured its state while that was small.
+    for node in &cluster.nodes[..small] {
+        until("the reserve for a catch-up", async || node.dir.join("log/reserves-catch-up").metadata().ok()).await;
+    }
     cluster
 }
 
@@ -27,19 +34,150 @@ async fn with_lagging_member() -> Cluster {
     }
     cluster.converged().await;
     shorten_log(&cluster.nodes[0]).await;
-    cluster.nodes[0].terminate().await;
-    put_plain(&cluster.nodes[1], "missed").await;
+    leave_behind(&mut cluster).await;
+    cluster
+}
+
+/// Stops the first member until the others have purged entries that it lacks.
+async fn leave_behind(cluster: &mut Cluster) {
+    // The next leader keeps no log for a member that it has never heard.
+    make_leader(cluster, 0).await;
+    cluster.nodes[0].kill();
+    // It makes the log grow, but not the state, so a full disk accepts it.
+    let unused = json!({ "key": "unused", "target": "value", "op": "==", "value": "x".repeat(WRITE_BYTES) });
+    let filler = json!({ "compare": [unused], "success": [{ "delete": { "key": "unused" } }] });
+    let write = async |node: &Member| {
+        let (status, body) = send_across_elections(http().post(node.url("/v1/txn")).json(&filler)).await;
+        assert_eq!(status, 200, "{body}");
+    };
+    write(&cluster.nodes[1]).await;
     let missed = cluster.nodes[1].status().await.unwrap().last_log_index;
-    // Its unused branch makes the log grow, but not the state.
-    let filler = json!({ "failure": [{ "put": { "key": "unused", "value": "x".repeat(4 * WRITE_BYTES) } }] });
     for node in &cluster.nodes[1..] {
         until("the purge", async || {
-            send(http().post(node.url("/v1/txn")).json(&filler)).await;
+            write(node).await;
             (node.status().await?.purged_index > missed).then_some(())
         })
         .await;
     }
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_catches_up_on_as_much_data_as_the_cluster_accepts() {
+    let mut cluster = start_sharing(3).await;
+    let bytes = fill(&cluster.nodes, 3, Data::LongValue).await * WRITE_BYTES;
+    assert!(bytes > DISK_BYTES / 5, "{bytes}");
+    leave_behind(&mut cluster).await;
+    cluster.nodes[0].start();
+    cluster.ready().await;
+    cluster.converged().await;
+    assert!(cluster.nodes[0].logs().contains("installing a snapshot"));
+}
+
+#[apply(concurrent_test!)]
+async fn a_refill_and_a_rejoin_fit_beside_as_much_data_and_garbage_as_the_cluster_accepts() {
+    let (mut cluster, mut random) = (start_sharing(3).await, SmallRng::seed_from_u64(1));
+    let (node, kept) = (&cluster.nodes[2], DISK_BYTES / 5 / WRITE_BYTES);
+    for key in (0..kept).flat_map(|number| [format!("kept/{number}"), "overwritten".into()]) {
+        let mut value = vec![0; WRITE_BYTES];
+        random.fill(&mut value[..]);
+        let request = || http().put(node.url(&format!("/v1/kv/{key}"))).body(value.clone());
+        until("space for a put", async || (send(request()).await.0 < 300).then_some(())).await;
+        let (_, reply) = send_across_elections(http().get(node.url("/v1/kv?count_only"))).await;
+        let compact = json!({ "revision": reply["revision"] });
+        assert_eq!(send_across_elections(http().post(node.url("/v1/compact")).json(&compact)).await.0, 200);
+    }
+    let bytes = (kept + fill(&cluster.nodes, 3, Data::LongValue).await) * WRITE_BYTES;
+    // The rejoin comes first, because the source of a refill holds its snapshot for two more minutes.
+    for (at, rejoins) in [(0, true), (1, false)] {
+        let node = &mut cluster.nodes[at];
+        let is_free = || used_bytes(&node.dir) as usize + 2 * bytes + DISK_BYTES / 32 < DISK_BYTES;
+        until("the space for a repair", async || is_free().then_some(())).await;
+        let old = node.status().await.unwrap().id;
+        if rejoins {
+            node.kill();
+            fs::write(node.dir.join("identity"), "corrupt").unwrap();
+            node.start();
+            returned(&cluster, at, old).await;
+        } else {
+            node.terminate().await;
+            // An unreadable marker counts as a quarantine.
+            fs::write(node.dir.join("quarantined.json"), "").unwrap();
+            node.start();
+            until("the refill", async || node.logs().contains("this replica was refilled").then_some(())).await;
+        }
+        cluster.ready().await;
+        cluster.converged().await;
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn puts_are_rejected_before_they_take_the_space_of_a_pending_refill() {
+    let mut cluster = start_sharing(1).await;
+    write_all(&cluster.nodes[1], Data::LongValue, DISK_BYTES / 5 / WRITE_BYTES).await;
+    cluster.converged().await;
+    shorten_log(&cluster.nodes[0]).await;
+    // At this rate, the refill takes a minute.
+    for node in &mut cluster.nodes {
+        node.terminate().await;
+        node.settings.flags.push("--catchup-limit=64KiB/s".into());
+    }
+    fs::write(cluster.nodes[0].dir.join("quarantined.json"), "").unwrap();
+    cluster.nodes.iter_mut().for_each(Member::start);
+    cluster.nodes[1].ready().await;
+    let (quarantined, node) = (&cluster.nodes[0], &cluster.nodes[1]);
+    until("the start", async || quarantined.status().await).await;
+    until("a rejected put", async || {
+        let (status, reply) = put(node, Data::LongValue, 0).await;
+        if status == 200 {
+            send(http().post(node.url("/v1/compact")).json(&json!({ "revision": reply["revision"] }))).await;
+        }
+        (status == 507 && has_alarm(quarantined).await).then_some(())
+    })
+    .await;
+    for node in &mut cluster.nodes[1..] {
+        node.kill();
+        node.settings.flags.pop();
+        node.start();
+    }
+    until("the refill", async || cluster.nodes[0].logs().contains("this replica was refilled").then_some(())).await;
+    cluster.ready().await;
+    write_all(&cluster.nodes[1], Data::LongValue, 1).await;
+}
+
+/// A cluster whose first member is quarantined, and has too little space for its refill beside the file `other`.
+async fn with_blocked_refill(other_bytes: usize) -> Cluster {
+    let mut cluster = start_sharing(1).await;
+    write_all(&cluster.nodes[1], Data::LongValue, DISK_BYTES / 5 / WRITE_BYTES).await;
+    cluster.converged().await;
+    let node = &mut cluster.nodes[0];
+    shorten_log(node).await;
+    node.terminate().await;
+    fs::write(node.dir.join("quarantined.json"), "").unwrap();
+    fs::write(node.dir.join("other"), vec![0; other_bytes]).unwrap();
+    set_disk_size(node, used_bytes(&node.dir) + DISK_BYTES as u64 / 10);
+    node.start();
+    let has_failed = |line: &str| line.contains("the refill from n") && line.contains("of disk space");
+    until("a refill that does not fit", async || node.logs().lines().any(has_failed).then_some(())).await;
     cluster
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_whose_refill_does_not_fit_stays_up_and_does_not_stop_the_cluster() {
+    let mut cluster = with_blocked_refill(0).await;
+    write_all(&cluster.nodes[1], Data::LongValue, DISK_BYTES / 5 / WRITE_BYTES).await;
+    until("the alarm", async || has_alarm(&cluster.nodes[0]).await.then_some(())).await;
+    assert!(cluster.nodes[0].is_running());
+}
+
+#[apply(concurrent_test!)]
+async fn a_repeated_refill_takes_the_space_of_the_state_that_it_has_already_replaced() {
+    let cluster = with_blocked_refill(DISK_BYTES).await;
+    let node = &cluster.nodes[0];
+    let folder = fs::read_dir(node.dir.join("diverged")).unwrap().next().unwrap().unwrap().path();
+    fs::create_dir(folder.join("old")).unwrap();
+    fs::rename(node.dir.join("other"), folder.join("old/values")).unwrap();
+    fs::rename(folder.join("old"), folder.join("state")).unwrap();
+    until("the refill", async || node.logs().contains("this replica was refilled").then_some(())).await;
 }
 
 /// Waits until a purge can free only little space.
@@ -51,7 +189,7 @@ async fn shorten_log(node: &Member) {
 /// Leaves free space for half of the data, until the returned file is removed.
 fn limit_to_half_the_data(node: &mut Member) -> PathBuf {
     let other = node.dir.join("other");
-    fs::File::create(&other).unwrap().set_len(DISK_BYTES as u64).unwrap();
+    fs::File::create(&other).unwrap().set_len(2 * DISK_BYTES as u64).unwrap();
     set_disk_size(node, used_bytes(&node.dir) + DATA_BYTES as u64 / 2);
     other
 }
@@ -60,11 +198,21 @@ fn limit_to_half_the_data(node: &mut Member) -> PathBuf {
 async fn deleting_two_fifths_of_each_value_file_makes_space_for_puts() {
     let mut cluster = start_sharing(1).await;
     // More than half of the disk, so that the member stops the cluster's writes.
-    let (node, writes) = (&cluster.nodes[0], DISK_BYTES / 8 * 5 / WRITE_BYTES);
+    let (node, writes) = (&mut cluster.nodes[0], DISK_BYTES / 8 * 5 / WRITE_BYTES);
     for number in 0..writes {
         put_plain(node, &format!("{}/{number}", if number % 5 < 2 { "old" } else { "kept" })).await;
+        if number == writes / 4 {
+            // As after an upgrade, the store may then outgrow the reserve for a catch-up.
+            shorten_log(node).await;
+            node.terminate().await;
+            fs::remove_file(node.dir.join("log/reserves-catch-up")).unwrap();
+            node.start();
+            node.ready().await;
+        }
     }
+    let node = &cluster.nodes[0];
     shorten_log(node).await;
+    until("the warning", async || quorate(node, "", "alarms").await.1.contains("would not fit").then_some(())).await;
     leave_free(node, DISK_BYTES as u64 / 10);
     fill(&cluster.nodes[..1], 1, Data::LongValue).await;
 

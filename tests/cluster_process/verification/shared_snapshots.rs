@@ -24,6 +24,8 @@ pub(super) async fn with_shared_snapshots(members: usize, flags: &[&str]) -> Clu
     for node in &cluster.nodes {
         until("two shared snapshots, and a purge", async || {
             put(first, "filler", value().into()).await;
+            // A member that lags would get a snapshot, and with it another state directory.
+            cluster.converged().await;
             get(node, "", "/v1/snapshot").await?;
             let snapshots = files(&node.dir.join("snapshots"));
             let is_shared = snapshots.iter().filter(|file| file.ends_with("1")).count() == 2;
@@ -35,15 +37,28 @@ pub(super) async fn with_shared_snapshots(members: usize, flags: &[&str]) -> Clu
 }
 
 /// Corrupts the value of [`KEY`], in the state and in the snapshots that link its file.
-fn corrupt(node: &Member) {
+pub(super) fn corrupt(node: &Member) {
     let file = fs::File::options().write(true).open(node.dir.join("state/1/values/1")).unwrap();
     file.write_all_at(b"rot", 100).unwrap();
 }
 
+/// Otherwise an append could give a truncated file its length back.
+async fn close_value_file(node: &mut Member) {
+    node.terminate().await;
+    node.start();
+    node.ready().await;
+}
+
+/// Unlike a corrupt value, this can't be repaired in place.
+fn truncate(node: &Member) {
+    fs::File::options().write(true).open(node.dir.join("state/1/values/1")).unwrap().set_len(100).unwrap();
+}
+
 #[apply(concurrent_test!)]
-async fn a_corrupt_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
+async fn a_truncated_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
     let mut cluster = with_shared_snapshots(3, &["--encryption-key-from", &source(1)]).await;
-    corrupt(&cluster.nodes[1]);
+    close_value_file(&mut cluster.nodes[1]).await;
+    truncate(&cluster.nodes[1]);
     // The export finds it, without a scrub.
     assert!(get(&cluster.nodes[1], "", "/v1/snapshot").await.is_none_or(|(status, _)| status != 200));
     repaired(&cluster.nodes[1], "").await;
@@ -51,7 +66,7 @@ async fn a_corrupt_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
 
     let old = cluster.nodes[2].status().await.unwrap().id;
     cluster.nodes[2].kill();
-    corrupt(&cluster.nodes[2]);
+    truncate(&cluster.nodes[2]);
     fs::remove_dir_all(cluster.nodes[2].dir.join("state")).unwrap();
     cluster.nodes[2].start();
     returned(&cluster, 2, old).await;
@@ -86,21 +101,20 @@ async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_a_sole_voter_with_a
 #[apply(concurrent_test!)]
 async fn a_sole_voters_garbage_collection_does_not_wait_for_a_download_of_its_snapshot() {
     const MIB: u64 = 1024 * 1024;
-    // Stale copies may then take 64 MiB.
     let mut cluster = cluster_of(1, &["--snapshot-log-bytes", "16MiB"]).await;
     cluster.start_all().await;
     let node = &cluster.nodes[0];
     until("the newest level", async || (quorate(node, "", "level raise").await.0 == 0).then_some(())).await;
     for number in 0..700 {
         let value = (0..32 * 1024).flat_map(|word| xxh3_64(&u64::to_le_bytes(number << 20 | word)).to_le_bytes());
-        put(node, &format!("{}/{number}", if number % 5 < 2 { "old" } else { "kept" }), value.collect()).await;
+        put(node, &format!("{}/{number}", if number % 5 < 3 { "old" } else { "kept" }), value.collect()).await;
     }
     let download = http().get(node.url("/v1/snapshot")).timeout(10 * PATIENCE).send().await.unwrap();
     let sized = |file: std::path::PathBuf| Some((file.metadata().ok()?.len(), file));
     let before: Vec<_> = files(&node.dir.join("state/1/values")).into_iter().filter_map(sized).collect();
     assert_eq!(quorate(node, "", "del --prefix old/").await.0, 0);
     assert_eq!(quorate(node, "", "compact 701").await.0, 0);
-    until("collection beyond the limit", async || {
+    until("the collection", async || {
         let removed: u64 = before.iter().filter(|(_, file)| !file.exists()).map(|(bytes, _)| bytes).sum();
         put(node, "small", "write".into()).await;
         (removed > 80 * MIB).then_some(())
@@ -110,15 +124,16 @@ async fn a_sole_voters_garbage_collection_does_not_wait_for_a_download_of_its_sn
 }
 
 #[apply(concurrent_test!)]
-async fn a_read_of_a_corrupt_value_starts_a_repair_whose_report_names_the_file() {
+async fn a_read_of_a_truncated_value_starts_a_repair_whose_report_names_the_file() {
     for members in [1, 3] {
-        let cluster = with_shared_snapshots(members, &["--scrub-interval", "off"]).await;
+        let mut cluster = with_shared_snapshots(members, &["--scrub-interval", "off"]).await;
+        close_value_file(&mut cluster.nodes[0]).await;
         let node = &cluster.nodes[0];
-        corrupt(node);
+        truncate(node);
         assert_ne!(stale_read(node, "").await.unwrap().0, 200);
         alarms(node, &["replica_repaired"]).await;
         let reason = replica(node, "", |_| true).await.report.unwrap().reason;
-        assert!(reason.contains("values/1 does not match its checksum"), "{reason}");
+        assert!(reason.contains("values/1 is truncated"), "{reason}");
         serves(node, KEY, &value()).await;
     }
 }
@@ -156,7 +171,7 @@ async fn a_repair_is_followed_by_a_scrub_of_the_log() {
     fill(&cluster, 0).await;
     let chunk = files(&node.dir).into_iter().find(|file| file.extension() == Some("wal".as_ref())).unwrap();
     crate::cluster_process::rebuilding::flip(&chunk);
-    corrupt(node);
+    truncate(node);
     assert_ne!(get(node, "", "/v1/kv/filler/0").await.unwrap().0, 200);
     alarms(node, &["replica_repaired", "scrub_corrupt_file"]).await;
     until("the purge of the chunk", async || (!chunk.exists()).then_some(())).await;

@@ -1,5 +1,7 @@
 //! Migrating the data directories of a stopped etcd, and starting its members with their old flags.
 
+mod restore;
+
 use std::fs;
 use std::net::SocketAddr;
 
@@ -50,6 +52,11 @@ fn wal(me: u64, members: u64, puts: u64) -> Vec<u8> {
         )
     }));
     records.extend((1..=puts).map(|put| entry(0, FIRST_PUT + put, &nested(4, &[]))));
+    framed(records)
+}
+
+/// A WAL file with these types and contents of records.
+fn framed(records: Vec<(u64, Vec<u8>)>) -> Vec<u8> {
     let (mut file, mut crc) = (Vec::new(), 0);
     for (kind, data) in records {
         crc = crc32c::crc32c_append(crc, &data);
@@ -104,6 +111,19 @@ impl Machine {
 
     fn migrate(&self) -> Running {
         Running::start(&["migrate", "--from", &self.path("")])
+    }
+
+    fn retire(&self) -> Running {
+        Running::start(&["migrate", "--retire-etcd", "--from", &self.path("")])
+    }
+
+    fn is_guarded(&self) -> bool {
+        ["member", "proxy"].iter().all(|name| self.dir.path().join(name).is_file())
+    }
+
+    fn is_retirement_suggested(&self) -> bool {
+        let (diagnosis, _) = Running::start(&["doctor", "--endpoint", &self.urls()[0]]).exits_with(0);
+        diagnosis["warnings"].to_string().contains(&format!("--retire-etcd --from {}\"", self.dir.path().display()))
     }
 
     /// Starts the node with kubeadm's flags, which list only the members that were added before it.
@@ -301,4 +321,76 @@ async fn recover_takes_etcds_data_directory_and_the_survivor_starts_with_its_old
     assert!(steps.contains("etcdctl member add") && !steps.contains("systemctl"), "{steps}");
     let _node = all[0].start(&all, &[]);
     assert_eq!(get(&all[0].ready().await, "k1").await.unwrap().count, 1);
+}
+
+#[apply(concurrent_test!)]
+async fn etcd_is_retired_beside_a_running_node_and_keeps_its_data_but_never_after_it_has_run_again() {
+    let all = [Machine::new(1)];
+    let [machine] = &all;
+    machine.stop_etcd(&all, 2, 2);
+    let database = fs::read(machine.path("member/snap/db")).unwrap();
+    machine.migrate().exits_with(0);
+    let node = machine.start(&all, &[]);
+    put(&machine.ready().await, "later", "v").await.unwrap();
+    assert!(machine.is_retirement_suggested());
+
+    let etcd = fs::File::open(machine.path("member/snap/db")).unwrap();
+    etcd.lock().unwrap();
+    assert_fails(machine.retire(), 2, "stop etcd first");
+    etcd.unlock().unwrap();
+    machine.stop_etcd(&all, 3, 3);
+    assert_fails(machine.retire(), 2, "may each have writes that the other lacks");
+    assert!(!fs::exists(machine.path("proxy")).unwrap(), "a rollback still works");
+
+    fs::write(machine.path("member/snap/db"), &database).unwrap();
+    machine.retire().exits_with(0);
+    // As after a crash before the last step.
+    fs::remove_file(machine.path("member")).unwrap();
+    for _ in 0..2 {
+        machine.retire().exits_with(0);
+        assert!(machine.is_guarded() && fs::read(machine.path("member.retired/snap/db")).unwrap() == database);
+    }
+    assert!(!machine.is_retirement_suggested());
+    assert_fails(machine.migrate(), 2, "is already migrated");
+    drop(node);
+    let _node = machine.start(&all, &[]);
+    assert_eq!(get(&machine.ready().await, "later").await.unwrap().count, 1);
+}
+
+#[apply(concurrent_test!)]
+async fn one_command_migrates_and_retires_etcd_unless_the_migration_fails() {
+    let all = [Machine::new(1)];
+    let [machine] = &all;
+    assert_fails(machine.retire(), 2, "--retire-etcd needs a data directory of etcd");
+    machine.stop_etcd(&all, 3, 2);
+    assert_fails(machine.retire(), 1, "only in its write-ahead log");
+    assert_eq!(fs::read_dir(&machine.dir).unwrap().count(), 1);
+    machine.stop_etcd(&all, 3, 3);
+    machine.retire().exits_with(0);
+    assert!(machine.is_guarded());
+    let _node = machine.start(&all, &[]);
+    assert_equal(&machine.ready().await, content(&mut store_after(3))).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_directory_that_etcd_mode_creates_is_guarded_from_the_start() {
+    let all = [Machine::new(1)];
+    let mut node = all[0].start(&all, &["--quorate-set", "bootstrap_delay=0s"]);
+    node.wait_for("ready to serve client requests");
+    assert!(all[0].is_guarded() && !all[0].is_retirement_suggested());
+    all[0].retire().exits_with(0);
+}
+
+#[apply(concurrent_test!)]
+async fn retiring_never_migrates_again_and_retired_data_alone_starts_no_empty_store() {
+    let all = [Machine::new(1)];
+    let [machine] = &all;
+    machine.stop_etcd(&all, 2, 2);
+    machine.migrate().exits_with(0);
+    let origin = fs::read(machine.path("quorate/etcd-origin")).unwrap();
+    machine.retire().exits_with(0);
+    assert_eq!(fs::read(machine.path("quorate/etcd-origin")).unwrap(), origin);
+    fs::remove_dir_all(machine.path("quorate")).unwrap();
+    fs::remove_file(machine.path("quorate.done")).unwrap();
+    assert_fails(machine.start(&all, &[]), 2, "only the retired data of etcd");
 }

@@ -25,7 +25,7 @@ use tonic::Status;
 use crate::etcd_api::client::bytes;
 
 const DELETE: i32 = 1;
-const PAGE_BYTES: usize = 4096;
+pub(super) const PAGE_BYTES: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct Store {
@@ -160,7 +160,7 @@ impl Store {
 type Elements = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// A bbolt leaf page, with as many overflow pages as it needs.
-fn leaf(number: usize, flags: u32, elements: &Elements) -> Vec<u8> {
+pub(super) fn leaf(number: usize, flags: u32, elements: &Elements) -> Vec<u8> {
     let mut page = [&number.to_le_bytes()[..], &[2, 0], &(elements.len() as u16).to_le_bytes(), &[0; 4]].concat();
     let mut offset = elements.len() * 16;
     for (key, value) in elements {

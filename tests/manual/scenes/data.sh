@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# import.md, undo.md, feeds.md and migrate.md.
+# import.md, undo.md, feeds.md, migrate.md and back-to-etcd.md.
 # etcd.db is a snapshot of etcd 3.4.23 with one key.
 
 alone 1
@@ -26,4 +26,11 @@ rm -r /var/lib/quorate
 printed migrate 'quorate migrate'
 output_has '^revision: +2$' '^keys: +1$'
 alone 1
+says 3 quorate get app/saved
+
+printed back-to-etcd 'to-etcd --check'
+output_has '^differences: +0$'
+printed back-to-etcd 'to-etcd back.db'
+quorate del app/saved
+quorate import back.db
 says 3 quorate get app/saved

@@ -44,6 +44,16 @@ output_has 'lost_end_bytes: +[1-9]' revision_before
 systemctl start quorate
 ready
 says kept quorate get some/prefix/1
+third=$(cluster_id)
+systemctl kill quorate
+
+# A salvage deletes no intact value.
+types "$third"
+printed runbooks '--salvage'
+systemctl start quorate
+ready
+test "$(cluster_id)" != "$third"
+says kept quorate get some/prefix/1
 systemctl kill quorate
 
 on 1

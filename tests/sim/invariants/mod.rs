@@ -416,7 +416,12 @@ impl Checks {
         status: &NodeStatus,
         replica: &ReplicaStatus,
     ) -> Result<(), Violation> {
-        self.no_false_alarm.check(machine.place, replica, &status.alarms, machine.is_damaged)
+        self.no_false_alarm.check(
+            machine.place,
+            replica,
+            &status.alarms,
+            machine.is_damaged || machine.disk.as_ref().is_some_and(|disk| disk.was_damaged()),
+        )
     }
 
     /// Checks the outcome of a client's operation.

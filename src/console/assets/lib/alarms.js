@@ -22,6 +22,7 @@ export const CRITICAL = new Set([
   "quota_full",
   "replica_mismatch",
   "replica_quarantined",
+  "value_lost",
 ]);
 
 /**
@@ -40,6 +41,7 @@ export const RUNBOOKS = {
   "A disk is slow": { disk_slow: "A disk is much slower than usual", disk_stalled: "A log disk hangs" },
   "The disk is full": { disk_low: "Disk space is low", disk_nearly_full: "A disk is nearly full" },
   "A quota is full": { quota_nearly_full: "A quota is nearly full", quota_full: "A quota is full" },
+  "The history exceeds the quota": { quota_history: "The history needs compaction" },
   "A disk or a quota is filling up": { disk_filling: "A disk is filling up", quota_filling: "A quota is filling up" },
   "Log files are missing": { log_missing: "Files of a running node were deleted or moved" },
   "The encryption key is unavailable": { encryption_key_unavailable: "A node could not decrypt its data again" },
@@ -48,6 +50,7 @@ export const RUNBOOKS = {
     replica_quarantined: "A replica is quarantined",
     replica_repaired: "A replica was repaired",
   },
+  "A value is lost": { value_lost: "A value is lost" },
   "The scrub found a corrupt file": { scrub_corrupt_file: "The scrub found a corrupt file" },
   "Backups are late or failing": { backup_failing: "Backups are failing", backup_behind: "Backups are late" },
   "An archive is corrupt or incomplete": {

@@ -48,7 +48,7 @@ impl<'a> PendingRecovery<'a> {
     pub(crate) async fn load(&self, archived: Option<&StagedCatchUp>) -> Result<RecoveredState, RecoverError> {
         let Survivor { directory, survey, log, .. } = self.survivor;
         let survey = match archived.and_then(|archived| archived.snapshot.clone()) {
-            Some(file) => raft::survey_except(DataSource::File(file.clone()), Some(file), log.clone()).await?,
+            Some(file) => raft::survey_except(DataSource::File(file.clone()), Some(file), log.clone()).await?.0,
             None => survey.clone(),
         };
         let until = archived.map_or(survey.last, |archived| archived.after).index;
@@ -70,7 +70,9 @@ impl<'a> PendingRecovery<'a> {
                 state.membership = membership.clone();
             }
         });
-        let (reached, mismatches) = rebuild::replay_unchecked(&mut state.machine, steps, end, |_| ())?;
+        let apply: rebuild::ApplyEntry<'_> =
+            &mut |machine, position, commands| state.placeholders.apply_entry(machine, position, commands);
+        let (reached, mismatches) = rebuild::replay_with(&mut state.machine, steps, end, |_| (), apply)?;
         state.last_command_at = state.last_command_at.max(reached.last_command_at);
         Ok(mismatches)
     }

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{RestoreDirectory, RestoreError};
+use crate::backup::rebuild;
 use crate::clock;
 use crate::node::datadir::directory::{Identity, write_identity};
 use crate::node::datadir::files;
@@ -18,8 +19,8 @@ use crate::node::lifecycle::etcd_origin::EtcdMember;
 use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
 use crate::raft::{self, InitialMember, RevisionBump};
 use crate::state::command::{Command, Operation};
-use crate::state::snapshot::Draft;
-use crate::state::{Change, Level, Outcome, Principal, StateConfig, StateMachine};
+use crate::state::snapshot::{self, Draft};
+use crate::state::{Change, Level, LoadError, Outcome, Principal, StateConfig, StateMachine};
 use crate::storage::{self, SledConfig};
 use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, Member, NodeId, Revision, Term};
 
@@ -38,25 +39,47 @@ pub(crate) struct ClusterBuilder {
     id: NodeId,
     /// All members, and whether each votes. Empty if this member is the only one.
     members: Vec<(NodeId, Member, bool)>,
+    lineage: Lineage,
 }
 
 impl ClusterBuilder {
     /// Starts with an empty state at the newest format level. Removes what an interrupted attempt left.
     pub(crate) fn new(directory: RestoreDirectory) -> Result<Self, RestoreError> {
-        // While this folder exists, a node refuses to start instead of bootstrapping an empty cluster.
-        let stage = directory.stage();
-        fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
-        files::sync(directory.0.path())?;
+        create_stage(&directory)?;
+        let mut builder = Self::open(directory, None)?;
+        // Raising the level is never rejected.
+        drop(builder.apply(Operation::Raise(Level::NEWEST))?);
+        Ok(builder)
+    }
+
+    /// Starts with the state of a snapshot, which `write` stores at the given path.
+    pub(crate) fn from_snapshot<E: From<RestoreError>>(
+        directory: RestoreDirectory,
+        write: impl FnOnce(&Path) -> Result<(), E>,
+    ) -> Result<Self, E> {
+        let path = create_stage(&directory)?.join("snapshot");
+        write(&path)?;
+        Ok(Self::open(directory, Some(&path))?)
+    }
+
+    fn open(directory: RestoreDirectory, snapshot: Option<&Path>) -> Result<Self, RestoreError> {
         let preparation = swap::begin(directory.0.path())?;
         let (folder, draft) = (raft::first_engine(&preparation.path())?, raft::begin_snapshot(&preparation.path())?);
         let config =
             SledConfig { cache_bytes: PAGE_CACHE_BYTES, pinned_bytes: WRITTEN_PAGES_BYTES, ..SledConfig::default() };
         let engine = Arc::from(storage::open(&folder, &config)?);
-        let machine = StateMachine::open(engine, StateConfig::new(OVERLAY_BYTES, VALUE_CACHE_BYTES))?;
-        let mut builder = Self { machine, draft, preparation, directory, id: FIRST_ID, members: Vec::new() };
-        // Raising the level is never rejected.
-        drop(builder.apply(Operation::Raise(Level::NEWEST))?);
-        Ok(builder)
+        let state = StateConfig::new(OVERLAY_BYTES, VALUE_CACHE_BYTES);
+        let (machine, draft, lineage) = match snapshot {
+            None => (StateMachine::open(engine, state)?, draft, Lineage::restored(ClusterId::ZERO, None)),
+            Some(path) => {
+                let meta =
+                    snapshot::inspect(path).map_err(|error| rebuild::unloadable(path, LoadError::Records(error)))?;
+                let (machine, draft) = rebuild::load(engine, state, meta.cluster_id, path, Some(draft))?;
+                let draft = draft.expect("the snapshot was read to its end");
+                (machine, draft, Lineage::restored(meta.cluster_id, meta.position))
+            }
+        };
+        Ok(Self { machine, draft, preparation, directory, id: FIRST_ID, members: Vec::new(), lineage })
     }
 
     /// Builds the member `id` of a cluster with these members, instead of the only member.
@@ -114,22 +137,38 @@ impl ClusterBuilder {
 
     /// Creates the cluster at this revision plus `bump`, with all earlier history compacted.
     pub(crate) async fn finish(
-        self,
+        mut self,
         revision: Revision,
         bump: u64,
         member: Member,
     ) -> Result<NewCluster, RestoreError> {
-        let Self { mut machine, draft, preparation, directory, id, members } = self;
-        machine.finish_adoption(revision);
+        self.machine.finish_adoption(revision);
+        self.create(RevisionBump::By(bump), member).await
+    }
+
+    /// Creates the cluster from the snapshot, at this revision.
+    pub(crate) async fn finish_restore(self, revision: Revision, member: Member) -> Result<NewCluster, RestoreError> {
+        self.create(RevisionBump::To(revision), member).await
+    }
+
+    async fn create(self, raise: RevisionBump, member: Member) -> Result<NewCluster, RestoreError> {
+        let Self { machine, draft, preparation, directory, id, members, lineage } = self;
         let (member_dir, name) = (preparation.path(), member.name.clone());
-        let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id, member };
-        let made = raft::create_cluster_of(machine, draft, &founder, &members, RevisionBump::By(bump), &member_dir);
-        let made = made.await?;
+        let founder = InitialMember { cluster: another_cluster(lineage.parent.unwrap_or_default()), id, member };
+        let made = raft::create_cluster_of(machine, draft, &founder, &members, raise, &member_dir).await?;
         let identity = Identity { cluster: founder.cluster, id, name, has_log: true };
         // With several members, each has such a copy, and `takeover` makes them one cluster.
-        let lineage = if members.len() > 1 { Lineage::default() } else { Lineage::restored(ClusterId::ZERO, None) };
+        let lineage = if members.len() > 1 { Lineage::default() } else { lineage };
         write_identity(&member_dir, &identity, Level::FIRST, lineage)?;
         directory.swap_in(&preparation.complete()?)?;
         Ok(NewCluster { founder, made: Some(made), aside: None })
     }
+}
+
+/// While this folder exists, a node refuses to start instead of bootstrapping an empty cluster.
+fn create_stage(directory: &RestoreDirectory) -> Result<PathBuf, RestoreError> {
+    let stage = directory.stage();
+    fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
+    files::sync(directory.0.path())?;
+    Ok(stage)
 }

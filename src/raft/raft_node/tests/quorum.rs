@@ -95,7 +95,7 @@ async fn writes_queued_after_uncommitted_entries_are_rejected_when_the_quorum_is
     assert!(matches!(in_log.await.unwrap(), Err(ProposeError::Unknown(_))));
     cluster.network.heal_all();
     cluster.release_all();
-    cluster.write(leader, "after").await;
+    cluster.write_after_outage(leader, "after").await;
     assert_eq!(cluster.value(leader, "behind"), None);
     cluster.stop_all().await;
 }
@@ -113,7 +113,7 @@ async fn a_leader_whose_quorum_comes_back_serves_again() {
     until("the leader steps down", || !node.leads()).await;
     cluster.network.heal_all();
     for id in others.iter().chain([&leader]) {
-        cluster.write(*id, &format!("after-{id}")).await;
+        cluster.write_after_outage(*id, &format!("after-{id}")).await;
         cluster.barrier(*id).await;
     }
     until("a member leads with a quorum", || cluster.members.values().any(|member| member.node.leads())).await;

@@ -5,8 +5,8 @@ use sha2::{Digest as _, Sha256};
 use super::*;
 use crate::raft::log_store::{LogMedium, MemoryLog};
 use crate::raft::replication::messages::{Request, Response, SnapshotOffer};
-use crate::raft::store::retention::IDLE_AFTER;
 use crate::raft::types::Vote;
+use crate::replica::retention::IDLE_AFTER;
 use crate::state::{Level, snapshot};
 
 /// Long enough for a check of the log's size. There is no event to wait for if that check purges nothing.
@@ -167,6 +167,8 @@ async fn the_transfer_of_a_shared_snapshot_resumes_after_a_restart() {
         node.submit(put(key, value.clone()), soon(20_000)).await.unwrap().unwrap();
     }
     until("the values are in files", || node.reader().pin().request_checkpoint().is_none()).await;
+    // The puts may have triggered a full snapshot before that. It must not cover the last entry.
+    cluster.write(leader, "later").await;
     let file = node.snapshot(soon(20_000)).await.unwrap();
     assert!(file.is_shared());
     purge(&node, &file).await;
@@ -367,7 +369,7 @@ async fn the_next_leader_finishes_an_interrupted_snapshot_transfer() {
 fn offer_of(cluster: &Cluster, leader: u64, file: &SnapshotHandle) -> SnapshotOffer {
     SnapshotOffer {
         vote: Vote::new_committed(cluster.node(leader).status().term(), NodeId::new(leader)),
-        meta: file.raft_meta().clone(),
+        meta: crate::raft::store::membership::as_openraft(file.clone()).unwrap().meta,
         file_bytes: file.file_bytes(),
         sha256: file.sha256().unwrap(),
     }
@@ -502,6 +504,7 @@ async fn shrink_after_a_compaction(level: Level) {
         let value: Vec<u8> = (0..8 << 10).map(|_| rand::random()).collect();
         node.submit(put("k", value), soon(20_000)).await.unwrap().unwrap();
     }
+    until("the values are in files", || node.reader().pin().request_checkpoint().is_none()).await;
     let large = 1 << 20;
     let data_bytes = || node.snapshot_files().iter().map(SnapshotHandle::data_bytes).sum::<u64>();
     // A snapshot from the middle of the compaction could be too small to be replaced. So this view delays the

@@ -97,7 +97,7 @@ async fn a_transfer_that_times_out_has_an_unknown_outcome() {
     let moved = cluster.node(leader).transfer_leadership(NodeId::new(follower), soon(300)).await;
     assert_eq!(moved, Err(LeaderTransferError::Unknown));
     cluster.network.heal_all();
-    cluster.write(leader, "after").await;
+    cluster.write_after_outage(leader, "after").await;
     cluster.stop_all().await;
 }
 
@@ -122,7 +122,7 @@ async fn after_a_failed_transfer_the_leader_resends_the_entries_that_a_candidate
     cluster.network.heal_all();
     cluster.release_all();
     // In openraft, the old leader no longer accepts writes, and the follower's log is too short to win an election.
-    cluster.write(follower, "after").await;
+    cluster.write_after_outage(follower, "after").await;
     cluster.write(leader, "and-here").await;
     // The caller may get an unknown outcome, but the write was not lost.
     let outcome = in_log.await.unwrap();

@@ -11,8 +11,8 @@ use openraft::type_config::TypeConfigExt as _;
 
 use crate::raft::log_store::{LogConfig, LogStore};
 use crate::raft::store::membership::encode_membership;
-use crate::raft::store::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
+use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::state::command::{Command, Operation};
 use crate::state::{Batch, Level, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;

@@ -1,7 +1,7 @@
 //! Retains the log entries that a member will need after its snapshot transfer.
 //!
 //! A hold lasts from the member's first response until [`GRACE`] after the transfer ends. If the log is purged despite
-//! the hold, the transfer is notified. `store::retention` limits how much a hold can retain.
+//! the hold, the transfer is notified. `replica::retention` limits how much a hold can retain.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

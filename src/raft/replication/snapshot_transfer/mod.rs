@@ -6,7 +6,7 @@
 //! - A shared snapshot is sent in its self-contained form, which is produced while it is sent.
 //! - All transfers of a node share one bandwidth limit.
 //! - Parts use their own channel, and are read, checksummed and written off the serving threads.
-//! - The receiver loads the file while it arrives (`store::preload`).
+//! - The receiver loads the file while it arrives (`replica::preload`).
 //! - A file is installed only if its SHA-256 matches that of the file the sender verified. A shared snapshot is
 //!   announced by its header instead, and the receiver verifies every record against the state hash in that header.
 //!
@@ -26,7 +26,7 @@ pub(in crate::raft) use sender::send;
 
 use throttle::Throttle;
 
-use crate::raft::integrity::Integrity;
+use crate::replica::integrity::Integrity;
 
 /// The progress that a member reports for a stream whose entries it has already applied.
 pub(in crate::raft) const ALREADY_APPLIED: u64 = u64::MAX;
@@ -64,7 +64,7 @@ mod tests {
 
     use super::*;
     use crate::raft::store::membership::encode_membership;
-    use crate::raft::store::snapshot_store::SnapshotStore;
+    use crate::replica::snapshot_store::SnapshotStore;
     use crate::state::command::{Command, Operation};
     use crate::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;

@@ -14,8 +14,8 @@ use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
-use crate::raft::store::preload::{Preload, Preloader};
-use crate::raft::store::snapshot_store::Fingerprint;
+use crate::replica::preload::{Preload, Preloader};
+use crate::replica::snapshot_store::Fingerprint;
 use crate::types::LogPosition;
 
 /// If no part arrives for this long, the preload is aborted to free its threads and memory. The next part restarts it.

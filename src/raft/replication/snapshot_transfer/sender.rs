@@ -15,13 +15,13 @@ use super::holds::Hold;
 use super::{ALREADY_APPLIED, PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::raft::background;
+use crate::host::background;
 use crate::raft::replication::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::replication::network::PeerClient;
 use crate::raft::replication::peers::{PeerError, unexpected};
-use crate::raft::store::snapshot_store::{ExportReader, SnapshotHandle};
-use crate::raft::store::space::NO_SPACE;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
+use crate::replica::snapshot_store::{ExportReader, SnapshotHandle};
+use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
 
 /// The timeout for one part, and for the announcement.

@@ -12,14 +12,16 @@ use openraft::RaftSnapshotBuilder;
 
 use super::AppliedTo;
 use crate::clock;
+use crate::host::background;
 use crate::latest_value;
-use crate::raft::background;
-use crate::raft::integrity::Integrity;
-use crate::raft::metrics::StateMetrics;
-use crate::raft::store::checkpoint::SPACE_POLL;
-use crate::raft::store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
-use crate::raft::store::space::{data_dir_of, has_ample_space};
+use crate::raft::store::membership::as_openraft;
 use crate::raft::types::{Snapshot, TypeConfig};
+use crate::replica::checkpoint::SPACE_POLL;
+use crate::replica::corrupt_values::CorruptValues;
+use crate::replica::integrity::Integrity;
+use crate::replica::metrics::StateMetrics;
+use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+use crate::replica::space::{data_dir_of, has_ample_space};
 use crate::state::snapshot::WriteError;
 use crate::state::{PinnedState, StateReader};
 use crate::storage;
@@ -29,6 +31,9 @@ const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } el
 
 /// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
 const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
+
+/// The pause before retrying a snapshot that can't be written without a lost value, because it can't be shared.
+const LOST_VALUE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The interval at which a shared snapshot checks whether its checkpoint is complete.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(10);
@@ -47,8 +52,9 @@ fn corruption_to_repair(error: &SnapshotStoreError, snapshots: &SnapshotStore) -
     }
 }
 
-pub(super) fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
-    Snapshot { meta: snapshot.raft_meta().clone(), snapshot }
+fn corrupt_value(error: &SnapshotStoreError) -> Option<storage::CorruptValue> {
+    let SnapshotStoreError::Write(WriteError::Records(error)) = error else { return None };
+    error.corrupt_value()
 }
 
 /// Writes one snapshot of a state that was pinned between two applies.
@@ -56,6 +62,7 @@ pub(in crate::raft) struct SnapshotBuilder {
     pub(super) pinned: Option<PinnedState>,
     /// `None` if the state machine waits for this snapshot, which therefore must not wait for a refill.
     pub(super) guard: Option<SnapshotGuard>,
+    pub(super) corrupt_values: CorruptValues,
     pub(super) reader: Arc<ArcSwap<StateReader>>,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) metrics: StateMetrics,
@@ -100,17 +107,24 @@ impl SnapshotGuard {
         if status.has_fenced_state() || status.replacements != replacements {
             drop(pinned);
         } else {
+            snapshots.set_has_lost_values(integrity.corrupt_values().has_lost());
             let store = Arc::clone(&snapshots);
             let written = background::run("snapshot", move || store.write(&pinned)).await?;
             let Err(error) = &written else { return Ok(Some(written)) };
-            let Some(corruption) = corruption_to_repair(error, &snapshots) else { return Ok(Some(written)) };
-            // An error would stop Raft, and every restart would find the same records.
-            tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
-            integrity.note_corruption(replacements, &corruption);
-            pause = MISMATCH_PAUSE;
+            if let Some(value) = corrupt_value(error) {
+                pause = if value.is_lost { LOST_VALUE_PAUSE } else { Duration::ZERO };
+            } else {
+                let Some(corruption) = corruption_to_repair(error, &snapshots) else { return Ok(Some(written)) };
+                // An error would stop Raft, and every restart would find the same records.
+                tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
+                integrity.note_corruption(replacements, &corruption);
+                pause = MISMATCH_PAUSE;
+            }
         }
         drop(lock);
         let is_worth_retrying = async {
+            // Until then, the log or an old snapshot may have the only intact copy of a value.
+            integrity.corrupt_values().wait_for_search().await;
             let _ = tokio::time::timeout(pause, integrity.wait_for(|now| now.replacements != replacements)).await;
             integrity.wait_for(|now| !now.has_fenced_state()).await;
         };
@@ -132,7 +146,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         // The state machine must not wait while all values are verified, and can't wait for a repair. A corrupt snapshot
         // is never sent, and `maintenance` replaces it in the background.
         if let Some(corrupt) = self.snapshots.corrupt_shared().filter(|_| self.guard.is_none()) {
-            return Ok(as_openraft(corrupt));
+            return as_openraft(corrupt);
         }
         let started = clock::now();
         let handle = loop {
@@ -151,6 +165,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                     tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
                     tokio::time::sleep(FULL_DISK_PAUSE).await;
                 }
+                // The state machine can't wait for a repair here. The next attempt marks the whole store as corrupt.
+                Some(Err(error)) if corrupt_value(&error).is_some() && self.corrupt_values.abandon() => {}
                 Some(Err(error)) => return Err(error.into()),
             }
             pinned = self.reader.load().pin();
@@ -164,6 +180,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             seconds = started.elapsed().as_secs_f64(),
             "snapshot written and verified"
         );
-        Ok(as_openraft(handle))
+        as_openraft(handle)
     }
 }

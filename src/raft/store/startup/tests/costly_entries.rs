@@ -30,7 +30,7 @@ fn a_range_delete_is_applied_on_a_blocking_thread_and_a_put_inline() {
         assert_eq!(reader.view().count(&KeyRange::all()).unwrap(), 0);
 
         // While it applies many cheap entries, the task yields to other tasks.
-        let mut applying = Box::pin(stores.apply(entries(1, 4..6 + state::INLINE_COST_MAX as u64)));
+        let mut applying = Box::pin(stores.apply(entries(1, 4..6 + crate::state::INLINE_COST_MAX as u64)));
         assert_eq!(applying.as_mut().now_or_never(), None);
         applying.await;
         busy.await.unwrap().unwrap();

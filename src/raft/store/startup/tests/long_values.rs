@@ -43,7 +43,10 @@ async fn a_corrupt_value_file_causes_a_rebuild_that_restores_all_values() {
         corrupt(&dir.path().join(format!("state/{generation}/values/1")));
         let mut stores = Stores::open(dir.path()).await.unwrap();
         if stores.generation == generation {
-            // A flipped bit is detected only when it is read. The next start then rebuilds the state.
+            // A flipped bit is detected only when it is read. If it can't be repaired, the next start rebuilds the
+            // state.
+            assert!(stores.access.reader().pin().records().find_map(Result::err).unwrap().corrupt_value().is_some());
+            stores.access.integrity.corrupt_values().abandon();
             let error = stores.access.reader().pin().records().find_map(Result::err);
             assert!(matches!(error, Some(storage::Error::Damaged(_))), "{error:?}");
             stores.close().await;
@@ -180,7 +183,7 @@ async fn a_linked_chunk_with_few_live_values_is_rewritten_once_the_log_has_purge
         fixture.purge().await;
         // The writer removes chunks after one sync and before the next.
         fixture.stores.log.sync().await.unwrap();
-        reader.check_for_purged_chunks();
+        reader.recheck_value_files();
         drop(reader);
         fixture.stores.state.settle();
         assert_eq!(fixture.bytes(), [8 + live, 0]);

@@ -1,0 +1,190 @@
+//! Encodes a snapshot's records as the buckets of etcd's database, in the schema of etcd 3.5, which 3.6 upgrades.
+//!
+//! Memory holds one part of the keys, and all leases, users and roles. The same snapshot always gives the same pages.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use prost::Message as _;
+
+use super::{NativeSnapshot, PART_BYTES};
+use crate::codec::bbolt::{PAGE_BYTES, PageWriter};
+use crate::etcd::auth::{etcd_permissions, etcd_roles};
+use crate::etcd_proto::StoredLease;
+use crate::etcd_proto::authpb::{Role, User, UserAddOptions};
+use crate::etcd_proto::mvccpb::KeyValue;
+use crate::service::is_supported_bcrypt;
+use crate::state::snapshot::{ContentDigest, EmbeddedSnapshot, InternalTables, SnapshotReader};
+use crate::state::{ADMIN_ROLE, Change, Users, VersionedRecord, swap_root_role};
+use crate::types::{Revision, UserName};
+
+/// Free pages for the commits of `etcdutl snapshot restore`, which would otherwise overwrite the embedded snapshot.
+const FREE_BYTES: u64 = 64 * PAGE_BYTES as u64;
+
+/// The most records in one step. Internal records add no pages.
+const STEP_RECORDS: usize = 16_384;
+
+/// etcd's other buckets. `etcdutl` adds the members.
+const EMPTY_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
+
+type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// What is known once the whole database is encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct DatabaseLayout {
+    pub(super) root: u64,
+    /// Its offset is the size of the database.
+    pub(super) embedded: EmbeddedSnapshot,
+    pub(super) record_bytes_max: usize,
+    pub(super) has_leases: bool,
+}
+
+/// Encodes the pages after the meta pages.
+pub(super) struct DatabaseEncoder {
+    reader: SnapshotReader,
+    /// The length and SHA-256 of the embedded snapshot.
+    native: (u64, [u8; 32]),
+    pages: PageWriter,
+    content: ContentDigest,
+    tables: InternalTables,
+    last_revision: Revision,
+    record_bytes_max: usize,
+    /// `None` until the last page was returned.
+    pub(super) layout: Option<DatabaseLayout>,
+}
+
+fn revision_key(revision: Revision, sub: u32, is_delete: bool) -> Vec<u8> {
+    let marker: &[u8] = if is_delete { b"t" } else { b"" };
+    [&revision.get().to_be_bytes()[..], b"_", &u64::from(sub).to_be_bytes(), marker].concat()
+}
+
+impl DatabaseEncoder {
+    pub(super) fn open(path: &Path, native: &NativeSnapshot) -> io::Result<Self> {
+        Ok(Self {
+            reader: SnapshotReader::open(path).map_err(io::Error::other)?.without_sha256(),
+            native: (native.bytes, native.sha256),
+            pages: PageWriter::default(),
+            content: ContentDigest::new(),
+            tables: InternalTables::default(),
+            // An empty etcd is at this revision.
+            last_revision: Revision::new(1),
+            record_bytes_max: 0,
+            layout: None,
+        })
+    }
+
+    /// Encodes some records, and returns the pages that they complete, which may be none.
+    pub(super) fn next_pages(&mut self) -> io::Result<Vec<u8>> {
+        for _ in 0..STEP_RECORDS {
+            if self.layout.is_some() || self.pages.out.len() >= PART_BYTES {
+                break;
+            }
+            match self.reader.next().transpose().map_err(io::Error::other)? {
+                Some(record) if record.is_internal() => self.tables.add(&record).map_err(io::Error::other)?,
+                Some(record) => self.add_version(record),
+                None => self.layout = Some(self.finish()?),
+            }
+        }
+        Ok(std::mem::take(&mut self.pages.out))
+    }
+
+    fn add_version(&mut self, VersionedRecord { key, revision, sub, change }: VersionedRecord) {
+        let (name, key) = (revision_key(revision, sub, change == Change::Delete), key.as_bytes().clone());
+        let message = match change {
+            Change::Delete => KeyValue { key, ..KeyValue::default() },
+            Change::Put { create_revision, version, lease, value } => KeyValue {
+                key,
+                create_revision: create_revision.get().cast_signed(),
+                mod_revision: revision.get().cast_signed(),
+                version: version.cast_signed(),
+                value,
+                lease: lease.get().cast_signed(),
+            },
+        };
+        let value = message.encode_to_vec();
+        self.last_revision = revision;
+        self.record_bytes_max = self.record_bytes_max.max(value.len());
+        self.content.add("key", &name, &value);
+        self.pages.put(name, value);
+    }
+
+    fn finish(&mut self) -> io::Result<DatabaseLayout> {
+        let (revision, compacted) = (self.reader.meta().revision, self.reader.meta().compacted);
+        // etcd and its tools take the revision from the last record. No client can see a delete of the empty key.
+        if revision > self.last_revision {
+            self.pages.put(revision_key(revision, 0, true), Vec::new());
+        }
+        let before_last_leaf = self.pages.file_bytes();
+        let mut roots = BTreeMap::from([("key", self.pages.end_tree())]);
+        // `--bump-revision` rewrites the last leaf and its parents.
+        let free_bytes = FREE_BYTES + 2 * (self.pages.file_bytes() - before_last_leaf);
+
+        let users = self.tables.users().map_err(io::Error::other)?;
+        let tables = [lease_rows(&self.tables), auth_rows(&users), user_rows(&users), role_rows(&users)];
+        for (bucket, rows) in ContentDigest::BUCKETS.into_iter().skip(1).zip(tables) {
+            rows.iter().for_each(|(key, value)| self.content.add(bucket, key, value));
+            roots.insert(bucket, self.write_tree(rows));
+        }
+        // The snapshot may still have compacted versions. etcd removes them if its compaction looks unfinished.
+        if compacted > Revision::ZERO {
+            self.pages.put("scheduledCompactRev".into(), revision_key(compacted, 0, false));
+        }
+        roots.insert("meta", self.pages.end_tree());
+        roots.extend(EMPTY_BUCKETS.map(|bucket| (bucket, self.pages.end_tree())));
+
+        let ((bytes, sha256), offset) = (self.native, self.pages.file_bytes() + free_bytes);
+        let embedded = EmbeddedSnapshot { offset, bytes, sha256, content: self.content.clone().finish() };
+        self.pages.put(EmbeddedSnapshot::KEY.into(), postcard::to_stdvec(&embedded).map_err(io::Error::other)?);
+        roots.insert(EmbeddedSnapshot::BUCKET, self.pages.end_tree());
+        roots.into_iter().for_each(|(bucket, root)| self.pages.put_bucket(bucket, root));
+        let root = self.pages.end_tree();
+        self.pages.extend_to(offset);
+        let has_leases = !self.tables.lease_ttls_ms.is_empty();
+        Ok(DatabaseLayout { root, embedded, record_bytes_max: self.record_bytes_max, has_leases })
+    }
+
+    fn write_tree(&mut self, rows: Rows) -> u64 {
+        rows.into_iter().for_each(|(key, value)| self.pages.put(key, value));
+        self.pages.end_tree()
+    }
+}
+
+fn lease_rows(tables: &InternalTables) -> Rows {
+    let rows = tables.lease_ttls_ms.iter().map(|(id, ttl_ms)| {
+        let lease = StoredLease { id: id.get().cast_signed(), ttl: ttl_ms.div_ceil(1_000).max(1).cast_signed() };
+        (id.get().to_be_bytes().to_vec(), lease.encode_to_vec())
+    });
+    rows.collect()
+}
+
+fn auth_rows(users: &Users) -> Rows {
+    Rows::from([
+        ("authEnabled".into(), vec![u8::from(users.auth_enabled())]),
+        ("authRevision".into(), 1_u64.to_be_bytes().to_vec()),
+    ])
+}
+
+fn user_rows(users: &Users) -> Rows {
+    let rows = users.users().filter(|(name, _)| !UserName::is_claim_mapping(name)).map(|(name, user)| {
+        let stored = User {
+            name: name.to_owned().into(),
+            // No password matches an empty hash.
+            password: user.password.clone().filter(|hash| is_supported_bcrypt(hash)).unwrap_or_default().into(),
+            roles: etcd_roles(&user.roles),
+            options: Some(UserAddOptions { no_password: user.password.is_none() }),
+        };
+        (name.into(), stored.encode_to_vec())
+    });
+    rows.collect()
+}
+
+fn role_rows(users: &Users) -> Rows {
+    let has_admin = users.users().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE);
+    let rows = users.roles().map(|(name, _)| name).chain(has_admin.then_some(ADMIN_ROLE)).map(|name| {
+        let key_permission = etcd_permissions(&users.role_grants(name).unwrap_or_default());
+        let name = swap_root_role(name);
+        (name.into(), Role { name: name.to_owned().into(), key_permission }.encode_to_vec())
+    });
+    rows.collect()
+}

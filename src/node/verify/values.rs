@@ -1,0 +1,230 @@
+//! Repairs single long values, while the replica keeps serving all others.
+//!
+//! A copy comes from another member, or else from this member's snapshots or log. Any source will do, because the
+//! record has the hash. Without a copy the value is *lost*, and the members are asked again regularly. The whole
+//! replica is replaced only if a copy can't be written, or if `apply` needs a value that a majority has compacted.
+
+mod local;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+
+use super::messages::{QUICK_TIMEOUT_MIN, Request, Response};
+use super::{ScrubSpeed, Verifier};
+use crate::raft::Roster;
+use crate::replica::corrupt_values::CorruptValues;
+use crate::state::{StateReader, ValueCopy, WantedValue};
+use crate::storage::ValueOwner;
+use crate::transport::CallError;
+use crate::types::{Key, NodeId};
+use crate::{clock, host};
+
+/// The pause between two attempts, in each of which up to [`RETRIED_MAX`] lost values are requested again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRIED_MAX: usize = 16;
+
+/// A member that rejects a request this often in a row does not know it.
+const REJECTIONS: usize = 4;
+
+/// One attempt to repair the corrupt values of one state store.
+#[derive(Clone)]
+struct ValueRepair {
+    verifier: Arc<Verifier>,
+    reader: StateReader,
+    values: CorruptValues,
+    /// The members that have not failed to answer during this attempt.
+    members: BTreeSet<NodeId>,
+}
+
+/// What another member has of a value.
+enum ValueResponse {
+    Copy(Bytes),
+    Compacted,
+    /// It runs an earlier release, which sends only whole snapshots.
+    Unsupported,
+    /// It has not applied the record yet, or its own copy is corrupt.
+    Unavailable,
+    Silent,
+}
+
+/// Whether these members can go on alone, with the witness if there is one.
+fn is_quorum(roster: &Roster, members: &BTreeSet<NodeId>) -> bool {
+    let counts = |id: &&NodeId| members.contains(id) || !roster.members.contains_key(id);
+    let has_most_of = |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(counts).count() > voters.len();
+    !members.is_empty() && has_most_of(&roster.voters) && roster.leaving_voters.iter().all(has_most_of)
+}
+
+impl Verifier {
+    pub(super) async fn repair_values(self: Arc<Self>) {
+        let mut retried = 0;
+        loop {
+            let values = self.raft.integrity().corrupt_values();
+            let _ = tokio::time::timeout(RETRY_PAUSE, values.wait_for_report()).await;
+            let (pending, lost): (_, Vec<_>) = (values.pending(), values.lost().owners().collect());
+            if pending.is_empty() && lost.is_empty() {
+                self.state().value_write_error = None;
+                continue;
+            }
+            retried = (retried + RETRIED_MAX) % lost.len().max(1);
+            let lost: Vec<_> = lost.iter().cycle().skip(retried).take(RETRIED_MAX.min(lost.len())).copied().collect();
+            let (reader, members) = (StateReader::clone(&self.raft.reader()), self.others().into_iter().collect());
+            let repaired = self.metrics.repaired_values.get();
+            let repair = ValueRepair { verifier: Arc::clone(&self), reader, values, members };
+            let result = Box::pin(repair.run(pending, lost)).await;
+            if self.metrics.repaired_values.get() > repaired && self.state().progress.is_none() {
+                // A bad sector also affects its neighbours, and the files that link it.
+                self.request_scrub(ScrubSpeed::Full);
+            }
+            if let Err(error) = result {
+                tracing::warn!(%error, "can't repair a value; retrying");
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn request_value(&self, member: NodeId, request: &Request) -> ValueResponse {
+        // An earlier release closes the connection at once, although it answers other requests before and after.
+        for _ in 0..REJECTIONS {
+            let asked_at = clock::now();
+            match self.call(member, request.clone()).await {
+                Some(Ok(Ok(Response::Value(value)))) => {
+                    return value.map_or(ValueResponse::Compacted, ValueResponse::Copy);
+                }
+                Some(Ok(Ok(_))) => return ValueResponse::Unavailable,
+                Some(Ok(Err(_)) | Err(CallError::NoAnswer { .. })) if asked_at.elapsed() <= QUICK_TIMEOUT_MIN / 2 => {}
+                _ => return ValueResponse::Silent,
+            }
+            if self.ask(member, Request::Status { start: None }).await.is_none() {
+                return ValueResponse::Silent;
+            }
+        }
+        ValueResponse::Unsupported
+    }
+
+    /// Answers [`Request::Value`].
+    pub(super) async fn copy_value(&self, key: Key, owner: ValueOwner) -> io::Result<Response> {
+        let reader = self.raft.reader();
+        Ok(match host::blocking(move || reader.copy_value(&key, owner)).await?.map_err(io::Error::other)? {
+            ValueCopy::Intact(value) => Response::Value(Some(value)),
+            ValueCopy::Removed => Response::Value(None),
+            ValueCopy::NotApplied => Response::Unavailable,
+        })
+    }
+}
+
+impl ValueRepair {
+    async fn run(mut self, pending: Vec<ValueOwner>, lost: Vec<ValueOwner>) -> io::Result<()> {
+        let (mut missing, mut awaited) = (Vec::new(), None);
+        let (pending, lost) = (self.check(pending).await?, self.check(lost).await?);
+        for (wanted, is_new) in
+            pending.into_iter().map(|one| (one, true)).chain(lost.into_iter().map(|one| (one, false)))
+        {
+            // `apply` must not wait for thousands of other values.
+            if let Some(owner) = self.values.awaited().filter(|owner| awaited.replace(*owner) != Some(*owner))
+                && owner != wanted.owner()
+                && let Some(first) = self.check(vec![owner]).await?.pop()
+            {
+                self.fetch(first).await?;
+            }
+            missing.extend(self.fetch(wanted).await?.filter(|_| is_new));
+        }
+        for wanted in local::search(&self, missing).await? {
+            if self.values.mark_lost(wanted.owner()) {
+                let (key, revision) = (wanted.key(), wanted.revision());
+                tracing::error!(%key, %revision, "no reachable member has an intact copy of a corrupt value");
+            }
+        }
+        host::blocking(move || self.values.save()).await?
+    }
+
+    /// Reads values again, and returns those that are still corrupt.
+    async fn check(&self, owners: Vec<ValueOwner>) -> io::Result<Vec<WantedValue>> {
+        let repair = self.clone();
+        let check = move |owner| {
+            match repair.reader.check_value(owner) {
+                Ok(None) => repair.values.resolve(owner),
+                Ok(Some(wanted)) if repair.verifier.config.repairs => {
+                    repair.values.set_key(owner, wanted.key());
+                    return Some(Ok(wanted));
+                }
+                Ok(Some(_)) => repair.abandon(owner, &"--verify-repair is false"),
+                Err(error) if error.is_resource_error() => return Some(Err(io::Error::other(error))),
+                Err(error) => repair.abandon(owner, &error),
+            }
+            None
+        };
+        host::blocking(move || owners.into_iter().filter_map(check).collect()).await?
+    }
+
+    /// Repairs a value from the first member that sends it. Returns the value's record if none does.
+    async fn fetch(&mut self, wanted: WantedValue) -> io::Result<Option<WantedValue>> {
+        if self.values.is_abandoned() {
+            return Ok(None);
+        }
+        let (repair, verifier, owner) = (self.clone(), Arc::clone(&self.verifier), wanted.owner());
+        let request = Request::Value { key: wanted.key().clone(), owner, bytes: wanted.stored_bytes() };
+        let (verifier, request) = (&verifier, &request);
+        let ask = |id| async move { (id, verifier.request_value(id, request).await) };
+        let mut responses: FuturesUnordered<_> = self.members.iter().copied().map(ask).collect();
+        let mut can_refill = BTreeSet::new();
+        while let Some((id, response)) = responses.next().await {
+            match response {
+                ValueResponse::Copy(value) if wanted.matches(&value) => {
+                    let source = verifier.names(&[id].into()).concat();
+                    let write = move || {
+                        let error = repair.write(&wanted, &value, &source).err();
+                        repair.verifier.state().value_write_error = error.as_ref().map(ToString::to_string);
+                        // It is requested again like a lost value. Snapshots continue meanwhile, and may free space.
+                        if error.is_some() {
+                            repair.values.mark_lost(owner);
+                        }
+                        None
+                    };
+                    return Ok(host::blocking(write).await?);
+                }
+                // Unless `apply` waits, this member will soon compact it too.
+                ValueResponse::Compacted if self.values.awaited() != Some(owner) => {}
+                ValueResponse::Copy(_) | ValueResponse::Compacted | ValueResponse::Unsupported => {
+                    can_refill.insert(id);
+                }
+                ValueResponse::Unavailable => {}
+                ValueResponse::Silent => drop(self.members.remove(&id)),
+            }
+        }
+        if !is_quorum(&verifier.raft.roster(), &can_refill) {
+            return Ok(Some(wanted));
+        }
+        host::blocking(move || repair.abandon(owner, &"a majority of the members can't send it")).await?;
+        Ok(None)
+    }
+
+    /// Blocks on the disk.
+    fn write(&self, wanted: &WantedValue, value: &Bytes, source: &str) -> io::Result<()> {
+        match self.reader.repair_value(wanted, value) {
+            Ok(()) => {
+                tracing::warn!(key = %wanted.key(), revision = %wanted.revision(), source, "a corrupt value was repaired");
+                self.verifier.metrics.repaired_values.inc();
+                self.verifier.state().repaired_values.insert(wanted.key(), wanted.owner());
+                self.values.resolve(wanted.owner());
+            }
+            Err(error) if error.is_no_space() || error.is_resource_error() => return Err(io::Error::other(error)),
+            Err(error) => self.abandon(wanted.owner(), &error),
+        }
+        Ok(())
+    }
+
+    /// Blocks on the disk.
+    fn abandon(&self, owner: ValueOwner, reason: &dyn std::fmt::Display) {
+        if self.values.abandon() {
+            tracing::error!(%reason, "a corrupt value is not repaired, so the whole replica counts as corrupt");
+            // This read reports the corruption.
+            let _ = self.reader.check_value(owner);
+        }
+    }
+}

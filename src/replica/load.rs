@@ -1,0 +1,103 @@
+//! Loads a local snapshot into the next generation of the state store.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::generations::{Generation, Generations, StartedMachine};
+use super::snapshot_store::{SnapshotHandle, SnapshotStore};
+use crate::state::snapshot::{SnapshotError, SnapshotReader};
+use crate::state::{self, HasSpace, LoadError, StateConfig, StateMachine};
+use crate::storage::Engine as _;
+
+/// Loads a snapshot into the next generation.
+pub(crate) fn load_snapshot(
+    generations: &Generations,
+    snapshot: &SnapshotHandle,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    load_within(generations, snapshot, &|_| true, config)
+}
+
+/// Loads a snapshot beside the `old` state. If it does not fit there, it replaces that state and the older snapshots,
+/// which may link the same value files.
+pub(crate) fn load_or_replace(
+    generations: &Generations,
+    snapshots: &SnapshotStore,
+    snapshot: &SnapshotHandle,
+    old: &mut Option<StartedMachine>,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    if generations.has_space(0) {
+        match load_within(generations, snapshot, &|bytes| generations.has_space(bytes), config) {
+            Err(LoadError::Engine(error)) if error.is_no_space() => {}
+            loaded => return loaded,
+        }
+    }
+    // If the snapshot is corrupt, the old state may be the only copy of the data.
+    state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
+    *old = None;
+    generations.free_space_for_rebuild();
+    snapshots.forget_before(snapshot.meta().position.unwrap_or_default());
+    load_snapshot(generations, snapshot, config)
+}
+
+fn load_within(
+    generations: &Generations,
+    snapshot: &SnapshotHandle,
+    has_space: HasSpace<'_>,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
+    let (generation, folder) = (generations.open_fresh()?, snapshot.folder().filter(|_| !snapshot.has_copies()));
+    load_from(Arc::clone(&generation), &mut reader, folder, has_space, config).inspect_err(|_| generation.discard())
+}
+
+/// As [`load_snapshot`], from a file that is open, into an empty generation. The files in `folder` are linked.
+pub(crate) fn load_from(
+    generation: Arc<Generation>,
+    reader: &mut SnapshotReader,
+    folder: Option<&Path>,
+    has_space: HasSpace<'_>,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    state::fill_linking(&*generation, reader, folder, has_space)?;
+    generation.flush()?;
+    let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
+    Ok(StartedMachine { machine, generation })
+}
+
+/// Logs a failed load, and marks the snapshot as corrupt unless it is only temporarily unreadable or from a newer
+/// program.
+pub(crate) fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
+    tracing::error!(file = %snapshot.path().display(), %error, "can't load a snapshot");
+    if matches!(error, LoadError::Records(error) if error.is_damage()) {
+        snapshot.mark_corrupt(error);
+    }
+}
+
+/// Links the value files of a shared snapshot although some values are corrupt, and schedules their repair.
+pub(crate) fn load_with_corrupt_values(
+    generations: &Generations,
+    snapshot: &SnapshotHandle,
+    config: &StateConfig,
+) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    let load = || {
+        let reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?;
+        let (mut reader, generation) =
+            (reader.without_sha256().with_placeholders(Vec::new()), generations.open_fresh()?);
+        let has_space = |bytes| generations.has_space(bytes);
+        let started = load_from(Arc::clone(&generation), &mut reader, snapshot.folder(), &has_space, config)
+            .inspect_err(|_| generation.discard())?;
+        started.generation.corrupt_values.add_suspects(reader.lost_values().owners());
+        Ok(started)
+    };
+    if generations.has_space(0) {
+        match load() {
+            Err(LoadError::Engine(error)) if error.is_no_space() => {}
+            loaded => return loaded,
+        }
+    }
+    snapshot.find_lost_values().map_err(LoadError::Records)?;
+    generations.free_space_for_rebuild();
+    load()
+}

@@ -1,0 +1,387 @@
+//! Decides from measured sizes what is due: a snapshot, a purge, garbage collection, or rejecting writes.
+//!
+//! [`Policy::decide`] reads no file and no clock. `raft::maintenance` measures, and carries its decisions out. The
+//! thresholds are in `retention`, and the reserve is in `space`. Writes slow down while the garbage exceeds the limits
+//! that are decided here (`throttle`).
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use super::disks::{Disk, STATE};
+use super::retention::{self, LogActivity, LogView, Pressure};
+use super::sizes::{CompactionStatus, Measurements, SnapshotFileSizes};
+use super::space::{DataSizes, DiskUsage, RepairSpace};
+use crate::clock::Instant;
+use crate::state::GarbageLimits;
+use crate::types::NodeId;
+
+/// A snapshot is replaced for its disk space at most this often, unless writes or garbage collection wait for that.
+const REPLACE_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(10) };
+
+/// The reserve for a catch-up is enforced once it has fitted for this long, which covers the cycles of compaction.
+const FITS_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+/// It is enforced at once if the state is smaller than the disk divided by this, as in a new cluster.
+const SMALL_STATE_DIVISOR: u64 = 16;
+
+/// An archive or a backup may hold the space for a repair for this long without a warning.
+const REPAIR_WARNING_AFTER: Duration = Duration::from_secs(600);
+
+/// On a disk that is about to be full, a log above its size divided by this is purged at once, even if it is needed.
+const LARGE_LOG_DIVISOR: u64 = 16;
+
+/// A write during a refill is stored at once in the log and the old state, and later in the snapshot and the new state.
+const COPIES_AT_ONCE: u64 = 2;
+const COPIES_IN_REFILL: u64 = 4;
+
+/// What is due.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Decisions {
+    pub(crate) snapshot: SnapshotDecision,
+    /// The older snapshots to remove, by their last entries.
+    pub(crate) remove: Vec<Option<u64>>,
+    /// The entry up to which the log is purged.
+    pub(crate) purge: Option<u64>,
+    pub(crate) garbage: GarbageLimits,
+    /// Whether the state should check which of its value files have become collectable.
+    pub(crate) rechecks_value_files: bool,
+    /// The disk and reserve by which writes are admitted; `None` to keep the last ones.
+    pub(crate) disk: Option<(DiskUsage, DataSizes)>,
+    pub(crate) lacks_catch_up_space: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum SnapshotDecision {
+    #[default]
+    None,
+    Take,
+    /// Even if nothing was applied since the newest one.
+    Replace,
+}
+
+/// The settings, and what earlier measurements have shown. Amounts of log count from the start of the log at startup.
+#[derive(Debug)]
+pub(crate) struct Policy {
+    snapshot_log_bytes: u64,
+    me: NodeId,
+    /// Whether writes are rejected if a catch-up would not fit. A store that an earlier release has filled further is
+    /// exempt until it has shrunk. The caller keeps this across restarts.
+    pub(crate) reserves_catch_up: bool,
+    fits_since: Option<Instant>,
+    repair_fitted_at: Instant,
+    /// The log that was written before a refill, and the disk space for the writes since.
+    refill_budget: Option<(u64, u64)>,
+    log_at_startup: u64,
+    /// The last entry of the newest snapshot, and since when that exists.
+    newest: Option<Option<u64>>,
+    newest_since: Instant,
+    /// The log that the newest snapshot covers.
+    covered: u64,
+    written_at_newest: u64,
+    written_at_trigger: Option<u64>,
+    written: u64,
+    activity: LogActivity,
+    replacement_checked_at: Instant,
+    was_freeing: bool,
+}
+
+impl Policy {
+    pub(crate) fn new(snapshot_log_bytes: u64, me: NodeId, now: Instant, sizes: &Measurements) -> Self {
+        let (log, newest) = (sizes.log, sizes.snapshots.files.first());
+        // A large store must not take a snapshot after every restart. A small one at worst takes it too early.
+        let shared = newest.filter(|file| file.surplus.is_some()).and_then(|file| file.index);
+        let [purged, shared, last] = [log.purged, shared, log.last].map(Option::unwrap_or_default);
+        let covered = log.bytes / last.saturating_sub(purged).max(1) * shared.min(last).saturating_sub(purged);
+        let written = log.bytes + log.appended + log.copied;
+        Self {
+            snapshot_log_bytes,
+            me,
+            reserves_catch_up: false,
+            fits_since: None,
+            repair_fitted_at: now,
+            refill_budget: None,
+            log_at_startup: log.bytes,
+            newest: newest.map(|file| file.index),
+            newest_since: now,
+            covered,
+            written_at_newest: covered,
+            written_at_trigger: None,
+            written,
+            activity: LogActivity { at: now, written },
+            replacement_checked_at: now,
+            was_freeing: false,
+        }
+    }
+
+    pub(crate) fn decide(&mut self, now: Instant, sizes: &Measurements) -> Decisions {
+        self.note_progress(now, sizes);
+        let data = self.data_sizes(sizes);
+        let working = DiskUsage::tightest(sizes.disks.iter().map(|disk| DiskUsage::of(disk, data)));
+        let enforced = self.enforced_catch_up(now, sizes, data).or(working);
+        let pressure = working.map_or(Pressure::None, |disk| self.pressure(now, sizes, data, disk));
+        // The reserve assumes that all of the uncovered log adds data, until a snapshot shows otherwise.
+        let is_near_limit =
+            working.zip(enforced).is_some_and(|(working, enforced)| enforced.spare() < working.reserve / 2);
+        let state_disk = sizes.disks.iter().find(|disk| disk.parts.contains(&STATE));
+        let repair = state_disk.and_then(|disk| repair_space(sizes, disk, data));
+        let state_disk = state_disk.map(|disk| DiskUsage::of(disk, data));
+        let enforced = DiskUsage::tightest(enforced.into_iter().chain(self.refill_reserve(sizes, state_disk, repair)));
+        let files = FilePolicy { snapshot_log_bytes: self.snapshot_log_bytes, sizes, state_disk, repair, pressure };
+
+        let is_idle = self.activity.is_idle(now, self.written, self.snapshot_log_bytes);
+        let idle_max =
+            is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, sizes.snapshots.next.rewrite));
+        let (purge, remove) = (self.purge(sizes, idle_max, pressure), files.removable());
+        // A low disk rejects writes, so wait for one more measurement if space is about to be freed.
+        self.was_freeing = !self.was_freeing && pressure > Pressure::None && (purge.is_some() || !remove.is_empty());
+        let may_replace = now.saturating_duration_since(self.replacement_checked_at) >= REPLACE_INTERVAL;
+        if may_replace {
+            self.replacement_checked_at = now;
+        }
+        let snapshot = self.snapshot(&files, idle_max, may_replace, is_near_limit);
+        // A snapshot at the same position covers no more log.
+        if snapshot != SnapshotDecision::None && !self.is_current(sizes) {
+            self.written_at_trigger.get_or_insert(self.written);
+        }
+        Decisions {
+            snapshot,
+            remove,
+            purge,
+            garbage: files.garbage_limits(),
+            rechecks_value_files: may_replace || pressure > Pressure::None,
+            disk: enforced.filter(|_| !self.was_freeing).map(|disk| (disk, data)),
+            lacks_catch_up_space: self.lacks_catch_up_space(now, sizes, data),
+        }
+    }
+
+    /// Rejects writes before they take the space of a pending refill. They would otherwise fill the disk, and then be
+    /// rejected until an operator acts.
+    fn refill_reserve(
+        &mut self,
+        sizes: &Measurements,
+        disk: Option<DiskUsage>,
+        repair: Option<RepairSpace>,
+    ) -> Option<DiskUsage> {
+        let measured = repair.filter(|repair| repair.fits && self.reserves_catch_up).map(|repair| repair.for_writes);
+        if !sizes.awaits_refill || self.refill_budget.is_none() {
+            self.refill_budget = measured.map(|bytes| (self.written, bytes));
+        }
+        let ((before, budget), disk) = self.refill_budget.zip(disk).filter(|_| sizes.awaits_refill)?;
+        let written = self.written.saturating_sub(before);
+        // A later measurement counts the unfinished state as used, but also sees space that an operator has added.
+        let budget = measured.map_or(budget, |bytes| budget.max(bytes + written * COPIES_AT_ONCE));
+        Some(DiskUsage { reserve: (disk.space.free + written * COPIES_IN_REFILL).saturating_sub(budget), ..disk })
+    }
+
+    fn lacks_catch_up_space(&mut self, now: Instant, sizes: &Measurements, data: DataSizes) -> bool {
+        if sizes.disks.iter().filter_map(|disk| repair_space(sizes, disk, data)).all(|repair| repair.fits) {
+            self.repair_fitted_at = now;
+        }
+        now.saturating_duration_since(self.repair_fitted_at) >= REPAIR_WARNING_AFTER
+            || catch_up_disk(sizes, data, |disk| disk.own_bytes).is_some_and(|disk| disk.spare() == 0)
+    }
+
+    fn note_progress(&mut self, now: Instant, sizes: &Measurements) {
+        let written = self.log_at_startup + sizes.log.appended + sizes.log.copied;
+        let before = std::mem::replace(&mut self.written, written);
+        let newest = sizes.snapshots.files.first().map(|file| file.index);
+        if newest != self.newest {
+            (self.newest, self.newest_since, self.written_at_newest) = (newest, now, written);
+            self.covered = self.written_at_trigger.take().unwrap_or(before);
+        }
+    }
+
+    /// Whether the newest snapshot covers all applied entries.
+    fn is_current(&self, sizes: &Measurements) -> bool {
+        self.newest == Some(sizes.state.applied)
+    }
+
+    fn uncovered(&self, sizes: &Measurements) -> u64 {
+        if self.is_current(sizes) { 0 } else { self.written.saturating_sub(self.covered) }
+    }
+
+    fn data_sizes(&self, sizes: &Measurements) -> DataSizes {
+        let Measurements { log, state, snapshots, .. } = sizes;
+        let next_snapshot = snapshots.next.reserve + self.uncovered(sizes).min(log.bytes + log.copied);
+        DataSizes {
+            log: log.bytes,
+            state: state.bytes.unwrap_or(0) + snapshots.retained + snapshots.unfinished,
+            rows: state.rows,
+            overlay: state.overlay,
+            // Copies in progress already occupy some of the space reserved for them.
+            next_snapshot: next_snapshot.saturating_sub(snapshots.unfinished),
+            values: state.values,
+            is_sharing: snapshots.is_sharing,
+        }
+    }
+
+    /// The reserve for a catch-up, if it rejects writes. Other files on one host must not stop the cluster, so only the
+    /// size of the disk counts.
+    fn enforced_catch_up(&mut self, now: Instant, sizes: &Measurements, data: DataSizes) -> Option<DiskUsage> {
+        let used = |disk: &Disk| disk.space.size.saturating_sub(disk.space.free);
+        // Snapshots become shared when the format level rises.
+        let disks = [false, true].map(|is_sharing| catch_up_disk(sizes, DataSizes { is_sharing, ..data }, used));
+        let fitting = DiskUsage::tightest(disks.into_iter().flatten()).filter(|disk| disk.spare() > 0);
+        self.fits_since = fitting.map(|_| self.fits_since.unwrap_or(now));
+        self.reserves_catch_up |= fitting.is_some_and(|disk| data.state < disk.space.size / SMALL_STATE_DIVISOR)
+            || self.fits_since.is_some_and(|since| now.saturating_duration_since(since) >= FITS_FOR);
+        disks[usize::from(data.is_sharing)].filter(|_| self.reserves_catch_up)
+    }
+
+    fn pressure(&self, now: Instant, sizes: &Measurements, data: DataSizes, working: DiskUsage) -> Pressure {
+        let needs_space = working.is_tight() || sizes.is_catch_up_blocked;
+        let has_waited = now.saturating_duration_since(self.newest_since) >= retention::NEEDED_WHILE_SHORT;
+        let mut repairs = sizes.disks.iter().filter_map(|disk| repair_space(sizes, disk, data));
+        // Deletes are never rejected, so a log that is retained any longer could fill the disk.
+        let is_log_too_large = working.is_exhausted() && data.log > working.space.size / LARGE_LOG_DIVISOR;
+        if needs_space && sizes.is_short && (has_waited || is_log_too_large) {
+            Pressure::Overdue
+        } else if needs_space || repairs.any(|repair| repair.spare == 0) {
+            Pressure::Tight
+        } else {
+            Pressure::None
+        }
+    }
+
+    fn purge(&self, sizes: &Measurements, idle_bytes_max: Option<u64>, pressure: Pressure) -> Option<u64> {
+        let Measurements { log, snapshots, .. } = sizes;
+        let due_bytes = |snapshot_bytes| retention::due_bytes(self.snapshot_log_bytes, snapshot_bytes, self.me);
+        let view = LogView {
+            purged: log.purged,
+            snapshots: &snapshots.files.iter().rev().filter_map(|file| file.index).collect::<Vec<_>>(),
+            needed: log.needed,
+            bytes: log.bytes,
+            due_bytes: due_bytes(snapshots.next.rewrite),
+            usual_due_bytes: due_bytes(snapshots.next.data.max(self.snapshot_log_bytes)),
+            idle_bytes_max,
+            is_large_and_alone: !log.has_other_members && snapshots.is_sharing,
+            pressure,
+        };
+        view.removable()
+    }
+
+    fn snapshot(
+        &self,
+        files: &FilePolicy<'_>,
+        idle_bytes_max: Option<u64>,
+        may_replace: bool,
+        is_near_limit: bool,
+    ) -> SnapshotDecision {
+        let FilePolicy { sizes, pressure, .. } = *files;
+        let Measurements { state, snapshots, is_short, .. } = sizes;
+        let due_bytes = match pressure {
+            Pressure::None if !is_near_limit => {
+                retention::due_bytes(self.snapshot_log_bytes, snapshots.next.rewrite, self.me)
+            }
+            _ => retention::tight_due_bytes(self.snapshot_log_bytes, snapshots.next.rewrite),
+        };
+        let logged = self.written.saturating_sub(self.written_at_newest);
+        let may_start = state.compaction != CompactionStatus::Running
+            || !retention::waits_for_compaction(logged, due_bytes, pressure);
+        let is_log_long = may_start && self.uncovered(sizes) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
+        let is_wasteful = may_start && files.is_newest_wasteful();
+        // These do not wait for a backup that holds the newest snapshot.
+        let is_urgent =
+            *is_short && state.compaction == CompactionStatus::Finished || is_wasteful && state.is_collection_limited;
+        let frees_space = is_wasteful && (may_replace || *is_short) || may_replace && files.is_newest_outgrown();
+        if snapshots.is_corrupt || !self.is_current(sizes) && (is_log_long || is_urgent || sizes.is_catch_up_blocked) {
+            SnapshotDecision::Take
+        } else if (is_urgent || frees_space) && snapshots.files.first().is_some_and(|newest| !newest.is_in_use) {
+            SnapshotDecision::Replace
+        } else {
+            SnapshotDecision::None
+        }
+    }
+}
+
+/// The disk with the least space for a catch-up; `None` for a sole voter, which never needs one.
+fn catch_up_disk(sizes: &Measurements, data: DataSizes, usable: impl Fn(&Disk) -> u64) -> Option<DiskUsage> {
+    let disks = sizes.disks.iter().map(|disk| DiskUsage::with_catch_up(disk, data, usable(disk)));
+    DiskUsage::tightest(disks).filter(|_| sizes.state.voters > 1)
+}
+
+/// A sole voter is repaired from its own snapshot, in the space of its old state.
+fn repair_space(sizes: &Measurements, disk: &Disk, data: DataSizes) -> Option<RepairSpace> {
+    RepairSpace::of(disk, data).filter(|_| sizes.state.voters > 1)
+}
+
+/// The decisions about snapshots and garbage that need no earlier measurement.
+#[derive(Clone, Copy)]
+pub(super) struct FilePolicy<'a> {
+    pub(super) snapshot_log_bytes: u64,
+    pub(super) sizes: &'a Measurements,
+    /// The disk of the value files, without the reserve for a catch-up.
+    pub(super) state_disk: Option<DiskUsage>,
+    pub(super) repair: Option<RepairSpace>,
+    pub(super) pressure: Pressure,
+}
+
+impl FilePolicy<'_> {
+    fn spare(&self) -> u64 {
+        self.state_disk.map_or(u64::MAX, |disk| disk.spare())
+    }
+
+    /// Whether a snapshot keeps too many values beside the state's.
+    fn is_wasteful(&self, file: &SnapshotFileSizes) -> bool {
+        let values = self.sizes.state.values;
+        let bytes_max = retention::retained_bytes_max(self.snapshot_log_bytes, values, self.pressure);
+        match file.surplus {
+            Some(surplus) => surplus > bytes_max.min(self.spare()),
+            None => self.sizes.snapshots.is_sharing && file.data.min(values) > bytes_max,
+        }
+    }
+
+    pub(super) fn is_newest_wasteful(&self) -> bool {
+        let snapshots = &self.sizes.snapshots;
+        snapshots.is_wrong_kind || snapshots.files.first().is_some_and(|newest| self.is_wasteful(newest))
+    }
+
+    /// Whether a new snapshot would be much smaller than the newest.
+    fn is_newest_outgrown(&self) -> bool {
+        let Measurements { state, snapshots, .. } = self.sizes;
+        // On a file system that compresses, the engine can take less space than its values have bytes.
+        let state_bytes = state.bytes.unwrap_or(u64::MAX).max(state.values);
+        matches!(state.compaction, CompactionStatus::Idle | CompactionStatus::Finished)
+            && snapshots.files.first().is_some_and(|newest| retention::is_outgrown(newest.data, state_bytes))
+    }
+
+    pub(super) fn removable(&self) -> Vec<Option<u64>> {
+        let unused = self.sizes.snapshots.files.iter().skip(1).filter(|file| !file.is_in_use);
+        unused.filter(|file| self.pressure > Pressure::None || self.is_wasteful(file)).map(|file| file.index).collect()
+    }
+
+    /// The bytes of linked files that may be collected before the snapshots must release them.
+    fn collectable_bytes(&self) -> u64 {
+        let (Measurements { state, snapshots, .. }, removable) = (self.sizes, self.removable());
+        // An older snapshot counts too, because a transfer or a backup may hold it.
+        let mut kept = snapshots.files.iter().filter(|file| !removable.contains(&file.index));
+        let surplus = kept.clone().filter_map(|file| file.surplus).max().unwrap_or(0);
+        // Collection must go on until the snapshot is worth replacing, and must not wait for a backup.
+        let wasteful = retention::retained_bytes_max(self.snapshot_log_bytes, state.values, Pressure::Tight) + 1;
+        let repair = self.repair.filter(|_| kept.all(|file| !file.is_in_use));
+        let beside_repair = repair.map_or(u64::MAX, |repair| repair.spare.max(wasteful.saturating_sub(surplus)));
+        retention::removable_linked_bytes(self.spare(), surplus).min(beside_repair)
+    }
+
+    pub(super) fn garbage_limits(&self) -> GarbageLimits {
+        let Measurements { state, snapshots, is_catch_up_blocked, .. } = self.sizes;
+        let least = state.values / retention::FULL_DISK_GARBAGE_DIVISOR;
+        let beside_repair = self.repair.map_or(u64::MAX, |repair| least + repair.spare_max / 2);
+        let fitting = |disk: DiskUsage| {
+            let surplus = snapshots.files.iter().filter_map(|file| file.surplus).max().unwrap_or(0);
+            let bytes = disk.garbage_bytes_max(state.garbage + surplus).filter(|_| !is_catch_up_blocked);
+            bytes.unwrap_or(least).min(beside_repair)
+        };
+        let last_in_snapshot = snapshots.files.first().and_then(|newest| newest.last_linked);
+        // A sole voter stores its garbage twice.
+        let copies = if state.voters == 1 { 2 } else { 1 };
+        GarbageLimits {
+            percent: snapshots.is_sharing.then_some(retention::GARBAGE_PERCENT / copies),
+            bytes_max: self.state_disk.map(fitting),
+            removable_bytes: last_in_snapshot.map(|_| self.collectable_bytes()),
+            last_in_snapshot,
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! Runs the policy for months against a model of one member's files, with churn, outages and restarts.
+//!
+//! The model counts bytes. A log index is the number of bytes written before it.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::host::DiskSpace;
+use crate::replica::disks::{Disk, LOG, SNAPSHOTS};
+use crate::replica::sizes::{LogSizes, NextSnapshotSizes, SnapshotSizes, StateSizes};
+use crate::replica::space::DiskReport;
+
+const MIB: u64 = 1024 * 1024;
+const DISK: u64 = 16 * 1024 * MIB;
+const SNAPSHOT_LOG: u64 = 256 * MIB;
+const VALUE_FILE: u64 = 64 * MIB;
+
+/// The rows, and a shared snapshot, take the values divided by this.
+const ROWS_DIVISOR: u64 = 50;
+
+/// A step is a minute.
+const DAY: u64 = 24 * 60;
+
+/// Rejected writes and a blocked catch-up resume within this many steps, if the data allows it.
+const RESUMES_WITHIN: u64 = 180;
+
+#[derive(Debug, Clone, Copy)]
+struct ModelSnapshot {
+    index: u64,
+    values: u64,
+    /// The bytes of the files that it links, and of those that the state has removed.
+    linked: u64,
+    surplus: u64,
+    is_held: bool,
+}
+
+#[derive(Debug)]
+struct Member {
+    now: Instant,
+    policy: Option<Policy>,
+    reserves_catch_up: bool,
+    report: DiskReport,
+    values: u64,
+    garbage: u64,
+    /// The first and last index of the log, and the last one at startup.
+    purged: u64,
+    last: u64,
+    started_at: u64,
+    archived: Option<u64>,
+    snapshots: Vec<ModelSnapshot>,
+    snapshots_taken: u64,
+    is_catch_up_blocked: bool,
+    is_collection_limited: bool,
+}
+
+impl Member {
+    fn new(values: u64) -> Self {
+        Self {
+            now: crate::clock::now(),
+            policy: None,
+            reserves_catch_up: false,
+            report: DiskReport::UNKNOWN,
+            values,
+            garbage: 0,
+            purged: 0,
+            last: 0,
+            started_at: 0,
+            archived: None,
+            snapshots: vec![ModelSnapshot { index: 0, values, linked: values, surplus: 0, is_held: false }],
+            snapshots_taken: 0,
+            is_catch_up_blocked: false,
+            is_collection_limited: false,
+        }
+    }
+
+    fn measure(&self) -> Measurements {
+        let rows = self.values / ROWS_DIVISOR;
+        let (state, log) = (rows + self.values + self.garbage, self.last - self.purged);
+        let retained = self.snapshots.iter().map(|file| file.surplus).max().unwrap();
+        let snapshot_files = self.snapshots.iter().map(|file| file.values / ROWS_DIVISOR).sum();
+        let own_bytes = state + log + retained + snapshot_files;
+        assert!(own_bytes < DISK, "the disk is full: {self:?}");
+        let (space, parts) = (DiskSpace { free: DISK - own_bytes, size: DISK }, vec![LOG, STATE, SNAPSHOTS]);
+        let file = |file: &ModelSnapshot| SnapshotFileSizes {
+            index: Some(file.index),
+            data: file.values,
+            surplus: Some(file.surplus),
+            last_linked: Some(1),
+            is_in_use: file.is_held,
+        };
+        let data = self.snapshots[0].values;
+        let rewrite = (data / ROWS_DIVISOR).max(data.min(SNAPSHOT_LOG / 2));
+        Measurements {
+            log: LogSizes {
+                bytes: log,
+                appended: self.last - self.started_at,
+                copied: 0,
+                purged: Some(self.purged),
+                last: Some(self.last),
+                needed: self.archived,
+                has_other_members: true,
+            },
+            state: StateSizes {
+                applied: Some(self.last),
+                voters: 3,
+                bytes: Some(state),
+                rows,
+                values: self.values,
+                garbage: self.garbage,
+                is_collection_limited: self.is_collection_limited,
+                ..StateSizes::default()
+            },
+            snapshots: SnapshotSizes {
+                files: self.snapshots.iter().map(file).collect(),
+                next: NextSnapshotSizes { rewrite, reserve: rewrite, data },
+                retained,
+                is_sharing: true,
+                ..SnapshotSizes::default()
+            },
+            disks: vec![Disk { space, parts, own_bytes, snapshot_bytes: (snapshot_files, 0) }],
+            is_short: self.report.is_short || self.is_catch_up_blocked,
+            is_catch_up_blocked: self.is_catch_up_blocked,
+            awaits_refill: false,
+        }
+    }
+
+    fn restart(&mut self) {
+        (self.policy, self.started_at, self.report) = (None, self.last, DiskReport::UNKNOWN);
+        self.release_snapshots();
+        self.step();
+        self.step();
+    }
+
+    fn release_snapshots(&mut self) {
+        self.snapshots.iter_mut().for_each(|file| file.is_held = false);
+    }
+
+    fn step(&mut self) -> Decisions {
+        self.now += Duration::from_secs(60);
+        let sizes = self.measure();
+        let policy = self.policy.get_or_insert_with(|| Policy::new(SNAPSHOT_LOG, NodeId::new(1), self.now, &sizes));
+        policy.reserves_catch_up |= self.reserves_catch_up;
+        let decisions = policy.decide(self.now, &sizes);
+        self.reserves_catch_up = policy.reserves_catch_up;
+        self.report = decisions.disk.map_or(self.report, |(disk, _)| disk.report(self.report.is_short, self.last));
+        self.purged = decisions.purge.unwrap_or(self.purged);
+        self.snapshots.retain(|file| !decisions.remove.contains(&Some(file.index)));
+        assert!(self.purged <= self.snapshots[0].index, "the log is purged beyond its snapshot: {self:?}");
+        self.collect(decisions.garbage);
+        if decisions.snapshot != SnapshotDecision::None {
+            self.take_snapshot();
+        }
+        decisions
+    }
+
+    fn take_snapshot(&mut self) {
+        let (index, values, mut rank) = (self.last, self.values, 0);
+        self.snapshots.retain(|file| {
+            rank += u32::from(file.index != index);
+            file.is_held || file.index != index && rank == 1
+        });
+        self.snapshots
+            .insert(0, ModelSnapshot { index, values, linked: values + self.garbage, surplus: 0, is_held: false });
+        self.snapshots_taken += 1;
+    }
+
+    /// Collects up to eight files. The garbage is spread evenly, which is the worst case.
+    fn collect(&mut self, limits: GarbageLimits) {
+        let allowed = (self.values * limits.percent.unwrap() / 100).min(limits.bytes_max.unwrap());
+        let mut removable = limits.removable_bytes.unwrap();
+        for _ in 0..8 {
+            if self.garbage <= allowed.max(self.values / 100) || removable == 0 {
+                break;
+            }
+            self.garbage -= (VALUE_FILE * self.garbage / (self.values + self.garbage)).min(self.garbage);
+            removable = removable.saturating_sub(VALUE_FILE);
+            self.snapshots.iter_mut().for_each(|file| file.surplus = file.linked.min(file.surplus + VALUE_FILE));
+        }
+        self.is_collection_limited = removable == 0;
+    }
+
+    /// Admits a write as `node::kv::space` does.
+    fn write(&mut self, bytes: u64, overwrites: bool) -> bool {
+        if self.report.is_short || 4 * (bytes + self.last - self.report.measured_at) > self.report.spare {
+            return false;
+        }
+        self.last += bytes;
+        *(if overwrites { &mut self.garbage } else { &mut self.values }) += bytes;
+        true
+    }
+
+    fn delete(&mut self, percent: u64) {
+        let bytes = self.values * percent / 100;
+        (self.values, self.garbage, self.last) = (self.values - bytes, self.garbage + bytes, self.last + 1);
+    }
+
+    /// Whether a snapshot of as much incompressible data as this member has can be received and loaded.
+    fn has_space_for_copy(&self) -> bool {
+        self.measure().disks[0].space.free >= 2 * (self.values + self.values / ROWS_DIVISOR) + 16 * MIB
+    }
+
+    fn catch_up(&mut self) {
+        self.restart();
+        let fits = (0..RESUMES_WITHIN).any(|_| {
+            self.step();
+            self.is_catch_up_blocked = !self.has_space_for_copy();
+            !self.is_catch_up_blocked
+        });
+        assert!(fits, "a catch-up never fits: {self:?}");
+        (self.garbage, self.purged, self.snapshots) = (0, self.last, Vec::new());
+        self.take_snapshot();
+    }
+}
+
+#[test]
+fn for_three_months_the_disk_never_fills_a_catch_up_fits_and_writes_resume() {
+    for seed in 0..3 {
+        let (mut random, mut member) = (SmallRng::seed_from_u64(seed), Member::new(SNAPSHOT_LOG));
+        let (mut largest, mut rejected) = (0, 0);
+        for _ in 0..90 {
+            let (bytes, new_percent) = (random.random_range(MIB..24 * MIB), [0, 5, 50][random.random_range(0..3)]);
+            // An archive is down for the day.
+            member.archived = random.random_ratio(1, 5).then_some(member.last);
+            for minute in 0..DAY {
+                member.step();
+                let is_accepted = member.write(bytes, !random.random_ratio(new_percent, 100));
+                rejected = if is_accepted || member.values > DISK / 4 { 0 } else { rejected + 1 };
+                assert!(rejected < RESUMES_WITHIN, "seed {seed}: writes do not resume: {member:?}");
+                largest = largest.max(member.values);
+                match minute {
+                    // A backup.
+                    100 => member.snapshots[0].is_held = true,
+                    190 => member.release_snapshots(),
+                    _ if random.random_ratio(1, 1_000) => member.restart(),
+                    _ if random.random_ratio(1, 3_000) => member.catch_up(),
+                    _ if random.random_ratio(1, 4_000) => member.delete(40),
+                    _ => {}
+                }
+            }
+        }
+        assert!((DISK / 4..DISK / 3).contains(&largest), "seed {seed}: {largest}");
+        (0..DAY).for_each(|_| drop(member.step()));
+        let taken = member.snapshots_taken;
+        (0..DAY).for_each(|_| drop(member.step()));
+        assert_eq!(member.snapshots_taken, taken, "seed {seed}: an idle member comes to rest");
+    }
+}
+
+#[test]
+fn a_store_that_is_too_large_for_a_catch_up_accepts_writes_with_a_warning_until_it_has_fitted_for_a_day() {
+    let mut member = Member::new(DISK / 100 * 52);
+    for _ in 0..DAY {
+        assert!(member.step().lacks_catch_up_space && member.write(4 * MIB, true), "{member:?}");
+    }
+    member.delete(60);
+    (0..RESUMES_WITHIN).for_each(|_| drop(member.step()));
+    assert!(!member.step().lacks_catch_up_space && !member.reserves_catch_up);
+    (0..DAY).for_each(|_| drop(member.step()));
+    for _ in 0..DAY {
+        member.restart();
+        member.write(8 * MIB, false);
+    }
+    assert!((DISK / 4..DISK / 3).contains(&member.values), "{member:?}");
+}
+
+#[test]
+fn other_files_that_leave_no_space_for_a_catch_up_cause_a_warning_but_reject_no_write() {
+    let member = Member::new(DISK / 4);
+    let mut sizes = member.measure();
+    sizes.disks[0].space.free -= DISK / 3;
+    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes);
+    policy.reserves_catch_up = true;
+    let decisions = policy.decide(member.now, &sizes);
+    assert!(decisions.lacks_catch_up_space && decisions.disk.unwrap().0.spare() > DISK / 16, "{decisions:?}");
+}
+
+#[test]
+fn under_steady_overwrites_a_repair_fits_at_any_moment_without_freeing_space_first() {
+    for percent in [15, 25, 27, 29] {
+        let mut member = Member::new(DISK / 100 * percent);
+        member.reserves_catch_up = true;
+        for _ in 0..7 * DAY {
+            member.step();
+            assert!(member.write(8 * MIB, true) && member.has_space_for_copy(), "{percent} %: {member:?}");
+        }
+        let snapshot_bytes = member.snapshots_taken * (member.values / ROWS_DIVISOR);
+        assert!(snapshot_bytes < member.last * 3, "{percent} %: snapshots are too frequent: {member:?}");
+        let is_within_formula = percent <= 100 / 6;
+        assert_eq!(member.garbage > member.values / 100 * 70, is_within_formula, "{percent} %: {member:?}");
+    }
+}
+
+#[test]
+fn a_log_that_an_archive_keeps_in_the_space_for_a_repair_causes_a_warning_and_is_not_purged() {
+    let mut member = Member::new(DISK / 4);
+    member.archived = Some(0);
+    while member.has_space_for_copy() {
+        member.step();
+        assert!(member.write(8 * MIB, true));
+    }
+    (0..60).for_each(|_| drop((member.step(), member.write(16 * MIB, true))));
+    assert!(member.step().lacks_catch_up_space && member.purged == 0, "{member:?}");
+    member.archived = None;
+    member.step();
+    assert!(!member.step().lacks_catch_up_space && member.has_space_for_copy(), "{member:?}");
+}
+
+#[test]
+fn writes_during_a_refill_stop_before_they_take_its_space_and_resume_with_more_space_or_after_it() {
+    let member = Member::new(DISK / 6);
+    let mut sizes = Measurements { awaits_refill: true, ..member.measure() };
+    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes);
+    policy.reserves_catch_up = true;
+    let mut accepts =
+        |sizes: &Measurements| (0..2).find_map(|_| policy.decide(member.now, sizes).disk).unwrap().0.spare() > 0;
+    let mut written = 0;
+    while accepts(&sizes) {
+        written += MIB;
+        sizes.log.appended += MIB;
+        sizes.disks[0].space.free -= 2 * MIB;
+        sizes.disks[0].own_bytes += 2 * MIB;
+    }
+    assert!(written > DISK / 16 && sizes.disks[0].space.free > 2 * (member.values + written), "{written}");
+    let mut larger = sizes.clone();
+    larger.disks[0].space.size += DISK;
+    larger.disks[0].space.free += DISK;
+    assert!(accepts(&larger) && !accepts(&sizes));
+    assert!(accepts(&Measurements { awaits_refill: false, ..sizes }));
+}

@@ -32,9 +32,11 @@ def required(tool: str) -> str:
 class Cache:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        # The folders of packages that the user provides.
+        self.given: dict[str, Path] = {}
 
     def program(self, package: str, name: str) -> Path:
-        return self.folder / package / PROGRAM_FOLDERS.get(package, "bin") / name
+        return self.given.get(package, self.folder / package / PROGRAM_FOLDERS.get(package, "bin")) / name
 
     def install(self, package: str) -> None:
         """Installs a package, unless the same versions are there. An interrupted installation starts again."""
@@ -48,7 +50,7 @@ class Cache:
             "rust": (sources / "Cargo.lock").read_text() + (sources / "src" / "main.rs").read_text(),
         }[package]
         marker = folder / "installed.txt"
-        if marker.exists() and marker.read_text() == wanted:
+        if package in self.given or (marker.exists() and marker.read_text() == wanted):
             return
         if package == "rust":
             command = [

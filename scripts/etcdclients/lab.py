@@ -43,6 +43,8 @@ def isolate_network() -> None:
 class Lab:
     """`quorate` is the binary under test, or None to run against etcd. Everything is stopped on exit, the clients first."""
 
+    seed: int = 1
+
     def __init__(self, folder: Path, cache: Cache, quorate: Path | None, kills_leader: bool, deployment: Deployment | None = None) -> None:
         self.folder, self.cache, self.quorate, self.kills_leader = folder, cache, quorate, kills_leader
         self.deployment = deployment

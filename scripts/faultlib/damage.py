@@ -322,8 +322,8 @@ def stop_all(bench, lab):
 def damage_all(bench, lab, expected):
     # An older copy on all nodes is an older cluster: nothing could notice that.
     damages = [one for one in DAMAGES if one is not stale]
-    done = {name: damage(node.data, None, bench.random, damages)[0] for name, node in lab.nodes.items()}
-    text = "; ".join(f"{name} {what}" for name, what in done.items())
+    done = {name: damage(node.data, None, bench.random, damages) for name, node in lab.nodes.items()}
+    text = "; ".join(f"{name} {what}" for name, (what, _, _) in done.items())
     lab.start()
     halts, deadline = {}, time.monotonic() + SETTLE_SECONDS_MAX
     while time.monotonic() < deadline:
@@ -366,6 +366,17 @@ def damage_all(bench, lab, expected):
     for name in lab.names():
         if name not in halts and not lab.nodes[name].running():
             halts[name] = halted(lab, name, text)
+    # Only a majority that has lost its log or its identity may stay down.
+    if halts and sum(kind not in REBUILT_KINDS for _, kind, _ in done.values()) < 2:
+        lab.start(*halts)
+        try:
+            lab.ready(seconds=SETTLE_SECONDS_MAX)
+            lab.converged()
+        except (Failure, Violation) as error:
+            raise Violation(f"{text}: it can be repaired, but {halts} halted, and after a restart: {error}")
+        if (found := lab.scan("n1", revision)) != scan:
+            raise Violation(f"{text}: n1 holds {found} at revision {revision}, it was {scan}")
+        ready = lab.names()
     lab.kill(*lab.names())
     if anew := sum(any(node.data.glob("damaged-*")) for node in lab.nodes.values()):
         bench.count(nodes_anew=anew)

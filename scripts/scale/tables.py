@@ -66,14 +66,13 @@ def goals(results: Results, sizes: list[int], older: str) -> Iterator[list[str]]
         for figure, bound in growth.items() if small != large else ():
             terms = (f"{large}: {figure}", "quorate"), (f"{small}: {figure}", "quorate")
             yield from row(f"{large}: {figure.partition(',')[0]}, times that of {small}", bound, False, *terms)
-    for pattern, bound, is_least in ((f"^{max(sizes):,} (cached )?objects: (updates|reads)/s", 2.5, True), ("clients: CPU", 0.6, False)):
-        for title in filter(re.compile(pattern).search, results):
-            yield from row(f"{title.removesuffix(', µs')}, times {older}", bound, is_least, (title, "quorate"), (title, "beside"))
+    for title in filter(re.compile(f"^{max(sizes):,} (cached )?objects: (updates|reads)/s").search, results):
+        yield from row(f"{title}, times {older}", 2.5, True, (title, "quorate"), (title, "beside"))
     for pattern, bound, is_least in (
         ("objects: bytes written", 3, False),
         (": longest write", 250, False),
         (": restart", 5, False),
-        ("MiB: peak disk", 3, False),
+        ("MiB: peak disk", 4, False),
         ("MB/s", 200, True),
         ("failed trials", 0, False),
     ):

@@ -23,6 +23,9 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 /// The deadline of a write that must outlast a failover with the witness.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(20);
 
+/// A transfer to a preferred voter fails if that voter stalls. The leader tries again after this time.
+const TRANSFER_RETRY: Duration = Duration::from_secs(60);
+
 /// The watched key, and its encoding in etcd's JSON gateway.
 const WATCHED: &str = "watched";
 const WATCHED_BASE64: &str = "d2F0Y2hlZA==";
@@ -32,8 +35,8 @@ fn others(cluster: &Cluster, faulty: usize) -> Vec<usize> {
 }
 
 /// Waits until another member leads. It does not ask the faulty member, whose status may be outdated.
-async fn await_successor(cluster: &Cluster, faulty: usize) {
-    let deadline = Instant::now() + PATIENCE;
+async fn await_successor(cluster: &Cluster, faulty: usize, patience: Duration) {
+    let deadline = Instant::now() + patience;
     loop {
         for at in others(cluster, faulty) {
             if cluster.nodes[at].status().await.is_some_and(|status| status.role == NodeRole::Leader) {
@@ -59,7 +62,7 @@ async fn await_write(node: &Member) {
 
 /// Waits until another member leads, and each healthy member has acknowledged a write.
 async fn await_failover(cluster: &Cluster, faulty: usize) {
-    await_successor(cluster, faulty).await;
+    await_successor(cluster, faulty, PATIENCE).await;
     for at in others(cluster, faulty) {
         await_write(&cluster.nodes[at]).await;
     }
@@ -173,7 +176,7 @@ async fn priority_skips_a_voter_that_can_call_no_other_member() {
             let command = format!("member set {} --priority {priority}", cluster.nodes[member].name);
             quorate(&cluster.nodes[leader], "", &command).map_err(|(_, error)| error)?;
         }
-        await_successor(&cluster, leader).await;
+        await_successor(&cluster, leader, TRANSFER_RETRY + PATIENCE).await;
         let logs = cluster.nodes[leader].logs();
         let transfer_to = |id: u64| format!("preferred voter to={id} ");
         assert!(!logs.contains(&transfer_to(cluster.nodes[blocked].status().await.unwrap().id)), "{logs}");

@@ -149,13 +149,17 @@ impl Group {
     }
 }
 
-async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
+async fn until<F: Future<Output = bool>>(what: &str, holds: impl FnMut() -> F) {
+    within(PATIENCE, what, holds).await;
+}
+
+async fn within<F: Future<Output = bool>>(patience: Duration, what: &str, mut holds: impl FnMut() -> F) {
     let looking = async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, looking).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+    tokio::time::timeout(patience, looking).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 fn votes(votes: bool) -> MemberPatch {
@@ -362,7 +366,9 @@ async fn leadership_moves_to_the_voter_with_the_highest_priority() {
     let id = group.id(wanted).await;
     let patch = MemberPatch { priority: Some(7), zone: Some("dc1".into()), ..MemberPatch::default() };
     group.change(wanted, Change::Update(id, patch), PLAIN).await.unwrap();
-    until("the preferred leader", || async { group.node(wanted).status().role == Role::Leader }).await;
+    // A transfer fails if its target stalls. The leader then tries again after sixty election timeouts.
+    let patience = Duration::from_secs(60) + PATIENCE;
+    within(patience, "the preferred leader", || async { group.node(wanted).status().role == Role::Leader }).await;
     assert_eq!(group.node(wanted).status().member.zone, "dc1");
     group.finish().await;
 }

@@ -145,7 +145,7 @@ impl Drop for HostGuard {
     }
 }
 
-fn simulated() -> Option<SimulatedHost> {
+pub(crate) fn simulated() -> Option<SimulatedHost> {
     SIMULATED.with(|simulated| simulated.borrow().clone())
 }
 

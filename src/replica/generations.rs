@@ -270,9 +270,9 @@ impl Generations {
         super::space::lacks_space_for_rebuild(&self.dir)
     }
 
-    /// Whether a state that is being loaded may grow by this many bytes.
-    pub(crate) fn has_space(&self, bytes: u64) -> bool {
-        super::space::has_space_for_load(&self.dir, bytes)
+    /// Returns a check of whether a state that is being loaded may grow by some bytes.
+    pub(crate) fn space_check(&self) -> impl Fn(u64) -> bool + Sync {
+        super::space::load_space_check(&self.dir)
     }
 
     /// Removes all generations. Call it only if none is open, and the state can be rebuilt.

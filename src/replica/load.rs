@@ -27,8 +27,9 @@ pub(crate) fn load_or_replace(
     old: &mut Option<StartedMachine>,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    if generations.has_space(0) {
-        match load_within(generations, snapshot, &|bytes| generations.has_space(bytes), config) {
+    let has_space = generations.space_check();
+    if has_space(0) {
+        match load_within(generations, snapshot, &has_space, config) {
             Err(LoadError::Engine(error)) if error.is_no_space() => {}
             loaded => return loaded,
         }
@@ -81,17 +82,17 @@ pub(crate) fn load_with_corrupt_values(
     snapshot: &SnapshotHandle,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
+    let has_space = generations.space_check();
     let load = || {
         let reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?;
         let (mut reader, generation) =
             (reader.without_sha256().with_placeholders(Vec::new()), generations.open_fresh()?);
-        let has_space = |bytes| generations.has_space(bytes);
         let started = load_from(Arc::clone(&generation), &mut reader, snapshot.folder(), &has_space, config)
             .inspect_err(|_| generation.discard())?;
         started.generation.corrupt_values.add_suspects(reader.lost_values().owners());
         Ok(started)
     };
-    if generations.has_space(0) {
+    if has_space(0) {
         match load() {
             Err(LoadError::Engine(error)) if error.is_no_space() => {}
             loaded => return loaded,

@@ -138,7 +138,7 @@ fn load(
     }
     let (directory, engine) = generations.open_temporary()?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
-    let filled = state::fill_linking(&*engine, &mut reader, None, &|bytes| generations.has_space(bytes));
+    let filled = state::fill_linking(&*engine, &mut reader, None, &generations.space_check());
     // Flush even if the load failed. Closing the engine flushes too, but does not report a failure.
     let flushed = engine.flush();
     drop(engine);

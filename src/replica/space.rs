@@ -368,9 +368,14 @@ pub(crate) fn has_ample_space(data_dir: &Path, overlay: u64) -> bool {
     disk_of(&data_dir.join(STATE)).is_none_or(|disk| disk.free >= margin(disk) + overlay * ROWS_TIMES_MAX)
 }
 
-/// Whether a state that is loaded into this folder may grow by `bytes`.
-pub(crate) fn has_space_for_load(folder: &Path, bytes: u64) -> bool {
-    disk_of(folder).is_none_or(|disk| disk.free >= floor(disk, 0).saturating_add(bytes))
+/// Returns a check of whether a state that is loaded into this folder may grow by some bytes.
+pub(crate) fn load_space_check(folder: &Path) -> impl Fn(u64) -> bool + Sync {
+    // A load calls it from threads of its own, which must measure a simulated disk too.
+    let simulated = host::simulated();
+    move |bytes| {
+        let _host = simulated.as_ref().map(host::SimulatedHost::enter);
+        disk_of(folder).is_none_or(|disk| disk.free >= floor(disk, 0).saturating_add(bytes))
+    }
 }
 
 /// Whether a second state store may not fit beside those in this folder.

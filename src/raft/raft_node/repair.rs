@@ -26,7 +26,7 @@ use crate::replica::generations::{Generation, StartedMachine};
 use crate::replica::integrity::Integrity;
 use crate::replica::load::mark_if_corrupt;
 use crate::replica::snapshot_store::{EXTENSION, SnapshotHandle};
-use crate::replica::space::{checkpoint_space, has_space_for_load, page_bytes};
+use crate::replica::space::{checkpoint_space, load_space_check, page_bytes};
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
 use crate::storage::Engine as _;
@@ -188,7 +188,7 @@ impl RaftNode {
 
 fn load_file(engine: &Generation, path: &Path) -> Result<(), LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(path).map_err(LoadError::Records)?.without_sha256();
-    state::fill_linking(engine, &mut reader, None, &|bytes| has_space_for_load(&engine.path, bytes))?;
+    state::fill_linking(engine, &mut reader, None, &load_space_check(&engine.path))?;
     Ok(engine.flush()?)
 }
 

@@ -19,6 +19,27 @@ CONDA_FORGE = {
 }
 PYPI = ("patroni[etcd3]==4.1.*", "psycopg2-binary==2.9.*", "aetcd==1.0.*", "etcd3gw==2.8.*")
 DEBIAN = ("etcd-server", "etcd-client")
+# From Debian 13, because conda-forge and Debian 12 have only 3.4, which lacks etcdutl. The programs need glibc 2.34, so
+# they run on Debian 12. A release ships two of them. The checksums are from Debian's signed package index.
+ETCD_3_5_VERSION = "3.5.16-4"
+ETCD_3_5_SHA256 = {
+    "amd64": {
+        "etcd-client": "7eb67e305ba2ce523a5a0b29bf88750ded3f724769c7111a83382b7909f9977b",
+        "etcd-server": "0875921bb0d023f2af9b8e15cdfbe417a03e65731345fb832c40f9c2dd72967b",
+    },
+    "arm64": {
+        "etcd-client": "56c3527045c4ddd0aca5a572897b9a72e43a015cb09a01c79acc08eda17904ca",
+        "etcd-server": "5e21469a4f59f1cb2ed7af9c6eb9dda7d9734809c011cfa8a39b34f82a161a32",
+    },
+    "ppc64el": {
+        "etcd-client": "d91bac12ebc8b2238e6b95de40ccba15930294217c1d4f639aef1661363011af",
+        "etcd-server": "0ac83e93226ea9fd756ae635e3305dbf6ff90a91972ee1db0072b779d71224a1",
+    },
+    "s390x": {
+        "etcd-client": "4c17de57711d995df71b25cdebda69d3a319ca4a63395d003e7a67e1ea887fcf",
+        "etcd-server": "9fad2a23eadba36f65be7838195c9398f1279a4e23c9d83a812589bc4156746a",
+    },
+}
 PROGRAM_FOLDERS = {"etcd": "usr/bin", "etcd-3.5": "usr/bin", "rust": "debug/examples"}
 INSTALL_SECONDS_MAX = 1800
 
@@ -27,6 +48,25 @@ def required(tool: str) -> str:
     if not shutil.which(tool):
         raise Failure(f"{tool} is not installed; it is needed to install the client programs")
     return tool
+
+
+def download_etcd_3_5(folder: Path) -> None:
+    architecture = subprocess.check_output([required("dpkg"), "--print-architecture"], text=True).strip()
+    if architecture not in ETCD_3_5_SHA256:
+        raise Failure(f"etcd's packages have no checksums for {architecture}; add them to ETCD_3_5_SHA256 in {__file__}")
+    mirror = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
+    folder.mkdir(parents=True)
+    for name, checksum in ETCD_3_5_SHA256[architecture].items():
+        url, archive = f"{mirror}/pool/main/e/etcd/{name}_{ETCD_3_5_VERSION}_{architecture}.deb", folder / f"{name}.deb"
+        try:
+            # apt verifies the checksum, and uses this machine's proxy settings.
+            run([required("/usr/lib/apt/apt-helper"), "download-file", url, archive, f"SHA256:{checksum}"], timeout=INSTALL_SECONDS_MAX)
+        except subprocess.CalledProcessError as error:
+            raise Failure(
+                f"can't download {url} with SHA-256 {checksum}; if Debian has replaced that version, update it in {__file__}, "
+                "or set DEBIAN_MIRROR to an archive of snapshot.debian.org"
+            ) from error
+        run(["dpkg", "--extract", archive, folder], timeout=INSTALL_SECONDS_MAX)
 
 
 class Cache:
@@ -46,7 +86,7 @@ class Cache:
             **{name: " ".join(specs) for name, specs in CONDA_FORGE.items()},
             "python": " ".join(PYPI),
             "etcd": " ".join(DEBIAN),
-            "etcd-3.5": " ".join(DEBIAN),
+            "etcd-3.5": ETCD_3_5_VERSION,
             "rust": (sources / "Cargo.lock").read_text() + (sources / "src" / "main.rs").read_text(),
         }[package]
         marker = folder / "installed.txt"
@@ -81,11 +121,7 @@ class Cache:
             for archive in folder.glob("*.deb"):
                 run([required("dpkg"), "--extract", archive, folder], timeout=INSTALL_SECONDS_MAX)
         elif package == "etcd-3.5":
-            # From Debian 13, because conda-forge and Debian 12 have only 3.4.
-            folder.mkdir(parents=True)
-            mirror = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
-            options = ("--quiet", "--variant=extract", "--mode=chrootless", f"--include={','.join(DEBIAN)}")
-            run([required("mmdebstrap"), *options, "trixie", folder, mirror], timeout=INSTALL_SECONDS_MAX)
+            download_etcd_3_5(folder)
         else:
             command = [
                 required("micromamba"),

@@ -4,6 +4,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from etcd_tools import write_context
 from etcdclients.install import Cache
 from helmtest.docker import PACKAGING, Docker, docker
 
@@ -29,9 +30,10 @@ class Images:
             docker(*BUILD, "--tag", image, folder)
         return image
 
-    def quorate(self, program: Path) -> tuple[str, str]:
+    def quorate(self, program: Path, cache: Cache) -> tuple[str, str]:
         """The two images of a release: Quorate's own, and the one that replaces etcd's."""
         image, replacement = (self.engine.make_image(program, self.base), self.engine.image_name("test-etcd"))
         with tempfile.TemporaryDirectory() as folder:
+            write_context(cache, Path(folder))
             docker(*BUILD, f"--build-arg=IMAGE={image}", "--tag", replacement, "--file", PACKAGING / "etcd.Dockerfile", folder)
         return image, replacement

@@ -56,7 +56,7 @@ class Cluster:
         names = ["pause:test", f"etcd:{ETCD_TAG}", *(f"{name}:{self.version}" for name in CONTROL_PLANE)]
         images = dict.fromkeys(names, self.images.kubernetes(self.cache))
         if self.quorate:
-            image, replacement = self.images.quorate(self.quorate)
+            image, replacement = self.images.quorate(self.quorate, self.cache)
             images |= {"quorate:test": image, f"quorate/etcd:{REPLACEMENT_TAG}": replacement, f"quorate/etcd:{UPGRADE_TAG}": replacement}
         docker("save", "--output", self.shared / "images.tar", *set(images.values()))
         return images

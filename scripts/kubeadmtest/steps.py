@@ -16,6 +16,7 @@ from .machine import Machine, wait_until
 MANUAL = ROOT / "docs" / "start" / "install.md"
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 ETCD_FILES = "find /var/lib/etcd/member -type f -exec sha256sum {} + | sort"
+RETIRE = "quorate migrate --from /var/lib/etcd --retire-etcd"
 
 
 def manual_block(words: str) -> str:
@@ -102,6 +103,19 @@ def edit_configuration(cluster: Cluster, sed_script: str) -> None:
     cluster.first.run(f"KUBE_EDITOR={editor} kubectl --namespace kube-system edit configmap kubeadm-config | grep edited")
 
 
+def retire_etcd(machine: Machine) -> None:
+    """Retires etcd while Quorate serves. etcd's data must be kept, and etcd must refuse to start."""
+    expect(f"`{RETIRE}`" in MANUAL.read_text(), f"{MANUAL.name} must contain '{RETIRE}'")
+    before = machine.run(ETCD_FILES)
+    machine.run(RETIRE)
+    after = machine.run(ETCD_FILES.replace("/member", "/member.retired"))
+    expect_equal(after, before.replace("/member/", "/member.retired/"), f"etcd's retired files on {machine.name}")
+    machine.run("test ! -e /var/lib/etcd/member/snap/db")
+    # The exit code is not enough: etcd also fails because Quorate has its ports.
+    output = machine.run("! timeout 30 etcd --data-dir /var/lib/etcd 2>&1")
+    expect("both member and proxy directories exist" in output, f"etcd does not refuse its directory on {machine.name}: {output[-1000:]}")
+
+
 def etcd(cluster: Cluster) -> None:
     """`kubeadm init` and `kubeadm join` create three control plane nodes with etcd; always runs"""
     first, *others = (cluster.boot() for _ in range(3))
@@ -116,7 +130,7 @@ def etcd(cluster: Cluster) -> None:
 
 
 def migrate(cluster: Cluster) -> None:
-    """the manual's commands migrate each member, and change only the image in etcd.yaml"""
+    """the manual's commands migrate each member, change only the image in etcd.yaml, and retire etcd"""
     before = records(cluster.first)
     expect(before[-1].get("lease"), "the Event has no lease")
     manifests = {machine: machine.run(f"cat {MANIFEST}") for machine in cluster.machines}
@@ -136,6 +150,9 @@ def migrate(cluster: Cluster) -> None:
         changes = difflib.ndiff(manifests[machine].splitlines(), machine.run(f"cat {MANIFEST}").splitlines())
         expect_equal([line.split()[1] for line in changes if line[0] in "+-"], ["image:"] * 2, f"the changes to {MANIFEST}")
         expect_equal(ready_container(machine)["restartCount"], 0, f"the restarts on {machine.name}")
+        retire_etcd(machine)
+    expect_healthy(cluster, "retire")
+    expect_kept(cluster, before)
     edit_configuration(cluster, rf"s|( +)imageTag: {ETCD_TAG}|\1imageRepository: {REGISTRY}/quorate\n\1imageTag: {REPLACEMENT_TAG}|")
 
 

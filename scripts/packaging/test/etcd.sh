@@ -5,6 +5,7 @@ test_etcd() {
     local tarball machine_image=$RUN:etcd variables=(ETCDCTL_ENDPOINTS=http://debian.example:12379)
     local record='etcdctl --user root:pw get greeting --write-out fields | grep -E "Key|Value|(Create|Mod)Revision|Version"'
     local checksums='find /var/lib/etcd/default/member /etc/default/etcd -type f -exec sha256sum {} + | sort'
+    local retire='quorate migrate --from /var/lib/etcd/default --retire-etcd'
     tarball=$(released '-linux-')
     say "making a Debian image with etcd"
     resources+=("image $machine_image")
@@ -37,6 +38,20 @@ test_etcd() {
     eventually debian 'etcdctl --user root:pw get greeting | grep again'
     on debian "systemctl stop etcd; $checksums | diff checksums -"
     prints debian 'systemctl show --value --property Result etcd' '^success$'
+
+    say "etcd is retired while Quorate serves: its data is kept, and only Quorate starts"
+    grep -qF "\`$retire\`" docs/start/install.md || fail "docs/start/install.md must have the command: $retire"
+    on debian 'systemctl reset-failed etcd; systemctl start etcd'
+    on debian "$retire"
+    eventually debian 'etcdctl --user root:pw put greeting retired'
+    on debian 'systemctl stop etcd'
+    refused debian 'runuser -u etcd -- timeout 30 /usr/bin/etcd --data-dir /var/lib/etcd/default' \
+        '[Bb]oth member and proxy directories exist'
+    refused debian 'cp /var/lib/etcd/default/member/snap/db backup.db' 'Not a directory'
+    on debian "sed 's|/member/|/member.retired/|' checksums | sha256sum --check"
+    on debian 'systemctl start etcd'
+    eventually debian 'etcdctl --user root:pw get greeting | grep retired'
+    on debian 'systemctl stop etcd'
 
     say "the unit bootstraps a new cluster"
     on debian 'rm -r /var/lib/etcd/default; systemctl start etcd; etcdctl put greeting new'

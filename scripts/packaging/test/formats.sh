@@ -119,14 +119,18 @@ load_images() {
     done
 }
 
-# serves_and_stops CONTAINER ENDPOINT SCRIPT: the node accepts a write, the script succeeds, and the node shuts down.
-serves_and_stops() {
+# serves CONTAINER ENDPOINT SCRIPT: the node accepts a write, and the script succeeds.
+serves() {
     local deadline=$((SECONDS + WAIT_SECONDS_MAX))
     until docker exec "$1" quorate put greeting hello --endpoint "$2" >/dev/null 2>&1; do
         [ "$SECONDS" -lt "$deadline" ] || fail "the node in $1 accepts no write: $(docker logs "$1" 2>&1)"
         sleep 0.5
     done
     docker exec "$1" bash -ec "$3"
+}
+
+# stops CONTAINER
+stops() {
     docker stop --time 60 "$1" >/dev/null
     [ "$(docker wait "$1")" = 0 ] || fail "the node in $1 did not shut down cleanly"
 }
@@ -139,15 +143,29 @@ test_image() {
     resources+=("container $container")
     docker run --detach --name "$container" --network none --read-only --cap-drop ALL "$name" \
         serve --name n1 --data-dir /var/lib/quorate --initial-cluster n1=127.0.0.1:7481 >/dev/null
-    serves_and_stops "$container" http://127.0.0.1:7480 '[ "$(id -u):$(id -g)" = 10001:10001 ]
+    serves "$container" http://127.0.0.1:7480 '[ "$(id -u):$(id -g)" = 10001:10001 ]
         [ -s /etc/ssl/certs/ca-certificates.crt ]
         [ -s /usr/local/share/doc/quorate/THIRD-PARTY-LICENSES ]'
+    stops "$container"
     ! docker history --no-trunc "$name" | grep -F "$PWD" || fail "the image's history has a path of this machine"
 
     say "a node in the image that replaces etcd's, with its default command"
     resources+=("container $container-etcd")
     docker run --detach --name "$container-etcd" --network none --env ETCD_DATA_DIR=/var/lib/etcd "$name-etcd" >/dev/null
-    serves_and_stops "$container-etcd" http://127.0.0.1:2379 '[ "$(id -u)" = 0 ]
+    serves "$container-etcd" http://127.0.0.1:2379 '[ "$(id -u)" = 0 ]
         [ "$(command -v etcd)" = /usr/local/bin/etcd ]
         [ -d /var/lib/etcd ]'
+
+    say "etcdctl probes that node, and etcdutl restores its snapshot"
+    # Without a shell, as the kubelet runs a probe.
+    docker exec "$container-etcd" etcdctl endpoint health || fail "the probe fails in the image that replaces etcd's"
+    docker exec --workdir /tmp "$container-etcd" bash -exc '/usr/local/bin/etcdctl snapshot save backup.db
+        /usr/local/bin/etcdutl snapshot restore backup.db --data-dir restored
+        grep -q "The etcd Authors" /usr/local/share/doc/etcd/copyright
+        grep -q "Apache License" /usr/local/share/doc/etcd/LICENSE-APACHE' >"$work/output" 2>&1 || fail "$(<"$work/output")"
+    stops "$container-etcd"
+    if docker run --rm --network none "$name-etcd" etcdctl endpoint health >"$work/output" 2>&1 ||
+        ! grep -q 'is unhealthy' "$work/output"; then
+        fail "without a node, the probe must report an unhealthy endpoint: $(<"$work/output")"
+    fi
 }

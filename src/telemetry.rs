@@ -1,8 +1,8 @@
 //! Logging setup and the metrics registry.
 //!
-//! Logs go to standard error, one line per event. `/metrics` serves text that Prometheus accepts. Series names start
-//! with `quorate_`, or with `process_` for the standard process metrics. Each module defines its own series and
-//! registers them here.
+//! Logs go to standard error by default, one line per event. `/metrics` serves text that Prometheus accepts. Series
+//! names start with `quorate_`, or with `process_` for the standard process metrics. Each module defines its own series
+//! and registers them here.
 
 use std::fmt;
 use std::io::IsTerminal;
@@ -22,6 +22,7 @@ use tracing_subscriber::{Layer as _, fmt as lines};
 
 use crate::types::escape;
 
+mod outputs;
 mod process;
 mod prometheus_text;
 pub(crate) mod stages;
@@ -131,16 +132,29 @@ pub enum TelemetryError {
 ///
 /// # Errors
 /// [`TelemetryError`] if the filter is invalid, or logging is already initialized.
-#[expect(clippy::disallowed_methods, reason = "only this function reads the logging variables")]
 pub fn init(format: LogFormat, default_directive: &str) -> Result<(), TelemetryError> {
+    init_with_outputs(format, default_directive, &[])
+}
+
+/// Like [`init`], with a list of `stderr`, `stdout` and paths. Standard error replaces a file that can't be opened.
+#[expect(clippy::disallowed_methods, reason = "only this function reads the logging variables")]
+pub(crate) fn init_with_outputs(
+    format: LogFormat,
+    default_directive: &str,
+    outputs: &[String],
+) -> Result<(), TelemetryError> {
     let filter = filter(std::env::var(EnvFilter::DEFAULT_ENV).ok(), default_directive)?;
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let lines = lines::layer().with_writer(std::io::stderr).with_ansi(colours);
+    let (writer, failures) = outputs::open(outputs);
+    let lines = lines::layer().with_writer(writer).with_ansi(colours && outputs.is_empty());
     let lines = match format {
         LogFormat::Text => lines.fmt_fields(EscapedFields).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).try_init()?;
+    for (file, error) in failures {
+        tracing::warn!(file, %error, "can't open the log file; logging to standard error instead");
+    }
     Ok(())
 }
 

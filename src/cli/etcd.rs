@@ -110,7 +110,12 @@ impl Etcd {
         }
         serve::require_secret_files(&config)?;
         let (forces_new_cluster, data_dir) = (translation.forces_new_cluster, config.data_dir.clone());
-        let mode = EtcdMode { ignored_flags: &translation.ignored, is_migrated, forces_new_cluster };
+        let mode = EtcdMode {
+            ignored_flags: &translation.ignored,
+            log_outputs: &translation.log_outputs,
+            is_migrated,
+            forces_new_cluster,
+        };
         let preparation = Preparation { restored, forces_new_cluster, data_dir, encryption, global };
         run_server::run(config, unknown, &translation.warnings, Some((mode, preparation)))
     }

@@ -22,7 +22,11 @@ pub(super) fn adjust_settings(
     if restored.is_none() {
         check_etcd_data(directory, origin.as_ref(), wal_dir)?;
     }
-    if has_node(&data_dir) || !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
+    if has_node(&data_dir) {
+        ignore_outdated_list(settings);
+        return Ok(());
+    }
+    if !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
         return Ok(());
     }
     let is_lost = !has_node(&migrated) && origin.is_none() && !migrated.join("members").exists();
@@ -54,6 +58,23 @@ pub(super) fn adjust_settings(
     settings.learner = None;
     settings.replaces = settings.name.clone().filter(|_| settings.join.is_some());
     Ok(())
+}
+
+/// etcd ignores `--initial-cluster` once it has data, so the list may lack the member's present name. It then only
+/// gives the addresses for a rejoin.
+fn ignore_outdated_list(settings: &mut NodeSettings) {
+    let name = settings.name.as_ref();
+    let outdated =
+        settings.initial_cluster.take_if(|listed| listed.members().iter().all(|member| Some(&member.name) != name));
+    let Some(listed) = outdated else { return };
+    let addresses = listed.members().iter().map(|member| &member.peer_addr);
+    let others: Vec<String> = addresses
+        .filter(|address| Some(*address) != settings.advertise_peer_addr.as_ref())
+        .map(ToString::to_string)
+        .collect();
+    if !others.is_empty() {
+        (settings.join, settings.replaces) = (others.join(",").parse().ok(), settings.name.clone());
+    }
 }
 
 /// For `serve`: refuses etcd's directory, and migrated data that etcd has outdated.

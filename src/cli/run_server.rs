@@ -54,6 +54,7 @@ const CONNECTIONS_MIN: usize = 8;
 #[derive(Clone, Copy)]
 pub(super) struct EtcdMode<'a> {
     pub(super) ignored_flags: &'a [String],
+    pub(super) log_outputs: &'a [String],
     /// Such a directory is guarded only on request, because a rollback starts etcd in it.
     pub(super) is_migrated: bool,
     pub(super) forces_new_cluster: bool,
@@ -67,7 +68,7 @@ pub(super) fn run(
     etcd: Option<(EtcdMode<'_>, Preparation<'_>)>,
 ) -> Result<(), Failure> {
     let (etcd_mode, preparation) = etcd.unzip();
-    init_logs(config.log_format, &log_filter(config.log_level))?;
+    init_logs(config.log_format, &log_filter(config.log_level), etcd_mode.map_or(&[], |mode| mode.log_outputs))?;
     if let Some(EtcdMode { ignored_flags, .. }) = etcd_mode.filter(|mode| !mode.ignored_flags.is_empty()) {
         tracing::warn!(settings = ignored_flags.join(" "), "ignoring settings of etcd that have no effect here");
     }
@@ -167,7 +168,7 @@ async fn serve_node(
 
 /// Runs several nodes in this process until SIGTERM or Ctrl-C; `ready` is called once when all of them serve.
 pub(super) fn run_dev(nodes: Vec<ResolvedConfig>, ready: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-    init_logs(LogFormat::Text, LOG_DEV)?;
+    init_logs(LogFormat::Text, LOG_DEV, &[])?;
     raise_file_limit(&nodes)?;
     let stop = CancellationToken::new();
     let (results, node_results) = mpsc::sync_channel(2 * nodes.len());
@@ -392,12 +393,12 @@ fn log_filter(level: LogLevel) -> String {
     if level == LogLevel::Error { filter.replace("warn", "error") } else { filter }
 }
 
-pub(super) fn init_logs(format: LogFormat, default_directive: &str) -> Result<(), Failure> {
+pub(super) fn init_logs(format: LogFormat, default_directive: &str, outputs: &[String]) -> Result<(), Failure> {
     let format = match format {
         LogFormat::Text => telemetry::LogFormat::Text,
         LogFormat::Json => telemetry::LogFormat::Json,
     };
-    telemetry::init(format, default_directive).map_err(|error| Failure::usage(error.to_string()))
+    telemetry::init_with_outputs(format, default_directive, outputs).map_err(|error| Failure::usage(error.to_string()))
 }
 
 fn node_config(config: &ResolvedConfig) -> NodeConfig {

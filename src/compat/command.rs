@@ -81,6 +81,7 @@ impl Batch {
                 command::Operation::Expire { leases, term, turn } => Operation::Expire { leases, term, turn },
                 command::Operation::Users(change) => Operation::Users(change),
                 command::Operation::Mirror(change) => Operation::Mirror(change),
+                newer @ command::Operation::OrderedTxn(_) => return Err(BatchError::NewerKind(newer.kind())),
             };
             commands.push(Command { proposed_at, principal, request, operation });
         }

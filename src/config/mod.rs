@@ -473,6 +473,8 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
     let (default, most) = (Size(ETCD_REQUEST_BYTES_DEFAULT as u64), Size(REQUEST_BYTES_CEILING as u64));
     let request = checked!(settings.etcd_request_bytes_max, default, Size(1), most, size)?;
     let quota = settings.etcd_quota_bytes.map(|quota| size("etcd_quota_bytes", quota, Size(1), Size(u64::MAX)));
+    let (cost_min, cost_max) = EtcdConfig::BCRYPT_COSTS.into_inner();
+    let cost = checked!(settings.etcd_bcrypt_cost, EtcdConfig::BCRYPT_COST, cost_min, cost_max, between)?;
     Ok(EtcdConfig {
         txn_ops_max: (operations != ETCD_TXN_OPERATIONS_DEFAULT).then_some(operations),
         request_bytes_max: (request != default).then_some(request.0 as usize),
@@ -483,6 +485,10 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
         shared_leases: settings.etcd_shared_leases.unwrap_or(false),
         watch_store_revision: settings.etcd_watch_store_revision.unwrap_or(false),
         snapshots: settings.etcd_snapshots.unwrap_or(false),
+        bcrypt_cost: (cost != EtcdConfig::BCRYPT_COST).then_some(cost),
+        ordering: settings.etcd_ordering.unwrap_or(false),
+        member_updates: settings.etcd_member_updates.unwrap_or(false),
+        stale_permissions: settings.etcd_stale_permissions.unwrap_or(false),
         health_checks: settings.etcd_health_checks.unwrap_or(false),
         metrics: settings.etcd_metrics.unwrap_or(false),
         without_gateway: settings.etcd_gateway == Some(false),

@@ -553,6 +553,28 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_ETCD_SNAPSHOTS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_snapshots: Option<bool>,
+    /// Cost of the bcrypt hashes that --etcd-snapshots stores, from 4 to 14 [default: 10]
+    #[arg(long, env = "QUORATE_ETCD_BCRYPT_COST", hide_env_values = true, value_name = "N")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_bcrypt_cost: Option<u32>,
+    /// Deliver a transaction's events to etcd's watches in the order of its operations [default: false]
+    ///
+    /// It applies to writes through this node. A serializable read also waits until the node has applied those writes
+    #[arg(long, env = "QUORATE_ETCD_ORDERING", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_ordering: Option<bool>,
+    /// Accept 'etcdctl member update' before the member has moved [default: false]
+    ///
+    /// Each start also replaces this member's name and client URL with those in its settings
+    #[arg(long, env = "QUORATE_ETCD_MEMBER_UPDATES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_member_updates: Option<bool>,
+    /// Serve serializable or stale reads, and snapshots, without a quorum while authentication is enabled [default: false]
+    ///
+    /// A node that is cut off then keeps serving users whose access was revoked, as etcd does
+    #[arg(long, env = "QUORATE_ETCD_STALE_PERMISSIONS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_stale_permissions: Option<bool>,
     /// Fail /health during an alarm, and respond to /readyz as etcd does [default: false]
     #[arg(long, env = "QUORATE_ETCD_HEALTH_CHECKS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]

@@ -21,6 +21,11 @@ const LEARNER_NOT_READY: Error = Error::fixed(
 );
 const NOT_ENOUGH_STARTED: Error =
     Error::fixed(Code::FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members");
+const OTHER_SCHEME: Error = Error::fixed(
+    Code::FailedPrecondition,
+    "quorate: one member can't change between http and https, because the others could not call it; nothing was changed. \
+     See 'Moving a member' in docs/start/etcd-mode.md",
+);
 
 pub(super) fn methods() -> Vec<Method> {
     use RequestKind::{AdminChange, Monitoring};
@@ -46,15 +51,14 @@ fn encode_members(call: &Call, members: Vec<ListedMember>) -> Vec<pb::Member> {
     members.into_iter().map(encode).collect()
 }
 
-/// The `host:port` in a member's peer URLs.
-fn peer_addr(urls: &[String]) -> Result<String, Error> {
-    let url = match urls {
-        [] => return Err(BAD_URLS),
-        [url] => url.trim(),
-        _ => return Err(Error::fixed(Code::InvalidArgument, "quorate: a member has exactly one peer URL")),
-    };
-    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    address.and_then(|address| address.parse::<HostPort>().ok()).map(|address| address.to_string()).ok_or(BAD_URLS)
+/// The scheme and the `host:port` at which a member with these peer URLs is called. etcd mode advertises the same one.
+fn peer_url(urls: &[String]) -> Result<(&str, String), Error> {
+    let mut parsed = Vec::new();
+    for url in urls {
+        let Some((scheme @ ("http" | "https"), address)) = url.trim().split_once("://") else { return Err(BAD_URLS) };
+        parsed.push((scheme, address.parse::<HostPort>().map_err(|_| BAD_URLS)?.to_string()));
+    }
+    parsed.into_iter().min_by_key(|(_, address)| HostPort::names_loopback(address)).ok_or(BAD_URLS)
 }
 
 /// Makes a change, unless it names a member that is not listed, or an address that another member has.
@@ -89,7 +93,7 @@ async fn list(call: Arc<Call>, request: pb::MemberListRequest) -> Result<pb::Mem
 
 async fn add(call: Arc<Call>, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Error> {
     let new =
-        NewMember { peer_addr: peer_addr(&request.peer_ur_ls)?, votes: !request.is_learner, ..NewMember::default() };
+        NewMember { peer_addr: peer_url(&request.peer_ur_ls)?.1, votes: !request.is_learner, ..NewMember::default() };
     let (id, members) = change(&call, Change::Add(new)).await?;
     let member = pb::Member {
         id: id.map_or(0, NodeId::get),
@@ -106,7 +110,16 @@ async fn remove(call: Arc<Call>, request: pb::MemberRemoveRequest) -> Result<pb:
 }
 
 async fn update(call: Arc<Call>, request: pb::MemberUpdateRequest) -> Result<pb::MemberUpdateResponse, Error> {
-    let patch = MemberPatch { peer_addr: Some(peer_addr(&request.peer_ur_ls)?), ..MemberPatch::default() };
+    let (scheme, address) = peer_url(&request.peer_ur_ls)?;
+    if scheme != call.service.members.peer_scheme() {
+        let members = call.service.members.list(call.request(true)).await?;
+        if members.len() > 1
+            && members.iter().any(|listed| listed.id.get() == request.id && !listed.member.is_unstarted())
+        {
+            return Err(OTHER_SCHEME);
+        }
+    }
+    let patch = MemberPatch { peer_addr: Some(address), ..MemberPatch::default() };
     let (_, members) = change(&call, Change::Update(NodeId::new(request.id), patch)).await?;
     Ok(pb::MemberUpdateResponse { header: call.header(Revision::ZERO), members })
 }

@@ -20,7 +20,6 @@ use crate::etcd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op,
 };
-use crate::node::Consistency;
 use crate::service::{Access, RequestKind};
 use crate::state::{OpReply, Permission, Txn, TxnOp};
 use crate::types::{Revision, Selector};
@@ -52,13 +51,9 @@ async fn write_one(call: &Call, operation: TxnOp) -> Result<(OpReply, Revision),
     Ok((reply.responses.pop().ok_or(response::MISMATCH)?, reply.revision))
 }
 
-const fn consistency(is_serializable: bool) -> Consistency {
-    if is_serializable { Consistency::Stale } else { Consistency::Linearizable }
-}
-
 async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Error> {
     check::range(&range)?;
-    let consistency = consistency(range.serializable);
+    let consistency = call.service.keys.prepare_etcd_read(range.serializable).await;
     let query = request::query(range)?;
     call.ensure_ready(Some((&[Permission::Read], (&query.selector).into()))).await?;
     let (result, newest) = call.service.keys.query(call.request((query, consistency)), &call.budget).await?;
@@ -89,7 +84,7 @@ async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
     let empty_ranges = check::txn(&txn, call.service.etcd_config().txn_ops_limit(), call.value_bytes_max)?;
     let reserve = || call.service.admission().bytes.enter(empty_ranges * request::EMPTY_RANGE_BYTES);
     let _memory = (empty_ranges > 0).then(reserve).transpose()?;
-    let consistency = consistency(is_serializable(&txn));
+    let consistency = call.service.keys.prepare_etcd_read(is_serializable(&txn)).await;
     let txn = request::txn(txn)?;
     let reply = if txn.is_read_only() {
         call.ensure_ready_for(Access::Txn(&txn)).await?;

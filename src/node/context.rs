@@ -52,6 +52,8 @@ pub(super) type Unreached = Arc<Mutex<Option<String>>>;
 pub(super) struct Context {
     /// The name and addresses that this process was started with.
     pub(super) member: Member,
+    /// Whether each start publishes that name and client URL.
+    pub(super) follows_settings: bool,
     pub(super) timers: Timers,
     pub(super) local: Arc<LocalIdentity>,
     pub(super) transport: Arc<dyn Transport>,
@@ -73,12 +75,14 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn new(
         member: Member,
+        follows_settings: bool,
         timers: Timers,
         local: Arc<LocalIdentity>,
         transport: Arc<dyn Transport>,
     ) -> Self {
         Self {
             member,
+            follows_settings,
             timers,
             split_guard: SplitGuard::new(local.clone()),
             local,

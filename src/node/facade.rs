@@ -29,6 +29,7 @@ use super::{Node, kv};
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::{Fatal, Roster, WitnessStatus};
+use crate::state::command::ChangeOrder;
 use crate::state::{Level, Principal, Quota, Quotas, RequestId, StateReader, Txn, TxnReply, UserChange, Users};
 use crate::transport::PeerHandler;
 use crate::types::{LeaseId, Member, NodeId, Revision};
@@ -127,7 +128,21 @@ impl Node {
         request: Option<RequestId>,
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
-        self.0.writer.write(&self.1, txn, principal, request, deadline).await
+        self.0.writer.write(&self.1, txn, ChangeOrder::ByKey, principal, request, deadline).await
+    }
+
+    /// Like [`Self::write`]. From format level 11 on, etcd's watches deliver the changes in the order of the operations.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_in_order(
+        &self,
+        txn: Txn,
+        principal: Principal,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<TxnReply, WriteError> {
+        self.0.writer.write(&self.1, txn, ChangeOrder::AsWritten, principal, request, deadline).await
     }
 
     /// The state on which a read-only transaction can run without the log. It includes every write that was

@@ -175,7 +175,13 @@ impl Node {
         audit: Option<AuditLog>,
         options: NodeOptions,
     ) -> Self {
-        let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local, transport));
+        let context = Arc::new(Context::new(
+            config.member.clone(),
+            options.follows_settings,
+            config.raft.timers,
+            local,
+            transport,
+        ));
         let datadir = Arc::new(DataDir::new(open_error));
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));

@@ -14,6 +14,8 @@ pub(crate) struct NodeOptions {
     pub(crate) raft_runtime: Option<Handle>,
     /// Whether clients are served on an address other than loopback.
     pub(crate) is_exposed: bool,
+    /// Whether the member's name and client URL follow the node's settings at each start.
+    pub(crate) follows_settings: bool,
     /// The certificates for which the node raises alarms.
     pub(crate) tls: Option<NodeTls>,
     /// The size limit of the audit log, if there is one.

@@ -287,6 +287,7 @@ impl Server {
             local_reads: config.local_reads,
             ignore_witness_floor: config.ignore_witness_floor,
             cluster_token: config.cluster_token.clone(),
+            follows_settings: config.etcd.member_updates,
             security: config.security(),
             watch_cache_bytes: config.watch_cache_bytes,
             backup_buffer_bytes: config.backup_buffer_bytes,

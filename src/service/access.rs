@@ -28,7 +28,7 @@ use tokio::sync::Semaphore;
 use self::extension::SessionExtender;
 use super::context::Context;
 use super::jwt::{JwtCheck, JwtRejection};
-use super::{Caller, Credentials, EventThrottle, Freshness, JwtKeys, OverloadReason, ServiceError};
+use super::{Caller, Credentials, EtcdConfig, EventThrottle, Freshness, JwtKeys, OverloadReason, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::net::Limiter;
@@ -73,12 +73,8 @@ pub(super) const CACHE_TTL: Duration = Duration::from_secs(300);
 /// The most verified passwords in the cache, which holds their digests.
 pub(super) const CACHE_ENTRIES_MAX: usize = 1_000;
 
-/// etcd's default cost, and the longest password that bcrypt does not truncate.
-const ETCD_BCRYPT_COST: u32 = 10;
+/// The longest password that bcrypt does not truncate.
 const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
-
-/// The bcrypt costs that are verified. etcd's default is 10, and each step doubles the time: 14 takes about a second.
-const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=14;
 
 /// Verifies passwords, with a cache and limits on attempts.
 pub(super) struct Passwords {
@@ -159,11 +155,11 @@ fn hash(password: &str) -> Result<String, String> {
 }
 
 /// Like [`hash`], in etcd's form if bcrypt covers the whole password.
-fn hash_for_etcd(password: &str) -> Result<String, String> {
+fn hash_for_etcd(password: &str, cost: u32) -> Result<String, String> {
     if password.len() > BCRYPT_PASSWORD_BYTES_MAX {
         return hash(password);
     }
-    let parts = bcrypt::hash_with_result(password, ETCD_BCRYPT_COST).map_err(|error| error.to_string())?;
+    let parts = bcrypt::hash_with_result(password, cost).map_err(|error| error.to_string())?;
     Ok(parts.format_for_version(bcrypt::Version::TwoA))
 }
 
@@ -171,11 +167,13 @@ fn hash_for_etcd(password: &str) -> Result<String, String> {
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("").unwrap_or_default());
 
 /// Replaces it in a cluster whose user root has a bcrypt hash, as its other users then usually have.
-static DUMMY_BCRYPT_HASH: LazyLock<String> = LazyLock::new(|| hash_for_etcd("").unwrap_or_default());
+static DUMMY_BCRYPT_HASH: LazyLock<String> =
+    LazyLock::new(|| hash_for_etcd("", EtcdConfig::BCRYPT_COST).unwrap_or_default());
 
 /// Whether this is a bcrypt hash, as etcd stores them, that a password can be verified against.
 pub(crate) fn is_supported_bcrypt(hash: &str) -> bool {
-    hash.is_ascii() && hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| BCRYPT_COSTS.contains(&parts.get_cost()))
+    hash.is_ascii()
+        && hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| EtcdConfig::BCRYPT_COSTS.contains(&parts.get_cost()))
 }
 
 /// Identifies a user's password and its stored hash in the caches.
@@ -409,9 +407,13 @@ impl Authenticator {
     }
 
     /// Hashes a password for storage.
-    pub(super) async fn hash_password(&self, password: String, for_etcd: bool) -> Result<String, ServiceError> {
-        let hash = if for_etcd { hash_for_etcd } else { hash };
-        self.passwords.run(move || hash(&password)).await?.map_err(ServiceError::Internal)
+    pub(super) async fn hash_password(
+        &self,
+        password: String,
+        bcrypt_cost: Option<u32>,
+    ) -> Result<String, ServiceError> {
+        let hashing = move || bcrypt_cost.map_or_else(|| hash(&password), |cost| hash_for_etcd(&password, cost));
+        self.passwords.run(hashing).await?.map_err(ServiceError::Internal)
     }
 
     /// Also authenticates users by JWTs signed with these keys.

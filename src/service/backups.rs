@@ -95,7 +95,7 @@ impl BackupService {
     pub(crate) async fn snapshot(&self, request: Request<SnapshotOptions>) -> Result<SnapshotExport, ServiceError> {
         let SnapshotOptions { built_by, must_be_current } = request.operation;
         let permit = self.context.admission.streams.enter(1)?;
-        self.context.authorize_export(&request.caller, request.deadline).await?;
+        self.authorize_snapshot(&request.caller, request.deadline).await?;
         let may_be_stale = match self.catch_up(request.deadline).await {
             Ok(()) => false,
             Err(error) if must_be_current => return Err(error.into()),
@@ -107,8 +107,16 @@ impl BackupService {
         let began = clock::now();
         let snapshot = self.context.node.streamed_snapshot(built_by.unwrap_or(began + BUILD_TIMEOUT)).await?;
         // Authorize again: the snapshot may include writes made after the caller lost the permission.
-        self.context.authorize_export(&request.caller, request.deadline + (clock::now() - began)).await?;
+        self.authorize_snapshot(&request.caller, request.deadline + (clock::now() - began)).await?;
         Ok(SnapshotExport { snapshot, permit, may_be_stale })
+    }
+
+    async fn authorize_snapshot(&self, caller: &Caller, deadline: Instant) -> Result<(), ServiceError> {
+        if self.context.accepts_stale_permissions() {
+            self.context.node.check_not_quarantined()?;
+            return self.context.check_admin(caller);
+        }
+        self.context.authorize_export(caller, deadline).await
     }
 
     /// Waits until all acknowledged writes are applied here. Leaves half of the time for building the snapshot.

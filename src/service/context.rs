@@ -18,6 +18,9 @@ use crate::node::{Consistency, Node, ReadView};
 use crate::state::{Credential, KeySpan, Permission};
 use crate::telemetry::stages::{self, Stage};
 
+/// The longest wait for this node to apply a write that it has acknowledged.
+const ACKNOWLEDGED_WAIT: Duration = Duration::from_secs(1);
+
 /// The shared dependencies of the service's parts.
 pub(super) struct Context {
     pub(super) node: Node,
@@ -57,6 +60,7 @@ impl Context {
         let read = self.node.read(request.operation.options(request.deadline)).await.map_err(ServiceError::Read)?;
         match request.operation {
             Freshness { consistency: Consistency::Linearizable, .. } => {}
+            Freshness { consistency: Consistency::Stale, .. } if self.accepts_stale_permissions() => {}
             Freshness { local_only: true, .. } => self.node.check_permissions_current()?,
             Freshness { .. } => self.node.confirm_permissions(request.deadline).await?,
         }
@@ -66,6 +70,23 @@ impl Context {
             None => self.check_known(&request.caller)?,
         }
         Ok(read)
+    }
+
+    /// Whether stale reads and snapshots need no confirmed permissions. A node that has no users to check must still
+    /// find out whether authentication has been enabled.
+    pub(super) fn accepts_stale_permissions(&self) -> bool {
+        self.etcd.stale_permissions && self.node.applied_users().is_ok_and(|users| users.auth_enabled())
+    }
+
+    /// Waits briefly until this node has applied the writes that it has acknowledged. A follower can lag behind them.
+    pub(super) async fn await_acknowledged_writes(&self) {
+        let acknowledged = self.node.acknowledged_revision();
+        if acknowledged > self.node.revision() && self.node.leader().is_some() {
+            let freshness =
+                Freshness { consistency: Consistency::Stale, min_revision: Some(acknowledged), ..Freshness::default() };
+            // A node that still lags serves its own revision.
+            let _ = Box::pin(self.node.read(freshness.options(clock::now() + ACKNOWLEDGED_WAIT))).await;
+        }
     }
 
     /// Runs a disk read on a blocking thread, within the limit on scans and the deadline.

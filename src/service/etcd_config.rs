@@ -1,5 +1,6 @@
 //! The settings for clients and tools that depend on etcd's behaviour. `quorate etcd` gives them etcd's defaults.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Where a member behaves as etcd does. The default is Quorate's own behaviour.
@@ -29,8 +30,30 @@ pub struct EtcdConfig {
     pub metrics: bool,
     /// `--etcd-snapshots`: whether `Snapshot` sends etcd's format, and etcd's API stores passwords as etcd does.
     pub snapshots: bool,
+    /// `--etcd-bcrypt-cost`: the cost of the hashes of those passwords.
+    pub bcrypt_cost: Option<u32>,
+    /// `--etcd-ordering`: whether writes through this member keep the order of their operations, and serializable reads
+    /// wait for them.
+    pub ordering: bool,
+    /// `--etcd-member-updates`: whether `MemberUpdate` may precede a move, and the member's name and client URL follow
+    /// its settings.
+    pub member_updates: bool,
+    /// `--etcd-stale-permissions`: whether stale reads and snapshots are authorized without a quorum.
+    pub stale_permissions: bool,
     /// `--etcd-gateway=false`: whether the JSON gateway under `/v3` is disabled.
     pub without_gateway: bool,
     /// `--exit-when-removed`: whether the process exits once the member has been removed from its cluster.
     pub exit_when_removed: bool,
+}
+
+impl EtcdConfig {
+    /// etcd's default.
+    pub(crate) const BCRYPT_COST: u32 = 10;
+
+    /// The bcrypt costs that are verified. Each step doubles the time: 14 takes about a second.
+    pub(crate) const BCRYPT_COSTS: RangeInclusive<u32> = 4..=14;
+
+    pub(crate) fn password_cost(&self) -> u32 {
+        self.bcrypt_cost.unwrap_or(Self::BCRYPT_COST)
+    }
 }

@@ -80,7 +80,10 @@ impl KeyService {
             true => self.context.admission.writes.begin_by(bytes, backlog, deadline).await?,
             false => self.context.admission.writes.begin_queued(bytes, backlog, deadline).await?,
         };
-        let outcome = self.context.node.write(txn, caller.principal, idempotency_key, deadline).await;
+        let outcome = match self.context.etcd.ordering {
+            true => node.write_in_order(txn, caller.principal, idempotency_key, deadline).await,
+            false => node.write(txn, caller.principal, idempotency_key, deadline).await,
+        };
         // The latency of a write that found no leader says nothing about write capacity, so it is not sampled.
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {
             write_permit.end();

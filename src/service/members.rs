@@ -86,8 +86,9 @@ impl MemberService {
         if let Some(address) = new_address {
             self.await_removal_at(address, deadline).await?;
         }
+        let force = self.context.etcd.member_updates && new_address.is_some() && matches!(change, Change::Update(..));
         let outcome = loop {
-            let operation = (&change, ChangeOptions::default());
+            let operation = (&change, ChangeOptions { force, ..ChangeOptions::default() });
             match self.change_members(Request { caller: caller.clone(), deadline, operation }).await {
                 Err(ServiceError::Member(MemberError::Busy)) if clock::now() + 2 * BUSY_PAUSE < deadline => {
                     tokio::time::sleep(BUSY_PAUSE).await;
@@ -98,6 +99,12 @@ impl MemberService {
         // The change has succeeded, even if it removed this node, which then no longer knows the members.
         let mut members = self.local_members(&caller).unwrap_or(before);
         members.retain(|listed| change != Change::Remove(listed.id));
+        // A node that is no longer called at its old address does not learn the new one.
+        if let Some((listed, address)) =
+            members.iter_mut().find(|listed| Some(listed.id) == outcome.id).zip(new_address)
+        {
+            listed.member.peer_addr.clone_from(address);
+        }
         Ok((outcome.id, members))
     }
 

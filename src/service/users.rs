@@ -271,9 +271,10 @@ impl UserService {
     /// Checks a new password, and returns the hash to store.
     pub(crate) async fn stored_password(&self, password: NewPassword) -> Result<String, ServiceError> {
         let for_etcd = self.context.etcd.snapshots && matches!(password, NewPassword::Etcd(_));
+        let bcrypt_cost = for_etcd.then(|| self.context.etcd.password_cost());
         match password {
             NewPassword::Etcd(text) if self.context.etcd.short_passwords => match text.len() {
-                0..=PASSWORD_BYTES_MAX => self.authenticator.hash_password(text, for_etcd).await,
+                0..=PASSWORD_BYTES_MAX => self.authenticator.hash_password(text, bcrypt_cost).await,
                 _ => Err(invalid(format!("a password must have at most {PASSWORD_BYTES_MAX} bytes"))),
             },
             NewPassword::Plain(text) | NewPassword::Etcd(text)
@@ -285,7 +286,7 @@ impl UserService {
                 )))
             }
             NewPassword::Plain(text) | NewPassword::Etcd(text) => {
-                self.authenticator.hash_password(text, for_etcd).await
+                self.authenticator.hash_password(text, bcrypt_cost).await
             }
             NewPassword::Bcrypt(hash) if is_supported_bcrypt(&hash) => Ok(hash),
             NewPassword::Bcrypt(_) => Err(invalid("a hashed password must be a bcrypt hash with a cost of 4 to 14")),

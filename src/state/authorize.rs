@@ -41,7 +41,7 @@ pub(super) const SHARED_REVOKE_KEYS_MAX: usize = if cfg!(test) { 4 * KEYS_AT_ONC
 impl Command {
     /// The lowest format level whose `apply` runs all checks that this command needs.
     pub(crate) fn authorized_at(&self) -> Level {
-        let Operation::Txn(txn) = &self.operation else { return Level::CHECKED_APPLY };
+        let Some(txn) = self.operation.txn() else { return Level::CHECKED_APPLY };
         if self.principal.user().is_some() && !txn.claim_reads().is_empty() {
             Level::OWN_CLAIMS
         } else {
@@ -146,8 +146,10 @@ impl Users {
     ) -> Result<(), TxnAbort> {
         let principal = &command.principal;
         match &command.operation {
-            Operation::Txn(_) if !self.auth_enabled() || *principal == Principal::System => Ok(()),
-            Operation::Txn(txn) => {
+            Operation::Txn(_) | Operation::OrderedTxn(_) if !self.auth_enabled() || *principal == Principal::System => {
+                Ok(())
+            }
+            Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
                 self.check_credential(principal, now)?;
                 if level >= Level::OWN_CLAIMS {
                     self.check_claim_reads(principal, txn, state)?;
@@ -432,7 +434,7 @@ pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> R
     if command.principal.credential().is_some() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
     }
-    let Operation::Txn(txn) = &command.operation else { return Ok(()) };
+    let Some(txn) = command.operation.txn() else { return Ok(()) };
     applied.users.check_txn(&command.principal, txn, level, &state)
 }
 

@@ -23,7 +23,8 @@ impl Command {
     }
 
     fn kind(&self) -> u32 {
-        if let Principal::Caller(_) = self.principal { KIND_OF_LEVEL_NINE } else { self.operation.kind() }
+        let kind = self.operation.kind();
+        if let Principal::Caller(_) = self.principal { kind.max(KIND_OF_LEVEL_NINE) } else { kind }
     }
 }
 
@@ -36,13 +37,13 @@ impl Operation {
             Self::Target(_) => BATCH_WITH_TARGETS,
             Self::Raise(_) | Self::Compact(_) => BATCH_WITH_COMPACTION,
             Self::Quota(_) => BATCH_WITH_QUOTAS,
-            Self::Expire { .. } | Self::Users(_) | Self::Mirror(_) => BATCH_OF_KINDS,
+            Self::Expire { .. } | Self::Users(_) | Self::Mirror(_) | Self::OrderedTxn(_) => BATCH_OF_KINDS,
         }
     }
 
     /// The command kind that a decoder must know, in batch format 5 and later. Any addition to a command needs a new
     /// kind.
-    fn kind(&self) -> u32 {
+    pub(crate) fn kind(&self) -> u32 {
         match self {
             Self::Txn(txn) if txn.is_extended() => 5,
             Self::Txn(_) => 0,
@@ -55,6 +56,7 @@ impl Operation {
             Self::Users(_) => 7,
             Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
             Self::Mirror(_) => 8,
+            Self::OrderedTxn(_) => 10,
         }
     }
 }
@@ -70,11 +72,11 @@ const BATCH_WITH_QUOTAS: u8 = 4;
 const BATCH_OF_KINDS: u8 = 5;
 const BATCH_VERSION: u8 = BATCH_OF_KINDS;
 
-/// The kind of every command that needs [`Level::CHECKED_APPLY`], whatever its operation.
+/// The kind of every command that needs [`Level::CHECKED_APPLY`], unless its operation is newer.
 const KIND_OF_LEVEL_NINE: u32 = 9;
 
 /// How many kinds of commands this program knows.
-const KINDS: u32 = 10;
+const KINDS: u32 = 11;
 
 /// Commands that are sent and logged together, encoded once: a version byte, then postcard.
 ///
@@ -541,8 +543,8 @@ mod tests {
             bytes[at] = byte;
             decode(bytes)
         };
-        let newer = with(2, 10).unwrap_err();
-        assert_eq!((newer.is_newer(), &newer), (true, &BatchError::NewerKind(10)));
+        let newer = with(2, 11).unwrap_err();
+        assert_eq!((newer.is_newer(), &newer), (true, &BatchError::NewerKind(11)));
         assert!(newer.to_string().contains("upgrade it"), "{newer}");
         let cut = whole[..whole.len() - 1].to_vec();
         let longer = [&whole[..], b"x"].concat();

@@ -78,6 +78,23 @@ pub enum Operation {
     Users(UserChange),
     /// Changes a mirror or a feed. Needs batch format 5.
     Mirror(MirrorChange),
+    /// A transaction whose changes are numbered in the order of its operations, not of their keys. From format level 11
+    /// on.
+    OrderedTxn(Txn),
+}
+
+impl Operation {
+    /// The transaction, if this is one.
+    pub(crate) const fn txn(&self) -> Option<&Txn> {
+        if let Self::Txn(txn) | Self::OrderedTxn(txn) = self { Some(txn) } else { None }
+    }
+}
+
+/// How the changes of one revision are numbered. etcd's watches deliver them in that order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChangeOrder {
+    ByKey,
+    AsWritten,
 }
 
 /// A transaction: comparisons, and the operations to run if all of them hold or not. All operations share one revision.

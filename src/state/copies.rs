@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::command::{Command, OpReply, Operation, Txn, TxnOp};
+use super::command::{Command, OpReply, Txn, TxnOp};
 use super::permissions::{KeySpan, Permission};
 use super::reader::StateReader;
 use super::record::VersionedRecord;
@@ -40,12 +40,12 @@ impl Txn {
 
 impl Command {
     fn stores_records(&self) -> bool {
-        self.request.is_some() && matches!(&self.operation, Operation::Txn(txn) if txn.returns_records())
+        self.request.is_some() && self.operation.txn().is_some_and(Txn::returns_records)
     }
 
     /// Whether [`StateReader::bytes_to_copy`] has to look up keys.
     pub(crate) fn keeps_values(&self) -> bool {
-        matches!(&self.operation, Operation::Txn(txn) if !txn.kept_keys().is_empty())
+        self.operation.txn().is_some_and(|txn| !txn.kept_keys().is_empty())
     }
 }
 
@@ -77,7 +77,7 @@ impl StateReader {
     }
 
     fn kept_bytes(&self, command: &Command) -> Result<CopyEstimate, Error> {
-        let Operation::Txn(txn) = &command.operation else { return Ok(CopyEstimate::default()) };
+        let Some(txn) = command.operation.txn() else { return Ok(CopyEstimate::default()) };
         let (mut current, mut max) = (0, 0);
         for key in txn.kept_keys() {
             let (key, view) = (key.as_ref(), self.view());

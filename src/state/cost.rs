@@ -25,7 +25,7 @@ impl Command {
     /// An upper estimate of the work to apply this command, in key lookups.
     pub(crate) fn cost(&self) -> usize {
         match &self.operation {
-            Operation::Txn(txn) => txn.cost(),
+            Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn.cost(),
             // Leases, mirrors and users can touch many records. All of these are rare or batched.
             Operation::Expire { .. } | Operation::Mirror(_) | Operation::Users(_) => UNBOUNDED,
             Operation::Target(_) | Operation::Raise(_) | Operation::Compact(_) | Operation::Quota(_) => SETTING,

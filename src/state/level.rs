@@ -12,7 +12,7 @@
 //! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
 //! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions; smaller parts of a large revocation; comparisons that see deletes |
-//! | 11 | snapshots in etcd's format |
+//! | 11 | snapshots in etcd's format; transactions that keep the order of their writes |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -85,6 +85,8 @@ impl Level {
     pub(crate) const UNCHANGED_GUARDS: Self = Self(10);
     /// The first level at which every member can restore a snapshot in etcd's format.
     pub(crate) const ETCD_SNAPSHOTS: Self = Self(11);
+    /// The first level whose transactions can keep the order of their writes.
+    pub(crate) const ORDERED_TXNS: Self = Self(11);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(11);
 

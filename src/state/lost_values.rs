@@ -83,10 +83,13 @@ impl LostValues {
                 && found().map_or(true, |live| live.is_some_and(|live| live.meta.mod_revision == revision))
         };
         match &command.operation {
-            Operation::Txn(txn) => value_reads(txn, counts_equality).into_iter().any(|(keys, at)| {
-                let from = self.0.range((keys.start.clone(), RecordId::default())..);
-                from.take_while(|((key, _), _)| keys.contains(key)).any(|((_, id), key)| is_read(key, id.revision, at))
-            }),
+            Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
+                value_reads(txn, counts_equality).into_iter().any(|(keys, at)| {
+                    let from = self.0.range((keys.start.clone(), RecordId::default())..);
+                    from.take_while(|((key, _), _)| keys.contains(key))
+                        .any(|((_, id), key)| is_read(key, id.revision, at))
+                })
+            }
             // A promotion writes the leased keys again.
             Operation::Mirror(
                 MirrorChange::Remove { name }
@@ -118,7 +121,7 @@ impl fmt::Display for LostValues {
 /// The command without the branch that it does not take in the published state; `None` if that is unknown.
 fn with_taken_branch(command: &Command, reader: &StateReader) -> Option<Command> {
     let mut command = command.clone();
-    let Operation::Txn(txn) = &mut command.operation else { return None };
+    let (Operation::Txn(txn) | Operation::OrderedTxn(txn)) = &mut command.operation else { return None };
     // A view may evaluate these differently from the log.
     if txn.compares.iter().any(|one| matches!(one.target, CompareTarget::Lease(_) | CompareTarget::Every { .. })) {
         return None;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::caller::Principal;
 use super::checkpoint::Checkpointer;
-use super::command::{Command, Operation, Outcome, Reply, Txn};
+use super::command::{ChangeOrder, Command, Operation, Outcome, Reply, Txn};
 use super::compaction::CompactionState;
 use super::config::StateConfig;
 use super::internal_keys::{InternalChanges, InternalKey};
@@ -109,7 +109,10 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
         return Ok(Err(rejection));
     }
     let outcome = match &command.operation {
-        Operation::Txn(txn) => {
+        Operation::OrderedTxn(_) if applied.level < Level::ORDERED_TXNS => {
+            Err(Rejection::LevelTooLow { level: applied.level, needed: Level::ORDERED_TXNS })
+        }
+        Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
             return Ok(match write(store, applied, command, txn)? {
                 Err(rejection) if applied.level >= Level::CHECKED_APPLY => {
                     Err(applied.users.redact(&command.principal, rejection))
@@ -170,7 +173,9 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     {
         return Ok(stored.map(Reply::Txn));
     }
-    let mut effects = match txn::execute(store, txn, applied, &command.principal)? {
+    let order =
+        if let Operation::OrderedTxn(_) = command.operation { ChangeOrder::AsWritten } else { ChangeOrder::ByKey };
+    let mut effects = match txn::execute(store, txn, applied, &command.principal, order)? {
         Ok(effects) => effects,
         Err(rejection) => return Ok(Err(rejection)),
     };

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::caller::Principal;
-use super::command::{Command, Operation, Txn, TxnOp, TxnReply};
+use super::command::{ChangeOrder, Command, Operation, Txn, TxnOp, TxnReply};
 use super::reader::StateReader;
 use super::rejection::Rejection;
 use super::scan::LiveScan;
@@ -77,7 +77,7 @@ impl StateReader {
             Ok(applied) => applied,
             Err(rejection) => return Ok(Err(rejection)),
         };
-        Ok(txn::execute(&self.store, txn, &applied, principal)?.map(|executed| executed.reply))
+        Ok(txn::execute(&self.store, txn, &applied, principal, ChangeOrder::ByKey)?.map(|executed| executed.reply))
     }
 
     /// The newest published state, if the caller is authorized to run the transaction on it.

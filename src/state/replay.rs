@@ -2,7 +2,7 @@
 //! parallel.
 
 use super::batch::Batch;
-use super::command::{Operation, Txn, TxnOp};
+use super::command::{Txn, TxnOp};
 use super::reader::StateReader;
 use super::schema::StorageKey;
 use crate::storage::Engine;
@@ -13,7 +13,7 @@ impl StateReader {
     /// reports any error.
     pub(crate) fn read_ahead_for(&self, batch: &Batch) {
         for command in batch.commands().unwrap_or_default() {
-            if let Operation::Txn(txn) = &command.operation {
+            if let Some(txn) = command.operation.txn() {
                 load_pointers(&*self.store.engine, txn);
             }
         }
@@ -50,7 +50,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::state::command::Command;
+    use crate::state::command::{Command, Operation};
     use crate::state::{Principal, StateConfig, StateMachine};
     use crate::storage::{self, Error, MemoryEngine, Scan};
     use crate::types::{LeaseId, LogPosition, WallTime};

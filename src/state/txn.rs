@@ -16,7 +16,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::caller::Principal;
-use super::command::{OpReply, Txn, TxnOp, TxnReply};
+use super::command::{ChangeOrder, OpReply, Txn, TxnOp, TxnReply};
 use super::internal;
 use super::internal_keys::InternalChanges;
 use super::leases::LeaseChanges;
@@ -54,7 +54,7 @@ pub(super) const KEYS_MAX: usize = if cfg!(test) { 24 } else { TXN_KEYS_MAX };
 #[derive(Debug)]
 pub(super) struct TxnEffects {
     pub(super) reply: TxnReply,
-    /// The new records, in key order.
+    /// The new records, in the order of their sub-revisions.
     pub(super) records: Vec<VersionedRecord>,
     /// The changed keys that had a value before, in order.
     pub(super) replaced: Vec<Bytes>,
@@ -70,11 +70,18 @@ pub(super) fn execute(
     txn: &Txn,
     applied: &Applied,
     principal: &Principal,
+    order: ChangeOrder,
 ) -> Result<Result<TxnEffects, Rejection>, Error> {
-    TxnAbort::split(run(store, txn, applied, principal))
+    TxnAbort::split(run(store, txn, applied, principal, order))
 }
 
-fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Result<TxnEffects, TxnAbort> {
+fn run(
+    store: &Store,
+    txn: &Txn,
+    applied: &Applied,
+    principal: &Principal,
+    order: ChangeOrder,
+) -> Result<TxnEffects, TxnAbort> {
     let (level, needed) = (applied.level, Level::EXTENDED_TXNS);
     if level < needed && txn.is_extended() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
@@ -82,6 +89,7 @@ fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Re
     txn.check_at(level).map_err(Rejection::Malformed)?;
     let mut context = TxnContext::new(store, applied);
     context.bytes.is_large = txn.has_many_operations();
+    context.written = (order == ChangeOrder::AsWritten).then(Vec::new);
     context.leases.set_owner(principal, applied);
     let (succeeded, responses) = context.run_branch(txn)?;
     applied.mirrors.check(&context.changes).map_err(Rejection::from)?;
@@ -126,6 +134,8 @@ pub(super) struct TxnContext<'a> {
     pub(super) compacted: Revision,
     next: Revision,
     pub(super) changes: BTreeMap<Bytes, Change>,
+    /// The key of each put and delete so far, if their order is kept.
+    written: Option<Vec<Bytes>>,
     replaced: Vec<Bytes>,
     usage_tracker: UsageTracker<'a>,
     pub(super) leases: LeaseChanges<'a>,
@@ -143,6 +153,7 @@ impl<'a> TxnContext<'a> {
             compacted: applied.compacted,
             next: applied.mirrors.next_revision(applied.revision),
             changes: BTreeMap::new(),
+            written: None,
             replaced: Vec::new(),
             usage_tracker: UsageTracker::new(&store.users, &applied.quotas),
             leases: LeaseChanges::new(store, applied),
@@ -153,12 +164,15 @@ impl<'a> TxnContext<'a> {
     }
 
     /// Collects the effects of the transaction.
-    pub(super) fn finish(self, succeeded: bool, responses: Vec<OpReply>) -> Result<TxnEffects, TxnAbort> {
+    pub(super) fn finish(mut self, succeeded: bool, responses: Vec<OpReply>) -> Result<TxnEffects, TxnAbort> {
         let usage = self.usage_tracker.finish(&self.changes)?;
         let internal = self.leases.finish(&self.changes)?;
         let revision = if self.changes.is_empty() { self.current } else { self.next };
         let mut records = Vec::with_capacity(self.changes.len());
-        for (sub, (key, change)) in (0u32..).zip(self.changes) {
+        // A key that was written twice takes the position of its last write.
+        let written = self.written.iter().flatten().rev();
+        let last_first: Vec<_> = written.filter_map(|key| self.changes.remove_entry(key)).collect();
+        for (sub, (key, change)) in (0u32..).zip(last_first.into_iter().rev().chain(self.changes)) {
             records.push(VersionedRecord { key: stored_key(key)?, revision, sub, change });
         }
         let mut replaced = self.replaced;
@@ -226,7 +240,7 @@ impl TxnContext<'_> {
             self.leases.check(key, lease)?;
         }
         let change = Change::Put { create_revision, version, lease, value: value.clone() };
-        self.changes.insert(key.as_bytes().clone(), change);
+        self.change(key.as_bytes().clone(), change);
         let meta = RecordMeta { create_revision, mod_revision: self.next, version, lease };
         Ok(OpReply::Put { key: key.clone(), meta })
     }
@@ -312,8 +326,15 @@ impl TxnContext<'_> {
         if !self.changes.contains_key(&key) {
             self.replaces(&key, live)?;
         }
-        self.changes.insert(key, Change::Delete);
+        self.change(key, Change::Delete);
         Ok(())
+    }
+
+    fn change(&mut self, key: Bytes, change: Change) {
+        if let Some(written) = &mut self.written {
+            written.push(key.clone());
+        }
+        self.changes.insert(key, change);
     }
 
     /// Records a key's stored size and lease. Call it once, before the transaction changes the key.

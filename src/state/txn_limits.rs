@@ -26,7 +26,7 @@ impl Operation {
     /// Whether the operation must not be proposed below [`Level::LARGE_TXNS`].
     pub(crate) fn is_large(&self) -> bool {
         self.check_storable(Level::FIRST).is_err()
-            || matches!(self, Self::Txn(txn) if txn.size().bytes > PROPOSED_BYTES_MAX || txn.has_many_operations())
+            || self.txn().is_some_and(|txn| txn.size().bytes > PROPOSED_BYTES_MAX || txn.has_many_operations())
     }
 
     /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every
@@ -42,7 +42,7 @@ impl Operation {
                 || step.writes.iter().any(|(_, value)| value.as_ref().is_some_and(is_too_long))
         };
         let is_unstorable = match self {
-            Self::Txn(txn) => txn.has(&|op| match op {
+            Self::Txn(txn) | Self::OrderedTxn(txn) => txn.has(&|op| match op {
                 TxnOp::Put { value, .. } | TxnOp::PutFor { value, .. } | TxnOp::Update { value: Some(value), .. } => {
                     is_too_long(value)
                 }
@@ -135,6 +135,11 @@ impl Txn {
             }
         }
         check_compares(self, level)
+    }
+
+    /// Whether one branch can run several operations. A single one changes its keys in key order.
+    pub(crate) fn has_several_operations(&self) -> bool {
+        [&self.success, &self.failure].into_iter().any(|branch| matches!(branch[..], [TxnOp::Txn(_)] | [_, _, ..]))
     }
 
     /// Whether the transaction is valid only with the number of operations that [`Level::LARGE_TXNS`] allows.

@@ -81,6 +81,11 @@ impl HostPort {
     pub fn is_unspecified(&self) -> bool {
         matches!(self.host.as_str(), "0.0.0.0" | "[::]")
     }
+
+    /// Whether a `host:port` is spelled as a loopback address.
+    pub(crate) fn names_loopback(address: &str) -> bool {
+        ["127.", "localhost:", "[::1]"].iter().any(|local| address.starts_with(local))
+    }
 }
 
 impl FromStr for HostPort {

@@ -1,9 +1,15 @@
 //! The program under the name `etcd`: its version, a start from etcd's variables, the flags that restrict access, and
 //! the hint of `serve`.
 
-use std::process::Command;
+mod members;
 
-use crate::cluster_process::process::{Cluster, Member, Settings, http};
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::cluster_process::links::Links;
+use crate::cluster_process::process::{Cluster, Member, Settings, http, without_elections};
 use crate::cluster_process::returning::returned;
 use crate::cluster_process::setup::alone;
 
@@ -140,4 +146,44 @@ async fn a_member_with_a_root_password_in_its_environment_rejoins_after_it_has_l
     start_as_etcd(node, &format!("--name {} --initial-cluster {}", node.name, listed.join(",")));
     returned(&cluster, 0, old).await;
     assert!(cluster.nodes[0].logs().contains("bootstraps no cluster"));
+}
+
+/// Calls the JSON gateway. An error is its message.
+async fn call(node: &Member, path: &str, body: Value) -> Result<Value, String> {
+    let reply: Value = http().post(node.url(path)).json(&body).send().await.unwrap().json().await.unwrap();
+    reply["message"].as_str().map(str::to_owned).map_or(Ok(reply), Err)
+}
+
+#[apply(concurrent_test!)]
+async fn the_log_goes_to_the_listed_files_and_to_standard_error_if_one_cannot_be_opened() {
+    let mut cluster = alone(&[]).await;
+    let (file, missing) = (cluster.dir.path().join("etcd.log"), cluster.dir.path().join("missing/etcd.log"));
+    let node = &mut cluster.nodes[0];
+    let starts = |log: String| log.matches(r#""message":"starting""#).count();
+    for (more, expected) in [(String::new(), (1, 0)), (format!(",{}", missing.display()), (2, 1))] {
+        start_as_etcd(node, &format!("--log-outputs '{}{more}'", file.display()));
+        node.ready().await;
+        node.kill();
+        assert_eq!((starts(std::fs::read_to_string(&file).unwrap()), starts(node.logs())), expected);
+    }
+    assert!(node.logs().contains("can't open the log file"));
+}
+
+#[apply(concurrent_test!)]
+async fn with_etcds_ordering_a_serializable_read_sees_the_writes_through_its_member() {
+    let settings = Settings::flags(&["--etcd-ordering", "--rtt=100ms"]);
+    let (cluster, _links) = Links::start_far(&settings, 3, Duration::from_millis(25)).await;
+    // The read waits only briefly, and only while there is a leader.
+    without_elections(None, || async {
+        let follower = &cluster.nodes[cluster.follower().await];
+        for _ in 0..20 {
+            let put = call(follower, "/v3/kv/put", json!({"key": "YQ=="})).await?;
+            let read = call(follower, "/v3/kv/range", json!({"key": "YQ==", "serializable": true})).await?;
+            if read["kvs"][0]["mod_revision"] != put["header"]["revision"] {
+                return Err(format!("{read} after {put}"));
+            }
+        }
+        Ok(())
+    })
+    .await;
 }

@@ -107,7 +107,10 @@ fn the_recorded_etcd_responses_include_successes_and_errors_of_every_service() {
 
 /// Runs the steps against a new Quorate node, and describes the replies that differ from etcd's.
 async fn compare(steps: &[Step]) -> Vec<String> {
-    let node = support::single_node_with_etcd(|etcd| (etcd.shared_leases, etcd.short_passwords) = (true, true)).await;
+    let node = support::single_node_with_etcd(|etcd| {
+        (etcd.shared_leases, etcd.short_passwords, etcd.ordering) = (true, true, true);
+    })
+    .await;
     let mut session = Session::new(&node.url);
     let mut differences = Vec::new();
     for (at, step) in steps.iter().enumerate() {

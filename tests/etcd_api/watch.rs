@@ -521,3 +521,31 @@ async fn a_header_is_ahead_of_undelivered_events_only_with_the_setting() {
         assert_eq!([revision(&watches.next().await), revision(&watches.next().await)], expected);
     }
 }
+
+#[apply(one_worker_test!)]
+async fn events_keep_the_written_order_only_with_the_setting_and_only_in_etcds_watches() {
+    let mut ordering = quorate::server::EtcdConfig::default();
+    ordering.ordering = true;
+    let cluster = support::cluster_with_etcd(&[ordering, Default::default()]).await;
+    let old = support::single_node_at_first_level_with_etcd(ordering).await;
+    let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
+    for node in [with, without] {
+        crate::etcd_api::auth::client_of(node).await;
+    }
+    for (writer, watcher, expected) in [(with, without, "cab"), (without, with, "abc"), (&old, &old, "abc")] {
+        let puts = ["b", "c", "a", "b"].map(|key| json!({"put": {"key": format!("k/{key}"), "value": "v"}}));
+        let revision = Http::new(&writer.url).txn(json!({"success": puts})).await.revision;
+        let mut watches = Watches::open(&connect(&watcher.url)).await;
+        watches.create(WatchCreateRequest { start_revision: revision as i64, ..under("k") }).await;
+        let keys: String =
+            watches.next().await.events.into_iter().map(|event| char::from(event.kv.unwrap().key[2])).collect();
+        assert_eq!(keys, expected);
+
+        let mut own = Http::new(&watcher.url).get(&format!("/v1/watch?prefix=k/&from_revision={revision}")).await;
+        let mut text = String::new();
+        while text.matches("k/").count() < 3 {
+            text += &String::from_utf8_lossy(&timeout(PATIENCE, own.chunk()).await.unwrap().unwrap().unwrap());
+        }
+        assert!(["k/a", "k/b", "k/c"].map(|key| text.find(key).unwrap()).is_sorted(), "{text}");
+    }
+}

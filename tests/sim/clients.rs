@@ -235,11 +235,13 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
     }
     // In a run with authentication, these clients bypass the permission checks.
     let principal = if machine.outside.is_some() { Principal::System } else { Principal::Anonymous };
+    // Members may differ in `--etcd-ordering`, so a retry can ask for another order than the first attempt.
+    let keeps_order = machine.place != 0;
     machine
         .within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let end = execute(&node, (principal, request), what, min_revision, patience).await;
+                let end = execute(&node, (principal, request), what, keeps_order, min_revision, patience).await;
                 ends.lock().push((id, end));
             });
         })
@@ -250,16 +252,25 @@ async fn execute(
     node: &Node,
     (principal, request): (Principal, RequestId),
     what: OpKind,
+    keeps_order: bool,
     min_revision: Option<Revision>,
     patience: Duration,
 ) -> End {
     let deadline = Node::deadline_in(patience);
     match what {
-        OpKind::Write(txn) => match node.write(txn, principal, Some(request), deadline).await {
-            Ok(reply) => End::Written(reply),
-            Err(error @ (WriteError::OutcomeUnknown(_) | WriteError::Rejected(_))) => End::Unknown(error.to_string()),
-            Err(error) => End::Refused(error.to_string()),
-        },
+        OpKind::Write(txn) => {
+            let written = match keeps_order {
+                true => node.write_in_order(txn, principal, Some(request), deadline).await,
+                false => node.write(txn, principal, Some(request), deadline).await,
+            };
+            match written {
+                Ok(reply) => End::Written(reply),
+                Err(error @ (WriteError::OutcomeUnknown(_) | WriteError::Rejected(_))) => {
+                    End::Unknown(error.to_string())
+                }
+                Err(error) => End::Refused(error.to_string()),
+            }
+        }
         OpKind::Keep(lease) => match node.keep_lease_alive(lease, deadline).await {
             Ok(_) => End::Kept,
             Err(error) => End::Failed(error.to_string()),

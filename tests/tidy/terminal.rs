@@ -5,6 +5,7 @@ use crate::{Finding, Mention, Source};
 const WRITERS: &[&str] = &[
     "src/cli/terminal.rs",
     "src/telemetry.rs",
+    "src/telemetry/outputs.rs",
     // Prints a local failure just before the process exits.
     "src/replica/generations.rs",
 ];

@@ -7,7 +7,7 @@ use super::table::Table;
 use crate::config::error::ConfigError;
 use crate::config::values::{ConsoleOrigins, Span};
 use crate::config::{ETCD_DURATION_MAX, PROGRESS_INTERVAL_MIN, RTT_MAX};
-use crate::service::TIMEOUT_MAX;
+use crate::service::{EtcdConfig, TIMEOUT_MAX};
 use crate::types::limits::{REQUEST_BYTES_CEILING, TXN_OPERATIONS_CEILING};
 
 /// etcd limits connections only by the open file limit, and not per address.
@@ -25,6 +25,8 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
         "etcd_shared_leases",
         "etcd_watch_store_revision",
         "etcd_snapshots",
+        "etcd_ordering",
+        "etcd_member_updates",
         "etcd_health_checks",
         "etcd_metrics",
         "exit_when_removed",
@@ -49,17 +51,28 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
     }
     timers(flags, table)?;
     cors(flags, table, &mut warnings);
-    for (name, key, most) in [
-        ("max-txn-ops", "txn_ops_max", TXN_OPERATIONS_CEILING as u64),
-        ("max-request-bytes", "etcd_request_bytes_max", REQUEST_BYTES_CEILING as u64),
-        ("quota-backend-bytes", "etcd_quota_bytes", u64::MAX),
+    let (cost_min, cost_max) = EtcdConfig::BCRYPT_COSTS.into_inner();
+    for (name, key, least, most) in [
+        ("max-txn-ops", "txn_ops_max", 1, TXN_OPERATIONS_CEILING as u64),
+        ("max-request-bytes", "etcd_request_bytes_max", 1, REQUEST_BYTES_CEILING as u64),
+        ("quota-backend-bytes", "etcd_quota_bytes", 1, u64::MAX),
+        ("bcrypt-cost", "etcd_bcrypt_cost", u64::from(cost_min), u64::from(cost_max)),
     ] {
         let flag = flags.take_or(name, "0");
-        let Some(limit) = positive(&flag)? else { continue };
+        let Some(limit) = positive(&flag)?.filter(|limit| *limit >= least) else { continue };
         table.set(key, limit.min(most));
         warnings.extend((limit > most).then(|| format!("{} is {limit}; using the maximum, {most}", flag.source)));
     }
     Ok(warnings)
+}
+
+/// Files are not rotated here. So one that relies on etcd's rotation is not written, because it would fill its disk.
+pub(super) fn log_outputs(flags: &mut Flags) -> Vec<String> {
+    if flags.get("enable-log-rotation").is_some_and(|flag| flag.is_on().unwrap_or(true)) {
+        return Vec::new();
+    }
+    let list = flags.take_or("log-outputs", "").value;
+    list.split(',').map(str::trim).filter(|output| !output.is_empty()).map(str::to_owned).collect()
 }
 
 /// An origin that is left out is only refused, so the node still starts. With `*`, any web page could write.

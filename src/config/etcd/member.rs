@@ -7,7 +7,7 @@ use super::flags::{Flag, Flags};
 use super::table::Table;
 use crate::config::error::{ConfigError, invalid};
 use crate::config::values::{ListenUrls, NAME_CHARS_MAX};
-use crate::types::ListenUrl;
+use crate::types::{HostPort, ListenUrl};
 
 /// Longer than the interval of the probes between members.
 const BOOTSTRAP_DELAY: &str = "2500ms";
@@ -57,7 +57,7 @@ fn dial_address(url: &ListenUrl) -> Option<String> {
 /// A member advertises one address, so prefer one that other machines can reach.
 fn preferred(urls: &[ListenUrl]) -> Option<(String, bool)> {
     let addresses = urls.iter().filter_map(|url| Some((dial_address(url)?, url.uses_tls())));
-    addresses.min_by_key(|(address, _)| ["127.", "localhost:", "[::1]"].iter().any(|local| address.starts_with(local)))
+    addresses.min_by_key(|(address, _)| HostPort::names_loopback(address))
 }
 
 /// Returns whether any URL for clients or metrics uses TLS.

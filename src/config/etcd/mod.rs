@@ -36,6 +36,8 @@ pub(crate) struct Translation {
     /// etcd's `--wal-dir`, which a migration must read.
     pub(crate) wal_dir: Option<PathBuf>,
     pub(crate) forces_new_cluster: bool,
+    /// `serve` has no such setting.
+    pub(crate) log_outputs: Vec<String>,
     peer_urls: PeerUrls,
 }
 
@@ -59,6 +61,7 @@ impl Translation {
         let member = member::translate(&mut flags, &mut table)?;
         tls::translate(&member, &mut flags, &mut table)?;
         warnings.extend(behaviour::translate(&mut flags, &mut table)?);
+        let log_outputs = behaviour::log_outputs(&mut flags);
         let wal_dir = flags.get("wal-dir").map(|flag| PathBuf::from(&flag.value));
 
         let mut own: String = own_lines.iter().map(|line| format!("{line}\n")).collect();
@@ -70,7 +73,16 @@ impl Translation {
             NodeSettings::from_toml(&text, Path::new(file))?;
             own += &text;
         }
-        Ok(Self { table, own, ignored: flags.into_ignored(), warnings, wal_dir, forces_new_cluster, peer_urls })
+        Ok(Self {
+            table,
+            own,
+            ignored: flags.into_ignored(),
+            warnings,
+            wal_dir,
+            forces_new_cluster,
+            log_outputs,
+            peer_urls,
+        })
     }
 
     /// The checks for a node without data. Later, etcd ignores its `--initial-*` flags, so they may be stale.
@@ -99,7 +111,9 @@ impl Translation {
         let own: toml::Table = self.own.parse().unwrap_or_default();
         self.table.0.retain(|key, value| !value.is_null() && !own.contains_key(*key));
         let ignored: String = self.ignored.iter().map(|source| format!("# No effect: {source}\n")).collect();
-        ignored + &self.table.to_toml() + &self.own
+        let outputs =
+            if self.log_outputs.is_empty() { "" } else { "# 'serve' logs to standard error, not to --log-outputs\n" };
+        ignored + outputs + &self.table.to_toml() + &self.own
     }
 }
 

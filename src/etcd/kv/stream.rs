@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tonic::Code;
 
-use super::{check, consistency, request, response};
+use super::{check, request, response};
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::methods::Messages;
@@ -59,7 +59,7 @@ pub(super) async fn range_stream(
     check::range(&range)?;
     // Copied, so that an open stream does not keep the whole request message.
     (range.key, range.range_end) = (range.key.to_vec().into(), range.range_end.to_vec().into());
-    let consistency = consistency(range.serializable);
+    let consistency = call.service.keys.prepare_etcd_read(range.serializable).await;
     let query = request::query(range)?;
     if query.sort != SortBy::Key || query.descending {
         return Err(SORTED);

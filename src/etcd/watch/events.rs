@@ -89,7 +89,10 @@ impl ChangeFormat for Protobuf {
 
     fn encode(self, batch: &ChangeBatch, size: usize) -> Result<EncodedChanges, String> {
         let (mut out, mut ends) = (Vec::with_capacity(size), Vec::new());
-        for (change, previous) in batch.iter() {
+        // A batch has each revision in key order.
+        let mut changes: Vec<_> = batch.iter().collect();
+        changes.sort_by_key(|(change, _)| (change.record.revision, change.record.sub));
+        for (change, previous) in changes {
             prost::encoding::message::encode(EVENTS_TAG, &event(&change.record, previous), &mut out);
             ends.push((out.len(), change.record.revision));
         }

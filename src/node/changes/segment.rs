@@ -57,7 +57,7 @@ impl Previous {
 pub(super) struct Segment {
     pub(super) after: Revision,
     pub(super) to: Revision,
-    /// In the order of the history.
+    /// By revision, then by key, even if a transaction has numbered its changes in another order.
     pub(super) changes: Vec<VersionedRecord>,
     /// The positions in `changes`, ordered by key.
     by_key: Vec<usize>,
@@ -82,10 +82,11 @@ impl Segment {
     /// Blocks on the disk.
     pub(super) fn read(history: &HistoryHold, after: Revision) -> Result<Self, WatchError> {
         let read = history.changes_after(after, CHANGES_MAX, BYTES_MAX).map_err(ReadError::from)?;
-        let (changes, to) = read.map_err(|error| match error {
+        let (mut changes, to) = read.map_err(|error| match error {
             ViewError::Compacted { oldest, .. } => WatchError::Compacted { oldest },
             ViewError::Future { requested, newest } => ReadError::FutureRevision { requested, newest }.into(),
         })?;
+        changes.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
         let mut by_key: Vec<usize> = (0..changes.len()).collect();
         by_key.sort_by_key(|position| changes[*position].key.as_bytes());
         let bytes = changes.iter().map(|change| change.payload_len() + RECORD_OVERHEAD_BYTES).sum::<usize>();

@@ -80,7 +80,7 @@ fn added_bytes(command: &Command) -> Option<u64> {
         step.writes.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len() + OPERATION_BYTES)).sum()
     };
     let bytes = match &command.operation {
-        Operation::Txn(txn) => {
+        Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
             let adds = |op: &TxnOp| match op {
                 TxnOp::Put { .. } | TxnOp::Update { .. } | TxnOp::PutFor { .. } | TxnOp::Grant { .. } => true,
                 // With an idempotency key, the response is stored and takes space. A delete's response is negligible.

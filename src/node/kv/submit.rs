@@ -225,7 +225,7 @@ async fn check_values(raft: &RaftNode, unreadable: Arc<LostValues>, command: &Co
 /// Authorizes a command, on a blocking thread if it is costly: checking a lease revocation can read thousands of keys.
 async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Result<(), WriteError> {
     let now = clock::wall();
-    let checked = if matches!(&command.operation, Operation::Txn(txn) if txn.cost() > INLINE_COST_MAX) {
+    let checked = if command.operation.txn().is_some_and(|txn| txn.cost() > INLINE_COST_MAX) {
         let (view, users, command) = (view.clone(), applied.users.clone(), command.clone());
         let checking = host::blocking(move || view.authorize(&users, &command, now));
         checking.await.map_err(|error| WriteError::NotReady(format!("authorizing the request failed: {error}")))?
@@ -242,7 +242,7 @@ fn needs_check_before_proposing(applied: &Applied, command: &Command) -> bool {
     }
     // `apply` always rejects an anonymous transaction once authentication is enabled. One with an idempotency key is
     // still checked here, because the key may match a user's stored response.
-    let is_anonymous_txn = command.principal == Principal::Anonymous && matches!(command.operation, Operation::Txn(_));
+    let is_anonymous_txn = command.principal == Principal::Anonymous && command.operation.txn().is_some();
     !is_anonymous_txn || command.request.is_some() && applied.users.users().next().is_some()
 }
 

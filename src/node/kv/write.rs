@@ -12,7 +12,7 @@ use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::request::WriteError;
 use crate::raft::RaftNode;
-use crate::state::command::{Command, Operation};
+use crate::state::command::{ChangeOrder, Command, Operation};
 use crate::state::{Level, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
 use crate::types::WallTime;
 
@@ -32,6 +32,7 @@ impl Writer {
         &self,
         submitter: &Submitter,
         txn: Txn,
+        order: ChangeOrder,
         principal: Principal,
         request: Option<RequestId>,
         deadline: Instant,
@@ -40,8 +41,12 @@ impl Writer {
         if txn.is_extended() || txn.uses_lease() || request.is_some() {
             self.prepare_extended(submitter, raft, &txn, deadline).await?;
         }
+        let is_ordered = order == ChangeOrder::AsWritten
+            && txn.has_several_operations()
+            && raft.reader().applied().level >= Level::ORDERED_TXNS;
+        let operation = if is_ordered { Operation::OrderedTxn(txn) } else { Operation::Txn(txn) };
         // The leader stamps the time when it proposes.
-        let command = Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) };
+        let command = Command { proposed_at: WallTime::ZERO, principal, request, operation };
         match submitter.submit(command, deadline).await? {
             Reply::Txn(reply) => Ok(reply),
             Reply::Target => Err(WriteError::OutcomeUnknown("the response belongs to another command".into())),

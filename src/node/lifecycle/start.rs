@@ -25,6 +25,7 @@ use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::neighbours::Neighbours;
 use crate::node::cluster::profile::ComparedSettings;
 use crate::node::cluster::view::ViewHandler;
+use crate::node::datadir::advertised::AdvertisedLocation;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::lineage::TokenDigest;
@@ -43,7 +44,26 @@ use crate::node::witness_stores::StoreOpener;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
+use crate::types::Member;
 use crate::types::limits::FIRST_IDS;
+
+/// Reads the identity. With `may_rename`, it first gets the member's name, unless the client URL has changed too: the
+/// directory could then be a copy from another machine, and two processes would vote as one member.
+fn read_identity(directory: &Directory, member: &Member, may_rename: bool) -> Result<Option<Identity>, DirectoryError> {
+    let last_url = || Some(AdvertisedLocation::read(directory.path())?.client_url?.address);
+    match directory.identity(&member.name) {
+        Err(DirectoryError::OtherName { found, .. })
+            if may_rename && last_url().as_ref() == Some(&member.client_url) =>
+        {
+            let renamed =
+                directory.identity(&found)?.map(|identity| Identity { name: member.name.clone(), ..identity });
+            renamed.iter().try_for_each(|identity| directory.write_identity(identity))?;
+            tracing::info!(from = found, to = member.name, "renaming this member");
+            Ok(renamed)
+        }
+        result => result,
+    }
+}
 
 impl Node {
     /// Opens the data directory. The node responds from now on, mostly with "not ready", until [`Node::start`] returns.
@@ -63,7 +83,7 @@ impl Node {
         let directory = Arc::new(Directory::open(&config.data_dir)?);
         quarantine::finish(&config.data_dir)?;
         let last = LastMembers::read(&config.data_dir);
-        let (identity, lost) = match directory.identity(&config.member.name) {
+        let (identity, lost) = match read_identity(&directory, &config.member, options.follows_settings) {
             Ok(identity) => (identity, None),
             Err(error) if error.is_damage() && config.rejoins => (None, Some(error)),
             Err(error) if error.is_damage() => return Err(StartError::rejoin_disabled(error.into())),

@@ -247,25 +247,29 @@ impl Membership {
         )))
     }
 
-    /// A member may only move to an address where it answers itself: another node there would vote in its name.
+    /// A member may only move to an address where it answers itself: another node there would vote in its name. A
+    /// forced move also accepts an address where nothing answers. Returns whether the member is then cut off until it
+    /// restarts there.
     pub(super) async fn check_new_address(
         &self,
         roster: &Roster,
         id: NodeId,
         patch: &MemberPatch,
-    ) -> Result<(), MemberError> {
-        let Some(new) = &patch.peer_addr else { return Ok(()) };
+        options: ChangeOptions,
+    ) -> Result<bool, MemberError> {
+        let Some(new) = &patch.peer_addr else { return Ok(false) };
         if roster.members.get(&id).is_none_or(|member| member.peer_addr == *new || member.is_unstarted()) {
-            return Ok(());
+            return Ok(false);
         }
         let found = match bootstrap::ask(&*self.peers.transport, new, &Request::Probe).await {
             Ok(Response::Identified { identity, .. }) => {
                 if (identity.cluster, identity.id) == (self.peers.cluster, id) {
-                    return Ok(());
+                    return Ok(false);
                 }
                 format!("{} of cluster {} answers there", identity.name, identity.cluster)
             }
             Ok(Response::Pristine { member, .. }) => format!("{} with an empty directory answers there", member.name),
+            Err(_) if options.force => return Box::pin(self.check_quorum_without(roster, id)).await.map(|()| true),
             Ok(Response::Refused(why)) | Err(why) => why,
             Ok(Response::EtcdOrigin(_)) => UNEXPECTED.into(),
         };

@@ -1,7 +1,7 @@
 //! Updates this node's entry in the membership after it was started with other addresses or another zone.
 //!
 //! The node requests the change, like `quorate member set`, through any member: they can't call it yet, but it can call
-//! them. The leader changes an address only after this node has responded there.
+//! them. The leader changes an address only after this node has responded there, unless an operator forces it.
 //!
 //! If all members moved at once, there is no leader to make the change. Each node then probes the addresses that it was
 //! started with (`--initial-cluster`, `--join`). It calls a member where it found it, until the membership has a new
@@ -13,7 +13,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
+
 use super::joining::{REQUEST_TIMEOUT, request_through};
+use super::quorums::majority;
 use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, Membership};
 use crate::clock;
 use crate::host;
@@ -21,7 +24,7 @@ use crate::node::context::Context;
 use crate::node::datadir::advertised::AdvertisedLocation;
 use crate::node::lifecycle::bootstrap::{self, LocalIdentity, Request, Response};
 use crate::node::lifecycle::etcd_origin::EtcdOrigin;
-use crate::raft::Leader;
+use crate::raft::{Leader, Roster};
 use crate::types::{Member, NodeId};
 
 /// The first and the longest pause between attempts. The pause doubles each time.
@@ -46,13 +49,21 @@ impl Membership {
     /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved. `others`
     /// holds the peer addresses in this node's configuration.
     pub(in crate::node) fn advertise(&self, context: &Context, here: AdvertisedLocation, others: Vec<String>) {
-        let local = context.local.clone();
+        let (local, follows_settings) = (context.local.clone(), context.follows_settings);
         let (membership, looking, addresses) = (self.clone(), self.clone(), others.clone());
-        context.tasks.spawn_until_stopped(async move { membership.publish_location(&local, here, &addresses).await });
+        context.tasks.spawn_until_stopped(async move {
+            membership.publish_location(&local, here, &addresses, follows_settings).await
+        });
         context.tasks.spawn_until_stopped(async move { looking.find_moved_members(&others).await });
     }
 
-    async fn publish_location(&self, local: &Arc<LocalIdentity>, here: AdvertisedLocation, others: &[String]) {
+    async fn publish_location(
+        &self,
+        local: &Arc<LocalIdentity>,
+        here: AdvertisedLocation,
+        others: &[String],
+        follows_settings: bool,
+    ) {
         let last = AdvertisedLocation::read(local.directory().path());
         // Without the settings of the last start, it is unknown whether these settings or the membership are newer.
         let patch = last.as_ref().map(|last| here.changes_since(last));
@@ -68,7 +79,55 @@ impl Membership {
                 tracing::warn!(%error, "can't save the advertised addresses of this node");
             }
         }
+        if follows_settings {
+            self.publish_name_and_url().await;
+        }
         self.log_difference(local.member(), &here).await;
+    }
+
+    /// Publishes this node's name and client URL if the membership has others, as etcd does at each start.
+    async fn publish_name_and_url(&self) {
+        let Some(known) = self.current_entry().await else { return };
+        let changed = |own: &String, known: &String| (own != known).then(|| own.clone());
+        let own = self.local.member();
+        let (name, client_url) = (changed(&own.name, &known.name), changed(&own.client_url, &known.client_url));
+        let patch = MemberPatch { name, client_url, ..MemberPatch::default() };
+        if patch != MemberPatch::default() {
+            self.move_to(&self.local, &patch, &[]).await;
+        }
+    }
+
+    /// This node's entry in the membership. Catches up first, because the local log may be out of date.
+    async fn current_entry(&self) -> Option<Member> {
+        while self.raft().read_barrier(clock::now() + BARRIER_TIMEOUT).await.is_err() {
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+        self.raft().roster().members.remove(&self.raft().id())
+    }
+
+    /// On the leader: fails unless a quorum is left while a member is cut off by its new address. The others are probed,
+    /// because one that has responded recently may just have been given a new address too.
+    pub(super) async fn check_quorum_without(&self, roster: &Roster, moving: NodeId) -> Result<(), MemberError> {
+        if roster.voters.len() == 1 || !roster.voters.contains(&moving) {
+            return Ok(());
+        }
+        let mut probes = Vec::new();
+        for (id, member) in &roster.members {
+            if *id != moving && roster.voters.contains(id) && !member.is_witness() {
+                probes.push(
+                    async move { self.member_at(&member.peer_addr).await.is_some_and(|(found, _)| found == *id) },
+                );
+            }
+        }
+        let (left, needed) =
+            (join_all(probes).await.into_iter().filter(|answers| *answers).count(), majority(roster.voters.len()));
+        if left >= needed {
+            return Ok(());
+        }
+        Err(MemberError::Conflict(format!(
+            "member {moving} would be cut off until it restarts, and the others are no quorum ({left} reachable, {needed} \
+             needed); nothing was changed. Start the missing members, or restart it with listeners on both addresses first"
+        )))
     }
 
     /// Requests the change until it succeeds.
@@ -141,12 +200,7 @@ impl Membership {
 
     /// Logs a warning if the membership differs from the settings that this node was started with.
     async fn log_difference(&self, started: &Member, here: &AdvertisedLocation) {
-        // Catch up first, because the local log may be out of date.
-        while self.raft().read_barrier(clock::now() + BARRIER_TIMEOUT).await.is_err() {
-            tokio::time::sleep(PAUSE_MIN).await;
-        }
-        let members = self.raft().roster().members;
-        let other = members.get(&self.raft().id()).map(|known| here.missing_in(known)).unwrap_or_default();
+        let other = self.current_entry().await.map(|known| here.missing_in(&known)).unwrap_or_default();
         if other != MemberPatch::default() {
             let command = command(&started.name, &other);
             tracing::warn!(
@@ -185,8 +239,8 @@ pub(super) fn command(name: &str, patch: &MemberPatch) -> String {
 }
 
 fn settings(patch: &MemberPatch) -> String {
-    let MemberPatch { peer_addr, client_url, zone, .. } = patch;
-    let settings = [("--peer-addr", peer_addr), ("--client-url", client_url), ("--zone", zone)];
+    let MemberPatch { name, peer_addr, client_url, zone, .. } = patch;
+    let settings = [("--name", name), ("--peer-addr", peer_addr), ("--client-url", client_url), ("--zone", zone)];
     let given = settings.into_iter().filter_map(|(flag, value)| Some(format!("{flag} {}", value.as_ref()?)));
     given.collect::<Vec<_>>().join(" ")
 }

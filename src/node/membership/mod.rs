@@ -54,7 +54,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 pub struct ChangeOptions {
     /// Only report what would happen.
     pub dry_run: bool,
-    /// Make the change even if no quorum of the resulting voters is known to be reachable.
+    /// Make the change even if no quorum of the resulting voters is known to be reachable. Also accept a peer
+    /// address where the member does not answer yet.
     pub force: bool,
 }
 
@@ -183,7 +184,13 @@ impl Membership {
         let Context { tasks, local, removal, .. } = context;
         let (cluster, stopping) = (self.peers.cluster, tasks.stopping());
         tasks.spawn(reconciler::reconcile(self.clone(), policy.clone(), stopping.clone()));
-        tasks.spawn(own_entry::follow_own_entry(cluster, self.raft().clone(), local.clone(), stopping.clone()));
+        tasks.spawn(own_entry::follow_own_entry(
+            cluster,
+            self.raft().clone(),
+            local.clone(),
+            context.follows_settings,
+            stopping.clone(),
+        ));
         tasks.spawn(removal::watch_removal(self.clone(), local.member().clone(), removal.clone(), stopping.clone()));
     }
 
@@ -291,6 +298,7 @@ impl Membership {
         {
             return self.start_member(&roster, id, new, options, deadline).await;
         }
+        let (me, mut is_moving_away) = (self.raft().id(), false);
         let (id, plan) = match change {
             Change::Add(new) if new.is_witness() => {
                 return Box::pin(self.add_witness(&roster, new, options, deadline)).await;
@@ -302,17 +310,17 @@ impl Membership {
             },
             Change::Update(id, patch) => {
                 self.check_new_name(&roster, *id, patch)?;
-                self.check_new_address(&roster, *id, patch).await?;
+                is_moving_away = self.check_new_address(&roster, *id, patch, options).await? && *id == me;
                 (Some(*id), Plan::of(change, &roster)?)
             }
             Change::Remove(id) => (Some(*id), Plan::of(change, &roster)?),
         };
         let reachable = self.check_quorum(&roster, &plan, options)?;
         let mut changed = outcome_of(&roster, &plan, id, &reachable);
-        let me = self.raft().id();
         let loses_own_vote = roster.voters.contains(&me) && !plan.voters.contains(&me);
-        let _pause = if loses_own_vote && !options.dry_run { Some(self.raft().pause_grants().await) } else { None };
-        let target = if loses_own_vote { Some(self.transfer_target().await?) } else { None };
+        let steps_down = loses_own_vote || is_moving_away && roster.voters.len() > 1;
+        let _pause = if steps_down && !options.dry_run { Some(self.raft().pause_grants().await) } else { None };
+        let target = if steps_down { Some(self.transfer_target().await?) } else { None };
         if options.dry_run || plan.changes_nothing(&roster) {
             return Ok(changed);
         }
@@ -378,7 +386,7 @@ impl Membership {
         since.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// The voter to transfer the leadership to before this node loses its vote.
+    /// The voter to transfer the leadership to before this node loses its vote or its address.
     async fn transfer_target(&self) -> Result<NodeId, MemberError> {
         self.transfers.best_target().await.ok_or_else(|| {
             MemberError::Conflict(
@@ -387,7 +395,7 @@ impl Membership {
         })
     }
 
-    /// Transfers the leadership before this node loses its vote. The new leader then makes the change.
+    /// Transfers the leadership before this node loses its vote or its address. The new leader then makes the change.
     async fn step_down(&self, target: NodeId, deadline: Instant) {
         if let Err(error) = self.raft().transfer_leadership(target, deadline).await {
             tracing::warn!(%error, "leadership transfer failed");

@@ -1,7 +1,7 @@
 //! Keeps this node's name and the other members' addresses in the data directory up to date with the membership.
 //!
 //! A new name is written to the identity file soon after it is committed. The next start must use that name, or fails
-//! with an error that gives it.
+//! with an error that gives it. A node whose name follows its settings keeps that name instead.
 
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ pub(super) async fn follow_own_entry(
     cluster: ClusterId,
     raft: RaftNode,
     local: Arc<LocalIdentity>,
+    follows_settings: bool,
     shutdown: CancellationToken,
 ) {
     let mut changes = raft.changes();
@@ -33,7 +34,9 @@ pub(super) async fn follow_own_entry(
             let (keeping, now) = (local.clone(), others.clone());
             // Writes and fsyncs small files.
             let kept = host::blocking(move || {
-                save_name(&keeping, &name);
+                if !follows_settings {
+                    save_name(&keeping, &name);
+                }
                 if has_changed && let Err(error) = now.write(keeping.directory().path()) {
                     tracing::warn!(%error, "can't save the addresses of the other members");
                 }

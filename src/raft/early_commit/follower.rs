@@ -12,7 +12,7 @@ use crate::raft::quorum::{data_members, is_joint, is_quorum};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
-use crate::state::command::{Command, Operation};
+use crate::state::command::Command;
 use crate::types::NodeId;
 
 /// The flush notices for the newest leader that any notice has named.
@@ -66,7 +66,7 @@ impl EarlyCommit {
     /// A ticket for commands that this node is about to forward; `None` if they must wait for the leader's response.
     pub(in crate::raft) fn ticket(&self, commands: &[&Command]) -> Option<Ticket> {
         // After an admin command is acknowledged, the leader's own state is expected to show it.
-        let are_txns = || commands.iter().all(|command| matches!(command.operation, Operation::Txn(_)));
+        let are_txns = || commands.iter().all(|command| command.operation.txn().is_some());
         // Reads at the leader wait for the entry's commit, which may need this disk.
         let can_flush = || self.0.contacts.own_disk() != DiskHealth::Stalled && !self.0.leadership.rejects_data();
         (self.0.contacts.distances().leader >= RTT_MIN && can_flush() && self.is_level_reached() && are_txns())

@@ -30,7 +30,7 @@ pub(in crate::raft) fn payload_bytes(command: &Command) -> usize {
 
 fn operation_bytes(operation: &Operation) -> usize {
     let txn = match operation {
-        Operation::Txn(txn) => txn,
+        Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn,
         Operation::Target(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
         Operation::Quota(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
         Operation::Users(change) => return change.payload_len() + USER_PARTS_MAX * PART_OVERHEAD_BYTES,
@@ -46,7 +46,7 @@ fn operation_bytes(operation: &Operation) -> usize {
 /// or ranges therefore fill an entry sooner.
 pub(in crate::raft) fn reply_weight(command: &Command) -> usize {
     let txn = match &command.operation {
-        Operation::Txn(txn) => txn,
+        Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn,
         Operation::Target(_)
         | Operation::Raise(_)
         | Operation::Compact(_)

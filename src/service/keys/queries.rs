@@ -42,6 +42,15 @@ impl KeyService {
         self.context.point_reads.run(deadline, move || Ok(view.get(&key).map_err(ReadError::from)?))
     }
 
+    /// The consistency of one of etcd's reads. etcd acknowledges a write only after the member has applied it, so with
+    /// its ordering, a serializable read first waits for that.
+    pub(crate) async fn prepare_etcd_read(&self, is_serializable: bool) -> Consistency {
+        if is_serializable && self.context.etcd.ordering {
+            self.context.await_acknowledged_writes().await;
+        }
+        if is_serializable { Consistency::Stale } else { Consistency::Linearizable }
+    }
+
     /// Runs a query. Also returns the store's newest revision, even if the query reads a past one.
     pub(crate) async fn query(
         &self,

@@ -14,7 +14,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use super::WatchService;
 use crate::clock;
 use crate::latest_value;
-use crate::node::{ChangeBatch, Consistency, Node, ReadOptions, SetUpdate, WatchError, WatchSet, WatchSpec};
+use crate::node::{ChangeBatch, Node, SetUpdate, WatchError, WatchSet, WatchSpec};
 use crate::service::stream_access::authorize;
 use crate::service::{Caller, Permit, ServiceError};
 use crate::state::{Denial, Permission, Users};
@@ -147,14 +147,9 @@ impl WatchService {
         watch: NewWatch,
     ) -> Result<(i64, Revision), CreateError> {
         let NewWatch { id, selector, start, previous, puts, deletes, notifies } = watch;
-        let acknowledged = self.context.node.acknowledged_revision();
-        if start.is_none() && acknowledged > self.context.node.revision() && self.context.node.leader().is_some() {
-            // A follower may have acknowledged a write that it has not applied yet. The watch must not deliver that.
-            let (consistency, deadline) = (Consistency::Stale, clock::now() + CATCH_UP_TIME);
-            let min_revision = Some(acknowledged);
-            let options = ReadOptions { consistency, min_revision, at_revision: None, local_only: true, deadline };
-            // A node that still lags starts the watch at its own revision, as etcd does.
-            let _ = self.context.node.read(options).await;
+        if start.is_none() {
+            // The watch must not deliver a write that was acknowledged before it.
+            self.context.await_acknowledged_writes().await;
         }
         self.context.node.confirm_permissions(self.context.deadline(None)).await?;
         self.context.check(&stream.caller, PERMISSIONS, (&selector).into())?;

@@ -177,7 +177,7 @@ impl Command {
             step.writes.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)))
         }
         match &self.operation {
-            Operation::Txn(txn) => carried_by(txn),
+            Operation::Txn(txn) | Operation::OrderedTxn(txn) => carried_by(txn),
             Operation::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().flat_map(of_step).collect(),
             Operation::Mirror(MirrorChange::TakeLeased { steps, .. }) => {
                 steps.iter().flat_map(|leased| of_step(&leased.step)).collect()

@@ -5,6 +5,7 @@ use quorate::server::EtcdConfig;
 
 use super::*;
 use crate::etcd_api::lease;
+use crate::etcd_api::maintenance::snapshot;
 use crate::etcd_api::watch::{Watches, key};
 
 const TOKEN_TTL: Duration = Duration::from_secs(2);
@@ -119,4 +120,39 @@ async fn below_format_level_10_an_empty_password_does_not_lock_out_root() {
     let change = pb::AuthUserChangePasswordRequest { name: "root".into(), ..Default::default() };
     assert!(call!(root, "UserChangePassword", change).unwrap_err().message().contains("needs level 10"));
     token(client, "root", PASSWORD).await.unwrap();
+}
+
+#[apply(one_worker_test!)]
+async fn with_stale_permissions_the_last_member_serves_serializable_reads_and_snapshots_to_authorized_users() {
+    let mut stale = EtcdConfig::default();
+    stale.stale_permissions = true;
+    let mut cluster = support::cluster_with_etcd(&[stale; 2]).await;
+    let anonymous = &client_of(&cluster.nodes[0]).await;
+    let (root, ada) = &root_and_ada(anonymous).await;
+    put(root, "secret", "v").await.unwrap();
+    get(root, "secret").await.unwrap();
+    let mut watches = Watches::open(root).await;
+    watches.create(key("secret")).await;
+    cluster.stop(1).await;
+    // A watch still needs confirmed permissions, so its end shows that they are stale.
+    assert!(watches.try_next().await.is_err());
+
+    let read = async |client: &Client| {
+        let request = pb::RangeRequest { key: bytes("secret"), serializable: true, ..Default::default() };
+        let response: Result<pb::RangeResponse, Status> = client.unary("/etcdserverpb.KV/Range", request).await;
+        response
+    };
+    assert_eq!(read(root).await.unwrap().kvs[0].value, "v");
+    assert_error(read(ada).await, PermissionDenied, DENIED);
+    assert_eq!(read(anonymous).await.unwrap_err().code(), InvalidArgument);
+    assert_eq!(snapshot(root).await.unwrap().last().unwrap().remaining_bytes, 0);
+    assert_error(snapshot(ada).await, PermissionDenied, DENIED);
+}
+
+#[apply(one_worker_test!)]
+async fn a_password_is_hashed_with_the_configured_bcrypt_cost() {
+    let node = support::single_node_with_etcd(|etcd| (etcd.snapshots, etcd.bcrypt_cost) = (true, Some(5))).await;
+    add_user(&client_of(&node).await, "ada", PASSWORD).await.unwrap();
+    let users = node.node.users();
+    assert!(users.users().next().unwrap().1.password.as_ref().unwrap().starts_with("$2a$05$"));
 }

@@ -53,13 +53,6 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
-    // They are one atomic change, and arrive together. A client that applies them gets the same state in any order.
-    (
-        "the events of one revision are in key order",
-        Ignore(|both| {
-            both.edit_events(|events| events.sort_by_key(|event| event["kv"]["key"].as_str().map(str::to_owned)));
-        }),
-    ),
     // etcd means to refuse this as a duplicate key, and misses it. The one event has the key's state after the
     // transaction.
     ("a transaction that puts a key and deletes it through an open-ended range has one event for it", NotGenerated),

@@ -190,7 +190,10 @@ impl Reference {
 
     /// The changes from a revision to another one, both included.
     pub(super) fn changes(&self, from: Revision, to: Revision) -> Vec<VersionedRecord> {
-        self.machine.reader().changes(from, to, usize::MAX).expect("memory does not fail")
+        let mut changes = self.machine.reader().changes(from, to, usize::MAX).expect("memory does not fail");
+        // Watches and feeds keep key order.
+        changes.sort_by_key(|change| (change.revision, change.key.clone()));
+        changes
     }
 
     /// The number of retries of applied writes.

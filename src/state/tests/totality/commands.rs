@@ -147,6 +147,7 @@ impl Generator {
             }
             5..=7 => Operation::Users(self.user_change()),
             8..=11 => Operation::Mirror(self.mirror_change(state)),
+            12 => Operation::OrderedTxn(self.txn_at_limits()),
             _ => Operation::Txn(self.txn_at_limits()),
         }
     }

@@ -1,0 +1,91 @@
+//! etcd's procedures for a member's new peer URL, name and client URL.
+
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::{call, start_as_etcd};
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address};
+use crate::cluster_process::setup::alone;
+
+/// Starts a node with the list of its first start, as in a unit that is not edited.
+fn start(node: &mut Member) {
+    let listed = node.initial_cluster.as_ref().unwrap().replace('=', "=http://");
+    start_as_etcd(node, &format!("--name {} --initial-cluster {listed}", node.name));
+}
+
+/// Repeats a call until its result is accepted, because a busy machine can cause an election.
+async fn until(node: &Member, path: &str, body: Value, accepts: impl Fn(&Result<Value, String>) -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let result = call(node, path, body.clone()).await;
+        if accepts(&result) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{path} {body}: {result:?}");
+        sleep(POLL).await;
+    }
+}
+
+/// Waits until the membership has this node's name and URLs under its id.
+async fn await_listed(node: &Member, id: u64) {
+    let peer_url = format!("http://{}", node.peer_addr);
+    let entry = json!({"ID": id.to_string(), "name": node.name, "peerURLs": [peer_url], "clientURLs": [node.url("")]});
+    until(node, "/v3/cluster/member/list", json!({"linearizable": true}), |result| {
+        result.as_ref().is_ok_and(|list| list["members"].as_array().unwrap().contains(&entry))
+    })
+    .await;
+}
+
+#[apply(concurrent_test!)]
+async fn members_move_one_at_a_time_by_an_update_and_then_a_restart() {
+    const UPDATE: &str = "/v3/cluster/member/update";
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    cluster.nodes.iter_mut().for_each(start);
+    cluster.ready().await;
+    for is_leader in [true, false] {
+        let at = if is_leader { cluster.leader().await } else { cluster.follower().await };
+        let (other, new) = (&cluster.nodes[(at + 1) % 3], address());
+        let (id, other_id) = (cluster.nodes[at].status().await.unwrap().id, other.status().await.unwrap().id);
+        let refused = async |id: u64, url: String, why: &str| {
+            let body = json!({"ID": id, "peerURLs": [url]});
+            until(other, UPDATE, body, |result| result.as_ref().unwrap_err().contains(why)).await;
+        };
+        refused(id, format!("https://{new}"), "between http and https").await;
+        let urls = [format!("http://{new}"), format!("http://{}", address())];
+        until(other, UPDATE, json!({"ID": id, "peerURLs": urls}), Result::is_ok).await;
+        refused(other_id, format!("http://{}", address()), "the others are no quorum").await;
+        until(other, "/v3/kv/put", json!({"key": "YQ=="}), Result::is_ok).await;
+
+        let node = &mut cluster.nodes[at];
+        node.kill();
+        (node.peer_addr, node.client_addr) = (new, address());
+        start(node);
+        node.ready().await;
+        await_listed(node, id).await;
+    }
+    cluster.converged().await;
+}
+
+#[apply(concurrent_test!)]
+async fn the_name_and_the_client_url_follow_the_flags_unless_both_change_as_on_another_machine() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    node.initial_cluster = Some(format!("{}={}", node.name, node.peer_addr));
+    start(node);
+    node.ready().await;
+    let id = node.status().await.unwrap().id;
+    quorate(node, "", &format!("member set {} --client-url http://127.0.0.1:1", node.name)).unwrap();
+    for name in [node.name.clone(), "second".into(), "third".into()] {
+        node.kill();
+        node.name = name;
+        start(node);
+        node.ready().await;
+        await_listed(node, id).await;
+    }
+    node.kill();
+    (node.name, node.client_addr) = ("copy".into(), address());
+    start(node);
+    assert!(!node.ended().await.success());
+    assert!(node.logs().contains("belongs to node third, not copy"));
+}

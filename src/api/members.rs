@@ -74,7 +74,7 @@ pub(super) async fn post_witness(api: &Api, call: &mut Call, body: Body) -> Resu
 /// Change a member
 ///
 /// Changes its role, zone, leader priority, name or addresses. The member must already be listening on a new peer
-/// address.
+/// address, unless `force` is set.
 #[utoipa::path(patch, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
     ("dry_run" = Option<bool>, Query, description = "only report what would happen"),

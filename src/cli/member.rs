@@ -123,7 +123,7 @@ pub(super) struct MemberSet {
     /// New name; the node needs it as --name from its next start
     #[arg(long, value_name = "NAME")]
     name: Option<Name>,
-    /// New peer address; the node must already be reachable there
+    /// New peer address; the node must already be reachable there, unless --force is given
     #[arg(long, value_name = "HOST:PORT")]
     peer_addr: Option<HostPort>,
     /// New client URL

@@ -1,4 +1,4 @@
-//! The metrics that etcd's standard alerts and dashboard use, under etcd's names.
+//! The metrics that have a counterpart in etcd, under etcd's names.
 //!
 //! They are derived from the text of Quorate's own series at each scrape. So they cost a request nothing, and the two
 //! names of a value never disagree. An unknown value is omitted.
@@ -16,6 +16,8 @@ const EOF: &str = "# EOF\n";
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 const HISTOGRAM: &str = "histogram";
+/// For etcd's gauges that end in `_total`: `promtool` rejects a gauge with such a name.
+const UNTYPED: &str = "unknown";
 
 /// The methods whose requests are a stream too. The descriptors know that, but take long to load.
 const BIDIRECTIONAL: [&str; 3] = ["etcdserverpb.Watch/Watch", "/LeaseKeepAlive", "/ServerReflectionInfo"];
@@ -42,6 +44,21 @@ const FAMILIES: &[(&str, &str, Labels, &[&str])] = &[
     ("etcd_disk_wal_fsync_duration_seconds", HISTOGRAM, Labels::None, &["raft_log_flush_seconds"]),
     ("etcd_disk_backend_commit_duration_seconds", HISTOGRAM, Labels::None, &["checkpoint_seconds"]),
     ("etcd_debugging_mvcc_current_revision", GAUGE, Labels::None, &["store_revision"]),
+    ("etcd_mvcc_put", COUNTER, Labels::None, &["apply_puts"]),
+    ("etcd_mvcc_delete", COUNTER, Labels::None, &["apply_deletes"]),
+    ("etcd_mvcc_txn", COUNTER, Labels::None, &["apply_txns"]),
+    ("etcd_debugging_mvcc_total_put_size_in_bytes", GAUGE, Labels::None, &["apply_put_bytes_total"]),
+    ("etcd_debugging_mvcc_keys_total", UNTYPED, Labels::None, &["store_keys"]),
+    ("etcd_debugging_mvcc_compact_revision", GAUGE, Labels::None, &["store_compacted_revision"]),
+    ("etcd_debugging_mvcc_db_compaction_keys", COUNTER, Labels::None, &["compacted_versions"]),
+    ("etcd_debugging_mvcc_watcher_total", UNTYPED, Labels::None, &["http_watches"]),
+    ("etcd_debugging_lease_granted", COUNTER, Labels::None, &["apply_lease_grants"]),
+    ("etcd_debugging_lease_revoked", COUNTER, Labels::None, &["apply_lease_revocations"]),
+    ("etcd_debugging_lease_renewed", COUNTER, Labels::None, &["lease_renewals"]),
+    ("etcd_debugging_server_lease_expired", COUNTER, Labels::None, &["lease_expiries"]),
+    ("etcd_debugging_snap_save_total_duration_seconds", HISTOGRAM, Labels::None, &["snapshot_build_seconds"]),
+    ("etcd_server_snapshot_apply_in_progress_total", UNTYPED, Labels::None, &["snapshot_installing"]),
+    ("etcd_disk_wal_write_bytes", COUNTER, Labels::None, &["raft_log_written_bytes"]),
     ("etcd_network_client_grpc_received_bytes", COUNTER, Labels::None, &["grpc_received_bytes"]),
     ("etcd_network_client_grpc_sent_bytes", COUNTER, Labels::None, &["grpc_sent_bytes"]),
     ("etcd_network_peer_sent_bytes", COUNTER, Labels::Peer("To"), &["peer_sent_bytes", "peer_listener_sent_bytes"]),
@@ -153,12 +170,24 @@ fn store_usage(samples: &[Sample<'_>], quota: Option<u64>) -> Option<(f64, f64)>
     Some((size, size + value("disk_free_bytes", "")?))
 }
 
+/// The watch streams that have started and not ended.
+fn watch_streams(samples: &[Sample<'_>]) -> f64 {
+    let calls = |name: &str| {
+        let named = samples.iter().filter(|sample| sample.name == name);
+        let watches = named.filter(|sample| sample.label("method") == Some("etcdserverpb.Watch/Watch"));
+        watches.fold(0.0_f64, |sum, sample| sum + sample.value)
+    };
+    // The two counters are not read at the same instant.
+    (calls("grpc_requests_started_total") - calls("grpc_requests_total")).max(0.0)
+}
+
 /// Adds etcd's series to the OpenMetrics text of a member.
 pub(crate) fn with_etcd_names(text: String, service: &Service) -> String {
     let Some(own) = text.strip_suffix(EOF) else { return text };
     let samples: Vec<_> = own.lines().filter_map(Sample::parse).collect();
     let monitoring = &service.monitoring;
-    let mut added = derived_families(&samples, &monitoring.member_ids());
+    let members = monitoring.member_ids();
+    let mut added = derived_families(&samples, &members);
     let mut gauge =
         |name, help, labels: String, value| write_family(&mut added, (name, GAUGE), help, &[(labels, value)]);
     // These exist from the start, so that a member that never finds a leader raises an alert.
@@ -173,12 +202,27 @@ pub(crate) fn with_etcd_names(text: String, service: &Service) -> String {
     let (_, id, _) = monitoring.responder();
     gauge("etcd_server_id", "The member id", format!("{{server_id=\"{id:x}\"}}"), 1.0);
     gauge("etcd_server_version", "The reported version of etcd", format!("{{server_version=\"{VERSION}\"}}"), 1.0);
+    let minor = VERSION.rsplit_once('.').map_or(VERSION, |(minor, _)| minor);
+    gauge("etcd_cluster_version", "The reported cluster version", format!("{{cluster_version=\"{minor}\"}}"), 1.0);
+    for (name, help, source) in [
+        ("os_fd_used", "Open file descriptors", "process_open_fds "),
+        ("os_fd_limit", "Maximum number of open file descriptors", "process_max_fds "),
+    ] {
+        if let Some(value) = own.lines().find_map(|line| line.strip_prefix(source)?.parse::<f64>().ok()) {
+            gauge(name, help, String::new(), value);
+        }
+    }
     if let Some((size, limit)) = store_usage(&samples, service.quotas.store_limit()) {
         gauge("etcd_server_quota_backend_bytes", "The size to which the store can grow", String::new(), limit);
         for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"] {
             gauge(name, "The size of the store, with its history", String::new(), size);
         }
     }
+    let peers: Vec<_> =
+        members.values().map(|peer| (format!("{{Local=\"{id:x}\",Remote=\"{peer:x}\"}}"), 1.0)).collect();
+    write_family(&mut added, ("etcd_network_known_peers", GAUGE), "The members of the cluster", &peers);
+    let streams = [(String::new(), watch_streams(&samples))];
+    write_family(&mut added, ("etcd_debugging_mvcc_watch_stream_total", UNTYPED), "Open watch streams", &streams);
     [own, added.as_str(), EOF].concat()
 }
 

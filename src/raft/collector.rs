@@ -80,6 +80,7 @@ impl RaftCollector {
         let log_bytes = self.log.size_on_disk();
         vec![
             ("store_revision", "Revision of the store", Some(applied.revision.get() as f64)),
+            ("store_compacted_revision", "Revision of the last compaction", Some(applied.compacted.get() as f64)),
             (
                 "store_overlay_bytes",
                 "Size of applied records not yet checkpointed to the state store",

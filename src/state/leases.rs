@@ -25,6 +25,7 @@ use super::space::RecordSpace;
 use super::store::Store;
 use super::users::LeaseLookup;
 use super::view::StateView;
+use super::write_counts::LeaseCounts;
 use crate::storage::Error;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{InternalRevision, Key, LeaseId, Revision};
@@ -126,6 +127,7 @@ pub(super) struct LeaseChanges<'a> {
     changed: BTreeMap<LeaseId, Option<Lease>>,
     /// The previous leases of the keys that the transaction changes.
     before: BTreeMap<Bytes, LeaseId>,
+    counts: LeaseCounts,
 }
 
 impl<'a> LeaseChanges<'a> {
@@ -140,6 +142,7 @@ impl<'a> LeaseChanges<'a> {
             part_keys: if applied.level >= Level::SMALL_REVOCATIONS { PART_KEYS } else { KEYS_AT_ONCE },
             changed: BTreeMap::new(),
             before: BTreeMap::new(),
+            counts: LeaseCounts::default(),
         }
     }
 
@@ -181,6 +184,7 @@ impl<'a> LeaseChanges<'a> {
             return Err(Rejection::LeaseExists { lease }.into());
         }
         self.changed.insert(lease, Some(Lease { ttl_ms, key, owner: self.owner.clone() }));
+        self.counts.grants += 1;
         Ok(())
     }
 
@@ -213,11 +217,11 @@ impl<'a> LeaseChanges<'a> {
         stored(self.internal, lease, self.internal_revision)
     }
 
-    /// The changes to internal records that follow from the transaction's `changes`.
-    pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<InternalChanges, Error> {
+    /// The changes to internal records that follow from the transaction's `changes`, and the counts for the metrics.
+    pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<(InternalChanges, LeaseCounts), Error> {
         let mut internal = InternalChanges::default();
         if !self.has_leases {
-            return Ok(internal);
+            return Ok((internal, self.counts));
         }
         for (key, change) in changes {
             let before = self.before.get(key).copied().unwrap_or_default();
@@ -241,12 +245,14 @@ impl<'a> LeaseChanges<'a> {
             // A single-key lease exists only while its key is attached to it.
             let is_attached =
                 |key: &Key| matches!(changes.get(key.as_ref()), Some(Change::Put { lease, .. }) if lease == id);
-            match lease.as_ref().filter(|lease| lease.key.as_ref().is_none_or(is_attached)) {
+            let remaining = lease.as_ref().filter(|lease| lease.key.as_ref().is_none_or(is_attached));
+            self.counts.revocations += u64::from(remaining.is_none());
+            match remaining {
                 Some(lease) => internal.set(InternalKey::Lease(*id), Some(lease.encode())),
                 None => internal.set(InternalKey::Lease(*id), None),
             }
         }
-        Ok(internal)
+        Ok((internal, self.counts))
     }
 }
 

@@ -80,6 +80,7 @@ mod value_origins;
 mod version_chain;
 mod view;
 mod view_query;
+mod write_counts;
 
 pub(crate) use backlog::WriteBacklog;
 pub use backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
@@ -140,6 +141,7 @@ pub(crate) use users::SESSION_PREFIX;
 pub use users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
 pub(crate) use view_query::{QueryBudget, QueryError};
+pub(crate) use write_counts::WriteCounts;
 
 #[doc(hidden)]
 pub use crate::compat::names::state::*;

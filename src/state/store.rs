@@ -16,6 +16,7 @@ use super::overlay::Layer;
 use super::recent_times::RecentTimes;
 use super::schema::Applied;
 use super::space::{FrozenLayer, RecordSpace};
+use super::write_counts::WriteCounts;
 use crate::storage::Engine;
 use crate::types::Revision;
 
@@ -50,6 +51,8 @@ pub(super) struct Store {
     pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// The bytes that `apply` has copied, for the disk reserve; see `copies`.
     pub(super) copied_bytes: AtomicU64,
+    /// Only the writer locks it.
+    pub(super) write_counts: Mutex<WriteCounts>,
     /// Never held together with another lock of a reader.
     pub(super) recent_times: Mutex<RecentTimes>,
     /// Readers take the epoch before they read `published`.
@@ -109,6 +112,7 @@ impl Store {
             removal: Mutex::new(()),
             recent_times: Mutex::new(RecentTimes::new(&applied.timeline, applied.revision)),
             copied_bytes: AtomicU64::new(0),
+            write_counts: Mutex::default(),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),
             read_epoch: ArcSwap::from_pointee(ReadEpoch(own)),

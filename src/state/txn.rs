@@ -29,6 +29,7 @@ use super::scan::LiveScan;
 use super::schema::{Applied, stored_key};
 use super::space::{LiveValue, RecordSpace};
 use super::store::Store;
+use super::write_counts::LeaseCounts;
 use crate::storage::{Error, Order};
 use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX, TXN_KEYS_MAX};
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector, WallTime};
@@ -62,6 +63,7 @@ pub(super) struct TxnEffects {
     pub(super) internal: InternalChanges,
     /// The change in quota usage.
     pub(super) usage: UsageDelta,
+    lease_counts: LeaseCounts,
 }
 
 /// Executes a transaction on the applied state, and returns its effects. Changes nothing.
@@ -103,7 +105,8 @@ pub(super) fn commit_effects(
     effects: TxnEffects,
     at: WallTime,
 ) -> Result<TxnReply, Error> {
-    let TxnEffects { reply, records, replaced, internal, usage } = effects;
+    let TxnEffects { reply, records, replaced, internal, usage, lease_counts } = effects;
+    store.write_counts.lock().note(&reply.responses, &records, lease_counts);
     applied.revision = reply.revision;
     applied.quotas.note(&usage);
     if applied.level >= Level::COMPACTION && !records.is_empty() {
@@ -166,7 +169,7 @@ impl<'a> TxnContext<'a> {
     /// Collects the effects of the transaction.
     pub(super) fn finish(mut self, succeeded: bool, responses: Vec<OpReply>) -> Result<TxnEffects, TxnAbort> {
         let usage = self.usage_tracker.finish(&self.changes)?;
-        let internal = self.leases.finish(&self.changes)?;
+        let (internal, lease_counts) = self.leases.finish(&self.changes)?;
         let revision = if self.changes.is_empty() { self.current } else { self.next };
         let mut records = Vec::with_capacity(self.changes.len());
         // A key that was written twice takes the position of its last write.
@@ -177,7 +180,14 @@ impl<'a> TxnContext<'a> {
         }
         let mut replaced = self.replaced;
         replaced.sort_unstable();
-        Ok(TxnEffects { reply: TxnReply { succeeded, revision, responses }, records, replaced, internal, usage })
+        Ok(TxnEffects {
+            reply: TxnReply { succeeded, revision, responses },
+            records,
+            replaced,
+            internal,
+            usage,
+            lease_counts,
+        })
     }
 }
 

@@ -181,6 +181,7 @@ async fn etcds_metrics_have_true_values_and_need_no_token() {
     ] {
         assert!(text.lines().any(|found| found == line), "no {line} in\n{text}");
     }
+    assert_eq!(text.matches("\netcd_network_known_peers{").count(), 2, "{text}");
     let rows = METRICS_PAGE.split_once("| etcd's series |").unwrap().1.lines().skip(2);
     for name in rows.filter_map(|row| row.split('|').nth(1)).flat_map(|cell| cell.split('`').skip(1).step_by(2)) {
         until(&node.client_addr, "/metrics", 200, &format!("\n{name}")).await;
@@ -191,4 +192,69 @@ async fn etcds_metrics_have_true_values_and_need_no_token() {
     let logs = node.logs();
     assert!(logs.contains("the format level was raised"), "{logs}");
     assert!(logs.lines().all(|line| line.matches("\"level\":").count() <= 1), "{logs}");
+}
+
+async fn call_gateway(address: &str, path: &str, body: &'static str) -> reqwest::Response {
+    let response = http().post(format!("http://{address}/v3/{path}")).body(body).send().await.unwrap();
+    assert_eq!(response.status(), 200, "{path}");
+    response
+}
+
+/// Waits for each of these lines, which lack the prefix `etcd_`.
+async fn until_series(address: &str, lines: &[&str]) {
+    for line in lines {
+        until(address, "/metrics", 200, &format!("\netcd_{line}\n")).await;
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn etcds_metrics_count_writes_leases_watches_and_the_keys_after_a_restart() {
+    let mut cluster = alone(&["--etcd-metrics"]).await;
+    cluster.start_all().await;
+    let node = &mut cluster.nodes[0];
+    let client = node.client_addr.clone();
+    for (path, body) in [
+        ("lease/grant", r#"{"ID":"7","TTL":"600"}"#),
+        ("lease/keepalive", r#"{"ID":"7"}"#),
+        ("kv/put", r#"{"key":"YQ==","value":"Yg=="}"#),
+        ("kv/txn", r#"{"success":[{"request_put":{"key":"Yg=="}},{"request_put":{"key":"Yw=="}}]}"#),
+        ("kv/put", r#"{"key":"ZA==","lease":"7"}"#),
+        // One operation that deletes two keys.
+        ("kv/deleterange", r#"{"key":"Yg==","range_end":"ZA=="}"#),
+        ("lease/revoke", r#"{"ID":"7"}"#),
+        ("lease/grant", r#"{"ID":"8","TTL":"1"}"#),
+        ("kv/compaction", r#"{"revision":"5"}"#),
+    ] {
+        call_gateway(&client, path, body).await.chunk().await.unwrap();
+    }
+    let watch = call_gateway(&client, "watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
+    let expected = [
+        "debugging_server_lease_expired_total 1",
+        "debugging_lease_granted_total 2",
+        "debugging_lease_renewed_total 1",
+        "debugging_lease_revoked_total 2",
+        "mvcc_put_total 4",
+        "mvcc_delete_total 2",
+        "mvcc_txn_total 1",
+        "debugging_mvcc_total_put_size_in_bytes 5",
+        "debugging_mvcc_keys_total 1",
+        "debugging_mvcc_compact_revision 5",
+        "debugging_mvcc_watcher_total 1",
+        "debugging_mvcc_watch_stream_total 1",
+        "cluster_version{cluster_version=\"3.6\"} 1",
+    ];
+    until_series(&client, &expected).await;
+    drop(watch);
+    until_series(&client, &["debugging_mvcc_watcher_total 0", "debugging_mvcc_watch_stream_total 0"]).await;
+
+    // After a checkpoint, replaying the log does not give the number of keys.
+    let metrics = async || until(&client, "/metrics", 200, "\nquorate_checkpoint_records_total ").await;
+    eventually(async || !metrics().await.contains("\nquorate_checkpoint_records_total 0\n")).await;
+    node.kill();
+    node.start();
+    node.ready().await;
+    call_gateway(&client, "kv/put", r#"{"key":"Yg=="}"#).await;
+    until_series(&client, &["debugging_mvcc_keys_total 2"]).await;
+    call_gateway(&client, "kv/put", r#"{"key":"Yw=="}"#).await;
+    until_series(&client, &["debugging_mvcc_keys_total 3"]).await;
 }

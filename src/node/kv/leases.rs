@@ -20,6 +20,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -245,6 +247,8 @@ pub(in crate::node) struct LeaseManager {
     callers: mpsc::Sender<PendingQueries>,
     table: Arc<Mutex<LeaseTable>>,
     reducing_backlog: Arc<tokio::sync::Mutex<()>>,
+    renewals: Counter,
+    expiries: Counter,
 }
 
 impl LeaseManager {
@@ -256,10 +260,23 @@ impl LeaseManager {
         transport: Arc<dyn Transport>,
     ) -> Self {
         let (callers, queue) = mpsc::channel(CALLERS_MAX);
-        let manager =
-            Self { cluster, raft, transport, callers, table: Arc::default(), reducing_backlog: Arc::default() };
+        let manager = Self {
+            cluster,
+            raft,
+            transport,
+            callers,
+            table: Arc::default(),
+            reducing_backlog: Arc::default(),
+            renewals: Counter::default(),
+            expiries: Counter::default(),
+        };
         tasks.spawn_until_stopped(manager.clone().run_rounds(queue));
         manager
+    }
+
+    pub(in crate::node) fn register_metrics(&self, registry: &mut Registry) {
+        registry.register("lease_renewals", "Keepalives that this leader acknowledged", self.renewals.clone());
+        registry.register("lease_expiries", "Expired leases that this leader revoked", self.expiries.clone());
     }
 
     /// Answers another member; `None` for a message that is not meant for this one.
@@ -308,7 +325,9 @@ impl LeaseManager {
                 if view.lease(lease)?.is_none() {
                     table.forget(lease);
                 }
-                Ok(table.ask(lease, keep, asked))
+                let time = table.ask(lease, keep, asked);
+                self.renewals.inc_by(u64::from(keep && time.is_some()));
+                Ok(time)
             };
             queries.iter().map(answer).collect()
         });
@@ -444,7 +463,10 @@ impl LeaseManager {
         let mut table = self.table.lock();
         for lease in leases {
             match view.lease(lease) {
-                Ok(None) => table.forget(lease),
+                Ok(None) => {
+                    self.expiries.inc();
+                    table.forget(lease);
+                }
                 Ok(Some(_)) | Err(_) => table.retry_expiry(lease, clock::now()),
             }
         }

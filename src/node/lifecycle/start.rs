@@ -31,6 +31,7 @@ use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::lineage::TokenDigest;
 use crate::node::datadir::{cleanup, quarantine, swap};
 use crate::node::events::observer;
+use crate::node::kv::key_count::KeyCountCollector;
 use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::Membership;
@@ -287,6 +288,8 @@ impl Node {
         metrics.register(|registry| {
             registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
             registry.register_collector(Box::new(MirrorCollector::new(&parts.mirrors)));
+            registry.register_collector(Box::new(KeyCountCollector::start(tasks, raft.clone())));
+            running.leases.register_metrics(registry);
         });
         running.archiving.spawn(
             (&identity.name, audit),

@@ -375,6 +375,7 @@ impl StateStore {
 
     /// Publishes the applied state to all subscribers.
     fn notify_subscribers(&self, applied: &Applied) {
+        self.metrics.writes.note(self.reader.load().take_write_counts());
         // The applied position is published last, so a task that sees it also sees all these changes.
         self.targets.send_if_modified(|targets| {
             let changed = !targets.is_same(&applied.targets);
@@ -442,6 +443,8 @@ impl StateStore {
             spawn_checkpoint_thread(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone())?;
         let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
         self.membership = membership;
+        // The entries that a refill has replayed are already counted.
+        machine.reader().take_write_counts();
         self.reader.store(Arc::new(machine.reader()));
         self.integrity.note_replaced(machine.applied());
         self.notify_subscribers(machine.applied());
@@ -565,9 +568,10 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: SnapshotHandle) -> Result<(), io::Error> {
-        self.install(snapshot)
-            .await
-            .inspect_err(|error| self.fatal.raise(&format!("installing a snapshot failed: {error}")))
+        self.metrics.snapshot_installing.set(1);
+        let result = self.install(snapshot).await;
+        self.metrics.snapshot_installing.set(0);
+        result.inspect_err(|error| self.fatal.raise(&format!("installing a snapshot failed: {error}")))
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {

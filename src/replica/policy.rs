@@ -9,7 +9,7 @@ mod tests;
 
 use std::time::Duration;
 
-use super::disks::{Disk, STATE};
+use super::disks::{Disk, LOG, SNAPSHOTS, STATE};
 use super::retention::{self, LogActivity, LogView, Pressure};
 use super::sizes::{CompactionStatus, Measurements, SnapshotFileSizes};
 use super::space::{DataSizes, DiskUsage, RepairSpace};
@@ -74,9 +74,10 @@ pub(crate) struct Policy {
     /// The log that was written before a refill, and the disk space for the writes since.
     refill_budget: Option<(u64, u64)>,
     log_at_startup: u64,
-    /// The last entry of the newest snapshot, and since when that exists.
+    /// The last entry of the newest snapshot.
     newest: Option<Option<u64>>,
-    newest_since: Instant,
+    /// Since when writes have been rejected without a new snapshot.
+    short_since: Instant,
     /// The log that the newest snapshot covers.
     covered: u64,
     written_at_newest: u64,
@@ -104,7 +105,7 @@ impl Policy {
             refill_budget: None,
             log_at_startup: log.bytes,
             newest: newest.map(|file| file.index),
-            newest_since: now,
+            short_since: now,
             covered,
             written_at_newest: covered,
             written_at_trigger: None,
@@ -187,8 +188,11 @@ impl Policy {
         let written = self.log_at_startup + sizes.log.appended + sizes.log.copied;
         let before = std::mem::replace(&mut self.written, written);
         let newest = sizes.snapshots.files.first().map(|file| file.index);
+        if newest != self.newest || !sizes.is_short {
+            self.short_since = now;
+        }
         if newest != self.newest {
-            (self.newest, self.newest_since, self.written_at_newest) = (newest, now, written);
+            (self.newest, self.written_at_newest) = (newest, written);
             self.covered = self.written_at_trigger.take().unwrap_or(before);
         }
     }
@@ -231,14 +235,19 @@ impl Policy {
     }
 
     fn pressure(&self, now: Instant, sizes: &Measurements, data: DataSizes, working: DiskUsage) -> Pressure {
-        let needs_space = working.is_tight() || sizes.is_catch_up_blocked;
-        let has_waited = now.saturating_duration_since(self.newest_since) >= retention::NEEDED_WHILE_SHORT;
+        let log_disk = sizes.disks.iter().find(|disk| disk.parts.contains(&LOG));
+        let takes_catch_up_space = sizes.is_catch_up_blocked
+            && log_disk.is_some_and(|disk| disk.parts.contains(&STATE) || disk.parts.contains(&SNAPSHOTS));
+        let log_disk = log_disk.map(|disk| DiskUsage::of(disk, data));
+        let would_purge_help = takes_catch_up_space || log_disk.is_some_and(|disk| disk.is_tight());
+        let has_waited = now.saturating_duration_since(self.short_since) >= retention::NEEDED_WHILE_SHORT;
         let mut repairs = sizes.disks.iter().filter_map(|disk| repair_space(sizes, disk, data));
         // Deletes are never rejected, so a log that is retained any longer could fill the disk.
-        let is_log_too_large = working.is_exhausted() && data.log > working.space.size / LARGE_LOG_DIVISOR;
-        if needs_space && sizes.is_short && (has_waited || is_log_too_large) {
+        let is_log_too_large =
+            log_disk.is_some_and(|disk| disk.is_exhausted() && data.log > disk.space.size / LARGE_LOG_DIVISOR);
+        if would_purge_help && sizes.is_short && (has_waited || is_log_too_large) {
             Pressure::Overdue
-        } else if needs_space || repairs.any(|repair| repair.spare == 0) {
+        } else if working.is_tight() || sizes.is_catch_up_blocked || repairs.any(|repair| repair.spare == 0) {
             Pressure::Tight
         } else {
             Pressure::None

@@ -311,7 +311,7 @@ impl DiskGauge {
         self.rejected_snapshot.lock().take_if(|rejected| Some(*rejected) <= applied);
     }
 
-    /// Whether a pending refill does not fit. Rejecting the cluster's writes would not help this member then.
+    /// Whether a pending refill does not fit, or keeps failing. Rejecting the cluster's writes would not help then.
     pub(crate) fn is_refill_blocked(&self) -> bool {
         self.is_refill_blocked.load(Ordering::Relaxed)
     }

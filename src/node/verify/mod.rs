@@ -13,6 +13,7 @@
 //! vote.
 
 mod alarms;
+mod attempts;
 mod compare;
 mod confirm;
 mod digest_scope;

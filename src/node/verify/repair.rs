@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use super::attempts::Attempts;
 use super::compare::Answers;
 use super::evidence::remove_data;
 use super::messages::{Request, Response};
@@ -43,7 +44,8 @@ fn check_space(file: &Path, needed: u64) -> io::Result<()> {
     // Some file systems report a size of zero.
     match file.parent().and_then(host::disk_space).filter(|disk| disk.size > 0 && disk.free < needed) {
         Some(disk) => Err(io::Error::other(format!(
-            "it needs about {} of disk space, and {} are free",
+            "it needs about {} of disk space, and {} are free; add that space and twice the log that this member lacks, \
+             or see 'A replica is quarantined' in the runbooks",
             bytesize::ByteSize(needed),
             bytesize::ByteSize(disk.free)
         ))),
@@ -59,9 +61,11 @@ fn new_state_bytes(reader: &StateReader) -> u64 {
 impl Verifier {
     /// Returns once the replica is repaired and serves again.
     pub(super) async fn repair(&self) {
-        let mut pause = RETRY_PAUSES.0;
-        for attempt in 0.. {
-            let Err(error) = self.try_repair(attempt).await else { return };
+        let (mut pause, mut attempts) = (RETRY_PAUSES.0, Attempts::default());
+        while let Err(error) = self.try_repair(&mut attempts).await {
+            attempts.note_failure(clock::now());
+            let is_pending = self.raft.integrity().status().has_fenced_state();
+            self.raft.disk().set_refill_blocked(is_pending && attempts.is_blocked(clock::now()));
             let error = error.to_string();
             if self.state().repair_error.replace(error.clone()).as_ref() != Some(&error) {
                 tracing::error!(error, "can't refill this replica; retrying");
@@ -82,14 +86,14 @@ impl Verifier {
         host::blocking(move || evidence.write_marker(&report).map(|()| report)).await?
     }
 
-    async fn try_repair(&self, attempt: usize) -> io::Result<()> {
+    async fn try_repair(&self, attempts: &mut Attempts) -> io::Result<()> {
         let (evidence, detected_at) = (self.evidence.clone(), self.save_marker().await?.detected_at);
         self.record_fault().await;
         let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
         let mut earlier = host::blocking(move || evidence.repairs()).await?;
         earlier.retain(|one| one.detected_at != detected_at && one.repaired_at.is_some_and(|at| at.get() > since));
         if earlier.len() < REPAIRS_MAX {
-            let report = self.refill(attempt).await?;
+            let report = self.refill(attempts).await?;
             self.finish(DifferenceReport { repaired_at: Some(clock::wall()), ..report }).await?;
             tracing::warn!("this replica was refilled, and serves again");
             return Ok(());
@@ -98,7 +102,7 @@ impl Verifier {
         if status.has_fenced_state() || status.corruptions > 0 {
             // Snapshots resume only after a replacement.
             self.state().is_rebuilt = false;
-            self.refill(attempt).await?;
+            self.refill(attempts).await?;
         }
         Err(io::Error::other(format!(
             "it was repaired {REPAIRS_MAX} times in 24 hours; replace the machine, or remove the folder 'diverged' in \
@@ -107,18 +111,18 @@ impl Verifier {
     }
 
     /// Replaces the state, and returns the report.
-    async fn refill(&self, attempt: usize) -> io::Result<DifferenceReport> {
+    async fn refill(&self, attempts: &mut Attempts) -> io::Result<DifferenceReport> {
         // Fence again, so that no snapshot is taken even if the state was replaced during the quarantine.
         self.raft.integrity().set_fenced(true);
         self.set_progress(VerifyPhase::Refilling, 0, 0);
         let sources = self.sources().await;
-        let source = sources.get(attempt % sources.len().max(1)).copied();
+        let source = sources.get(attempts.failures % sources.len().max(1)).copied();
         let (mut report, before) = (self.save_marker().await?, *self.raft.applied().borrow());
         let (evidence, prepared) = (self.evidence.clone(), report.clone());
         let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
         let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
             RefillSource::Member(id) => {
-                let refill = async { self.raft.refill(self.fetch(id, &folder).await?, &folder).await };
+                let refill = async { self.raft.refill(self.fetch(id, &folder, attempts).await?, &folder).await };
                 (self.names(&[id].into()).concat(), Box::pin(refill).await)
             }
             RefillSource::OwnLog => ("its own snapshot and log".to_owned(), Box::pin(self.rebuild(&folder)).await),
@@ -178,7 +182,7 @@ impl Verifier {
 
     /// Downloads a snapshot that covers everything applied here, so that no local snapshot is needed any more, and the
     /// entries that led to the difference are not replayed. Returns its SHA-256.
-    async fn fetch(&self, source: NodeId, quarantine: &Path) -> io::Result<[u8; 32]> {
+    async fn fetch(&self, source: NodeId, quarantine: &Path, attempts: &mut Attempts) -> io::Result<[u8; 32]> {
         let failure = |response: Option<Response>| {
             io::Error::other(match response {
                 Some(Response::Failed(reason)) => reason,
@@ -187,27 +191,20 @@ impl Verifier {
                 _ => "it does not answer".to_owned(),
             })
         };
+        if let Some(file_bytes) = attempts.rejected_bytes(clock::now()) {
+            self.make_space(file_bytes, quarantine).await?;
+        }
         let position = self.raft.applied().borrow().position;
         let (sha256, file_bytes) = match self.ask_with_retries(source, Request::Offer(position)).await {
             Some(Response::Offer { sha256, file_bytes }) => (sha256, file_bytes),
             other => return Err(failure(other)),
         };
-        let (path, reader) = (self.raft.refill_path(), self.raft.reader());
-        let (disk, quarantine) = (self.raft.disk().clone(), quarantine.to_owned());
-        let create = move || {
-            let needed = file_bytes.saturating_add(new_state_bytes(&reader));
-            // The load leaves some space for the log, and would fail only after the whole download.
-            let check =
-                || check_space(&path, needed).and_then(|()| disk.check_snapshot(&path.with_file_name("."), needed));
-            // A restart just after the swap repeats the refill, and no reserve covers a third state.
-            if check().is_err() && quarantine.join("state").exists() {
-                remove_data(&quarantine)?;
-            }
-            let checked = check();
-            disk.set_refill_blocked(checked.is_err());
-            checked.and_then(|()| DataFile::create(&path))
-        };
-        let mut file = host::blocking(create).await??;
+        let checked = self.make_space(file_bytes, quarantine).await;
+        attempts.note_offer(file_bytes, checked.is_ok(), clock::now());
+        self.raft.disk().set_refill_blocked(attempts.is_blocked(clock::now()));
+        checked?;
+        let path = self.raft.refill_path();
+        let mut file = host::blocking(move || DataFile::create(&path)).await??;
         let (mut offset, mut tries) = (0, 0);
         while offset < file_bytes {
             match self.ask(source, Request::Part { sha256, offset }).await {
@@ -228,6 +225,24 @@ impl Verifier {
             }
         }
         Ok(sha256)
+    }
+
+    /// Fails unless a snapshot of this size fits, with the state that it is loaded into.
+    async fn make_space(&self, file_bytes: u64, quarantine: &Path) -> io::Result<()> {
+        let (path, reader) = (self.raft.refill_path(), self.raft.reader());
+        let (disk, quarantine) = (self.raft.disk().clone(), quarantine.to_owned());
+        let work = move || {
+            let needed = file_bytes.saturating_add(new_state_bytes(&reader));
+            // The load leaves some space for the log, and would fail only after the whole download.
+            let check =
+                || check_space(&path, needed).and_then(|()| disk.check_snapshot(&path.with_file_name("."), needed));
+            // A restart just after the swap repeats the refill, and no reserve covers a third state.
+            if check().is_err() && quarantine.join("state").exists() {
+                remove_data(&quarantine)?;
+            }
+            check()
+        };
+        host::blocking(work).await?
     }
 
     /// Ends the quarantine.

@@ -7,7 +7,6 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::host::DiskSpace;
-use crate::replica::disks::{Disk, LOG, SNAPSHOTS};
 use crate::replica::sizes::{LogSizes, NextSnapshotSizes, SnapshotSizes, StateSizes};
 use crate::replica::space::DiskReport;
 
@@ -327,4 +326,25 @@ fn writes_during_a_refill_stop_before_they_take_its_space_and_resume_with_more_s
     larger.disks[0].space.free += DISK;
     assert!(accepts(&larger) && !accepts(&sizes));
     assert!(accepts(&Measurements { awaits_refill: false, ..sizes }));
+}
+
+/// The second at which a log that an archive needs is purged, after other files have filled the state's disk.
+fn second_of_purge(has_log_disk: bool) -> Option<u64> {
+    let mut member = Member::new(DISK / 100);
+    (member.archived, member.last) = (Some(0), 64 * MIB);
+    member.take_snapshot();
+    (0..10).for_each(|_| drop(member.step()));
+    let mut sizes = Measurements { is_short: true, ..member.measure() };
+    if has_log_disk {
+        sizes.disks.push(Disk { parts: vec![LOG], ..sizes.disks[0].clone() });
+        sizes.disks[0].parts = vec![STATE, SNAPSHOTS];
+    }
+    sizes.disks[0].space.free = 32 * MIB;
+    let mut policy = member.policy.unwrap();
+    (1..600).find(|second| policy.decide(member.now + Duration::from_secs(*second), &sizes).purge.is_some())
+}
+
+#[test]
+fn a_log_that_an_archive_needs_is_purged_only_after_its_own_disk_has_been_short_for_a_minute() {
+    assert_eq!([false, true].map(second_of_purge), [Some(60), None]);
 }

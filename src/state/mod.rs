@@ -63,6 +63,7 @@ mod scrub;
 mod slice;
 pub mod snapshot;
 mod space;
+mod statistics;
 mod store;
 mod sweep;
 mod sweep_plan;

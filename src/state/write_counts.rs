@@ -1,7 +1,6 @@
 //! Counts the applied writes for the metrics, as etcd counts them. No result of `apply` depends on the counts.
 
 use super::command::OpReply;
-use super::reader::StateReader;
 use super::record::{Change, VersionedRecord};
 
 /// The leases that one transaction grants and removes.
@@ -52,11 +51,4 @@ fn reads_and_deletes(responses: &[OpReply]) -> (u64, u64) {
         OpReply::Put { .. } | OpReply::Updated { .. } | OpReply::Granted { .. } => (0, 0),
     });
     counts.fold((0, 0), |sum, count| (sum.0 + count.0, sum.1 + count.1))
-}
-
-impl StateReader {
-    /// The writes that were applied since the last call.
-    pub(crate) fn take_write_counts(&self) -> WriteCounts {
-        std::mem::take(&mut *self.store.write_counts.lock())
-    }
 }

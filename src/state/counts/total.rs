@@ -2,11 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::state::reader::StateReader;
 use crate::state::record::Change;
-use crate::state::scan::LiveScan;
-use crate::storage::{Error, Order};
-use crate::types::KeyRange;
+use crate::storage::Error;
 
 /// The number of live keys at one revision, relative to an earlier revision. Clones share the count at that earlier
 /// revision, so only the first snapshot or scrape after a restart reads the index.
@@ -43,33 +40,5 @@ impl KeyTotal {
         let keys = count()?;
         self.base.get_or_init(|| keys.wrapping_add_signed(-self.change));
         Ok(keys)
-    }
-}
-
-impl StateReader {
-    /// The number of live keys, if it is known. Does not read the disk.
-    pub(crate) fn key_total(&self) -> Option<u64> {
-        self.store.users.layers().total.known()
-    }
-
-    /// Makes [`Self::key_total`] known, unless it is cancelled or an entry is only partly applied. Blocks on the disk.
-    pub(crate) fn count_key_total(&self, is_cancelled: impl Fn() -> bool) -> Result<(), Error> {
-        let _read_epoch = self.store.read_epoch();
-        // The total belongs to this revision only between two entries.
-        let boundary = self.store.boundary.lock();
-        let (revision, total) = (boundary.revision, self.store.users.layers().total.clone());
-        if total.known().is_some() || !self.store.can_freeze() {
-            return Ok(());
-        }
-        drop(boundary);
-        let (range, mut keys) = (KeyRange::all(), 0);
-        let mut scan = LiveScan::new(&self.store.users, &range, revision, Order::Ascending, usize::MAX);
-        while scan.next()?.is_some() {
-            if is_cancelled() {
-                return Ok(());
-            }
-            keys += 1;
-        }
-        total.get_or_count(|| Ok(keys)).map(drop)
     }
 }

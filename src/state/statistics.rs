@@ -1,0 +1,40 @@
+//! Reads the counts of keys and writes for the metrics.
+
+use super::reader::StateReader;
+use super::scan::LiveScan;
+use super::write_counts::WriteCounts;
+use crate::storage::{Error, Order};
+use crate::types::KeyRange;
+
+impl StateReader {
+    /// The writes that were applied since the last call.
+    pub(crate) fn take_write_counts(&self) -> WriteCounts {
+        std::mem::take(&mut *self.store.write_counts.lock())
+    }
+
+    /// The number of live keys, if it is known. Does not read the disk.
+    pub(crate) fn key_total(&self) -> Option<u64> {
+        self.store.users.layers().total.known()
+    }
+
+    /// Makes [`Self::key_total`] known, unless it is cancelled or an entry is only partly applied. Blocks on the disk.
+    pub(crate) fn count_key_total(&self, is_cancelled: impl Fn() -> bool) -> Result<(), Error> {
+        let _read_epoch = self.store.read_epoch();
+        // The total belongs to this revision only between two entries.
+        let boundary = self.store.boundary.lock();
+        let (revision, total) = (boundary.revision, self.store.users.layers().total.clone());
+        if total.known().is_some() || !self.store.can_freeze() {
+            return Ok(());
+        }
+        drop(boundary);
+        let (range, mut keys) = (KeyRange::all(), 0);
+        let mut scan = LiveScan::new(&self.store.users, &range, revision, Order::Ascending, usize::MAX);
+        while scan.next()?.is_some() {
+            if is_cancelled() {
+                return Ok(());
+            }
+            keys += 1;
+        }
+        total.get_or_count(|| Ok(keys)).map(drop)
+    }
+}

@@ -82,6 +82,7 @@ impl Etcd {
             Err(error) if prints_config => failure::note(&format!("warning: {error}")),
             result => result?,
         }
+        etcd_data::ignore_outdated_list(&mut settings, translation.moved_to().filter(|_| !has_own_peer_addr));
         let mut config = ResolvedConfig::resolve(settings.clone())?;
         if prints_config {
             translation.warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));

@@ -8,6 +8,7 @@ use super::Failure;
 use crate::config::{Addresses, InvalidValue, NodeSettings};
 use crate::migrate::cluster::EtcdDirectory;
 use crate::node::EtcdOrigin;
+use crate::types::HostPort;
 
 /// In etcd mode: points the settings to the migrated data, if there is any. `wal_dir` is etcd's flag. `restored`
 /// describes a directory that will be adopted before the node starts.
@@ -22,11 +23,7 @@ pub(super) fn adjust_settings(
     if restored.is_none() {
         check_etcd_data(directory, origin.as_ref(), wal_dir)?;
     }
-    if has_node(&data_dir) {
-        ignore_outdated_list(settings);
-        return Ok(());
-    }
-    if !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
+    if has_node(&data_dir) || !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
         return Ok(());
     }
     let is_lost = !has_node(&migrated) && origin.is_none() && !migrated.join("members").exists();
@@ -60,18 +57,22 @@ pub(super) fn adjust_settings(
     Ok(())
 }
 
-/// etcd ignores `--initial-cluster` once it has data, so the list may lack the member's present name. It then only
-/// gives the addresses for a rejoin.
-fn ignore_outdated_list(settings: &mut NodeSettings) {
-    let name = settings.name.as_ref();
-    let outdated =
-        settings.initial_cluster.take_if(|listed| listed.members().iter().all(|member| Some(&member.name) != name));
+/// etcd ignores `--initial-cluster` once it has data, so the list may lack the member's present name or address.
+/// It then only gives the addresses for a rejoin.
+pub(super) fn ignore_outdated_list(settings: &mut NodeSettings, moved_to: Option<HostPort>) {
+    if !settings.data_dir.as_deref().is_some_and(has_node) {
+        return;
+    }
+    let (name, has_moved, listed_at) =
+        (settings.name.as_ref(), moved_to.is_some(), settings.advertise_peer_addr.clone());
+    settings.advertise_peer_addr = moved_to.or_else(|| listed_at.clone());
+    let outdated = settings
+        .initial_cluster
+        .take_if(|listed| has_moved || listed.members().iter().all(|member| Some(&member.name) != name));
     let Some(listed) = outdated else { return };
     let addresses = listed.members().iter().map(|member| &member.peer_addr);
-    let others: Vec<String> = addresses
-        .filter(|address| Some(*address) != settings.advertise_peer_addr.as_ref())
-        .map(ToString::to_string)
-        .collect();
+    let others: Vec<String> =
+        addresses.filter(|address| Some(*address) != listed_at.as_ref()).map(ToString::to_string).collect();
     if !others.is_empty() {
         (settings.join, settings.replaces) = (others.join(",").parse().ok(), settings.name.clone());
     }

@@ -94,6 +94,9 @@ pub(super) fn run(
         .and_then(|()| block_on(config.tuning.runtime_threads, Box::pin(serve_node(config, etcd_mode, &notifier))));
     if let Err(failure) = &result {
         notifier.send(Event::Status(format!("Failed: {failure}")));
+        if etcd_mode.is_some_and(|mode| !mode.log_outputs.is_empty()) {
+            tracing::error!(error = %failure, "exiting");
+        }
     }
     result
 }

@@ -111,7 +111,7 @@ async fn remove(call: Arc<Call>, request: pb::MemberRemoveRequest) -> Result<pb:
 
 async fn update(call: Arc<Call>, request: pb::MemberUpdateRequest) -> Result<pb::MemberUpdateResponse, Error> {
     let (scheme, address) = peer_url(&request.peer_ur_ls)?;
-    if scheme != call.service.members.peer_scheme() {
+    if call.service.etcd_config().member_updates && scheme != call.service.members.peer_scheme() {
         let members = call.service.members.list(call.request(true)).await?;
         if members.len() > 1
             && members.iter().any(|listed| listed.id.get() == request.id && !listed.member.is_unstarted())

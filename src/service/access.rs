@@ -166,9 +166,11 @@ fn hash_for_etcd(password: &str, cost: u32) -> Result<String, String> {
 /// Verified for a user without a password, so that the rejection takes as long as for a wrong one.
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("").unwrap_or_default());
 
-/// Replaces it in a cluster whose user root has a bcrypt hash, as its other users then usually have.
-static DUMMY_BCRYPT_HASH: LazyLock<String> =
-    LazyLock::new(|| hash_for_etcd("", EtcdConfig::BCRYPT_COST).unwrap_or_default());
+/// Replaces it if the user root has a bcrypt hash. The other users then usually have one with the same cost.
+fn dummy_bcrypt_hash(roots_hash: &str) -> Option<String> {
+    let (version_and_cost, salt_and_hash) = roots_hash.rsplit_once('$').filter(|_| is_supported_bcrypt(roots_hash))?;
+    Some(format!("{version_and_cost}${}", ".".repeat(salt_and_hash.len())))
+}
 
 /// Whether this is a bcrypt hash, as etcd stores them, that a password can be verified against.
 pub(crate) fn is_supported_bcrypt(hash: &str) -> bool {
@@ -228,9 +230,8 @@ impl Passwords {
             return Err(OverloadReason::SignIns.into());
         }
         let has_password = stored.is_some();
-        let uses_bcrypt = users.user("root").and_then(|root| root.password.as_deref()).is_some_and(is_supported_bcrypt);
-        let dummy = if uses_bcrypt { &DUMMY_BCRYPT_HASH } else { &DUMMY_HASH };
-        let matches = move || password_matches(&password, &stored.unwrap_or_else(|| String::clone(dummy)));
+        let stored = stored.or_else(|| dummy_bcrypt_hash(users.user("root")?.password.as_deref()?));
+        let matches = move || password_matches(&password, &stored.unwrap_or_else(|| DUMMY_HASH.clone()));
         let is_correct = self.run(matches).await? && has_password;
         if is_correct {
             self.failures.lock().remove(user);
@@ -425,6 +426,13 @@ impl Authenticator {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_hash_for_an_unknown_user_has_the_cost_of_roots_hash_and_does_not_match_its_password() {
+        let dummy = dummy_bcrypt_hash(&hash_for_etcd("secret", 5).unwrap()).unwrap();
+        assert_eq!(dummy.parse::<bcrypt::HashParts>().unwrap().get_cost(), 5);
+        assert!(!bcrypt::verify("secret", &dummy).unwrap());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn repeated_wrong_passwords_block_only_that_user_for_a_while() {

@@ -11,6 +11,8 @@ use quorate::etcd_proto::etcdserverpb::{
     WatchResponse,
 };
 use quorate::etcd_proto::mvccpb::{Event, KeyValue};
+use quorate::node::Node;
+use quorate::state::Level;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
@@ -528,6 +530,7 @@ async fn events_keep_the_written_order_only_with_the_setting_and_only_in_etcds_w
     ordering.ordering = true;
     let cluster = support::cluster_with_etcd(&[ordering, Default::default()]).await;
     let old = support::single_node_at_first_level_with_etcd(ordering).await;
+    old.node.raise_level(Level::CHECKED_APPLY, Node::deadline_in(PATIENCE)).await.unwrap();
     let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
     for node in [with, without] {
         crate::etcd_api::auth::client_of(node).await;

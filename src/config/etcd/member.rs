@@ -172,6 +172,12 @@ impl PeerUrls {
         Ok(Self { name, listed, advertised })
     }
 
+    /// The advertised address, if the list has another machine under this name.
+    pub(super) fn moved_to(&self) -> Option<HostPort> {
+        self.check().err()?;
+        self.advertised.iter().min_by_key(|address| HostPort::names_loopback(address))?.parse().ok()
+    }
+
     /// Fails, as etcd does, if the list has another machine under this name. Both would bootstrap as that member.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let Self { name, listed, advertised } = self;

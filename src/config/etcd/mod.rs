@@ -23,6 +23,7 @@ use super::error::ConfigError;
 use super::file::read_text;
 use super::paths::unquote_unless_exists;
 use super::settings::NodeSettings;
+use crate::types::HostPort;
 
 /// etcd's configuration in Quorate's terms.
 #[derive(Debug)]
@@ -90,6 +91,11 @@ impl Translation {
         self.peer_urls.check()
     }
 
+    /// The peer address of a member that has moved since `--initial-cluster` was written.
+    pub(crate) fn moved_to(&self) -> Option<HostPort> {
+        self.peer_urls.moved_to()
+    }
+
     /// The settings that follow from etcd's.
     pub(crate) fn settings(&self) -> Result<NodeSettings, ConfigError> {
         NodeSettings::from_toml(&self.table.to_toml(), Path::new("etcd's flags"))
@@ -108,6 +114,7 @@ impl Translation {
         self.table.set("data_dir", adjusted.data_dir.as_ref().map(|dir| dir.display().to_string()));
         self.table.set("initial_cluster", adjusted.initial_cluster.as_ref().map(ToString::to_string));
         self.table.set("replaces", adjusted.replaces.as_ref().map(ToString::to_string));
+        self.table.set("advertise_peer_addr", adjusted.advertise_peer_addr.as_ref().map(ToString::to_string));
         let own: toml::Table = self.own.parse().unwrap_or_default();
         self.table.0.retain(|key, value| !value.is_null() && !own.contains_key(*key));
         let ignored: String = self.ignored.iter().map(|source| format!("# No effect: {source}\n")).collect();

@@ -7,6 +7,7 @@
 use std::fs;
 use std::path::Path;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::error::DirectoryError;
@@ -77,16 +78,31 @@ impl AdvertisedLocation {
 
     /// Reads the settings of the last start.
     pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
-        let bytes = fs::read(dir.join(FILE)).ok()?;
-        let (_, body) = framed::open(MAGIC, VERSION, &bytes).ok()?;
-        postcard::from_bytes(body).ok()
+        read_file(dir)
     }
 
-    /// Stores the settings in a data directory.
-    pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
-        let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
+    /// Stores the settings in a data directory, if they have changed. `peer_addr` is for [`is_renamed`].
+    pub(in crate::node) fn write(&self, dir: &Path, peer_addr: &str) -> Result<(), DirectoryError> {
+        let content = (self.clone(), peer_addr.to_owned());
+        let body = postcard::to_stdvec(&content).expect("plain data into a growing vector can't fail");
+        if read_file(dir) == Some(content) {
+            return Ok(());
+        }
         write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))
     }
+}
+
+/// Ignores the bytes after a `T`.
+fn read_file<T: DeserializeOwned>(dir: &Path) -> Option<T> {
+    let bytes = fs::read(dir.join(FILE)).ok()?;
+    let (_, body) = framed::open(MAGIC, VERSION, &bytes).ok()?;
+    postcard::from_bytes(body).ok()
+}
+
+/// Whether a node with another name than its directory's is the same member. With another peer address too, the
+/// directory could be a copy from another machine, and two processes would vote as one member.
+pub(in crate::node) fn is_renamed(dir: &Path, member: &Member) -> bool {
+    read_file::<(AdvertisedLocation, String)>(dir).is_some_and(|(_, peer_addr)| peer_addr == member.peer_addr)
 }
 
 /// The new address, if it has changed since the last start. An address derived from an unchanged listen address and
@@ -152,10 +168,12 @@ mod tests {
             client_url: None,
             zone: Some("dc1".into()),
         };
-        here.write(dir.path()).unwrap();
+        here.write(dir.path(), "h2:1").unwrap();
         let path = dir.path().join(FILE);
         let written = fs::read(&path).unwrap();
-        assert_eq!(written, framed::seal(MAGIC, 1, b"\x01\x04h2:1\x01\x03h:1\x00\x01\x03dc1"));
+        assert_eq!(written, framed::seal(MAGIC, 1, b"\x01\x04h2:1\x01\x03h:1\x00\x01\x03dc1\x04h2:1"));
+        assert_eq!(AdvertisedLocation::read(dir.path()).as_ref(), Some(&here));
+        fs::write(&path, framed::seal(MAGIC, 1, b"\x01\x04h2:1\x01\x03h:1\x00\x01\x03dc1")).unwrap();
         assert_eq!(AdvertisedLocation::read(dir.path()), Some(here));
         fs::write(&path, &written[..written.len() - 1]).unwrap();
         assert_eq!(AdvertisedLocation::read(dir.path()), None);

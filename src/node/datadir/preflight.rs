@@ -1,6 +1,6 @@
 //! Checks whether a node could open its data directory, without creating, locking or changing it.
 //!
-//! It reads only the identity and the keyring, so it is safe beside a running node.
+//! It reads only a few small files, so it is safe beside a running node.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -8,6 +8,7 @@ use std::path::Path;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
+use super::advertised::is_renamed;
 use super::directory::Directory;
 use super::error::DirectoryError;
 use super::files;
@@ -25,6 +26,7 @@ pub(crate) fn is_directory_in_use(dir: &Path) -> bool {
 /// Fails as opening the node would. Returns the corruption that the node would repair by rejoining, if there is any.
 pub(crate) fn check_directory(
     config: &NodeConfig,
+    may_rename: bool,
     masters: Option<&MasterKeys>,
 ) -> Result<Option<DirectoryError>, StartError> {
     let dir = &config.data_dir;
@@ -35,6 +37,7 @@ pub(crate) fn check_directory(
         check_key(dir, masters)?;
         identity = match Directory::unlocked(dir)?.identity(&config.member.name) {
             Ok(identity) => identity,
+            Err(DirectoryError::OtherName { .. }) if may_rename && is_renamed(dir, &config.member) => return Ok(None),
             Err(error) if error.is_damage() && config.rejoins => return Ok(Some(error)),
             Err(error) if error.is_damage() => return Err(StartError::rejoin_disabled(error.into())),
             Err(error) => return Err(error.into()),

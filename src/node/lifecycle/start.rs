@@ -25,7 +25,7 @@ use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::neighbours::Neighbours;
 use crate::node::cluster::profile::ComparedSettings;
 use crate::node::cluster::view::ViewHandler;
-use crate::node::datadir::advertised::AdvertisedLocation;
+use crate::node::datadir::advertised::is_renamed;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::lineage::TokenDigest;
@@ -48,19 +48,19 @@ use crate::transport::Transport;
 use crate::types::Member;
 use crate::types::limits::FIRST_IDS;
 
-/// Reads the identity. With `may_rename`, it first gets the member's name, unless the client URL has changed too: the
-/// directory could then be a copy from another machine, and two processes would vote as one member.
+/// Reads the identity. With `may_rename`, it first gets the member's new name.
 fn read_identity(directory: &Directory, member: &Member, may_rename: bool) -> Result<Option<Identity>, DirectoryError> {
-    let last_url = || Some(AdvertisedLocation::read(directory.path())?.client_url?.address);
     match directory.identity(&member.name) {
-        Err(DirectoryError::OtherName { found, .. })
-            if may_rename && last_url().as_ref() == Some(&member.client_url) =>
-        {
+        Err(DirectoryError::OtherName { found, .. }) if may_rename && is_renamed(directory.path(), member) => {
             let renamed =
                 directory.identity(&found)?.map(|identity| Identity { name: member.name.clone(), ..identity });
             renamed.iter().try_for_each(|identity| directory.write_identity(identity))?;
             tracing::info!(from = found, to = member.name, "renaming this member");
             Ok(renamed)
+        }
+        Err(error @ DirectoryError::OtherName { .. }) if may_rename => {
+            tracing::warn!("to rename this member, first start it once with its old name and its present peer URL");
+            Err(error)
         }
         result => result,
     }

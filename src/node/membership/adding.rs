@@ -248,7 +248,7 @@ impl Membership {
     }
 
     /// A member may only move to an address where it answers itself: another node there would vote in its name. A
-    /// forced move also accepts an address where nothing answers. Returns whether the member is then cut off until it
+    /// forced move also accepts a free address where nothing answers. Returns whether the member is then cut off until it
     /// restarts there.
     pub(super) async fn check_new_address(
         &self,
@@ -261,6 +261,7 @@ impl Membership {
         if roster.members.get(&id).is_none_or(|member| member.peer_addr == *new || member.is_unstarted()) {
             return Ok(false);
         }
+        let is_free = roster.members.values().all(|member| member.peer_addr != *new);
         let found = match bootstrap::ask(&*self.peers.transport, new, &Request::Probe).await {
             Ok(Response::Identified { identity, .. }) => {
                 if (identity.cluster, identity.id) == (self.peers.cluster, id) {
@@ -269,7 +270,9 @@ impl Membership {
                 format!("{} of cluster {} answers there", identity.name, identity.cluster)
             }
             Ok(Response::Pristine { member, .. }) => format!("{} with an empty directory answers there", member.name),
-            Err(_) if options.force => return Box::pin(self.check_quorum_without(roster, id)).await.map(|()| true),
+            Err(_) if options.force && is_free => {
+                return Box::pin(self.check_quorum_without(roster, id)).await.map(|()| true);
+            }
             Ok(Response::Refused(why)) | Err(why) => why,
             Ok(Response::EtcdOrigin(_)) => UNEXPECTED.into(),
         };

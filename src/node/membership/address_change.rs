@@ -71,13 +71,10 @@ impl Membership {
         if patch != MemberPatch::default() {
             self.move_to(local, &patch, others).await;
         }
-        let now = here.clone().or(last.clone().unwrap_or_default());
-        if last.as_ref() != Some(&now) {
-            let local = local.clone();
-            let written = host::blocking(move || now.write(local.directory().path())).await;
-            if let Ok(Err(error)) = written {
-                tracing::warn!(%error, "can't save the advertised addresses of this node");
-            }
+        let (now, own) = (here.clone().or(last.unwrap_or_default()), local.clone());
+        let written = host::blocking(move || now.write(own.directory().path(), &own.member().peer_addr)).await;
+        if let Ok(Err(error)) = written {
+            tracing::warn!(%error, "can't save the advertised addresses of this node");
         }
         if follows_settings {
             self.publish_name_and_url().await;
@@ -140,7 +137,8 @@ impl Membership {
                 return;
             };
             if matches!(why, MemberError::Conflict(_)) || attempt == QUIET_ATTEMPTS {
-                let command = command(&local.member().name, patch);
+                let id = self.raft().id().to_string();
+                let command = command(if patch.name.is_some() { &id } else { &local.member().name }, patch);
                 tracing::warn!(%why, command, "can't update the addresses and zone of this node in the membership; retrying, or run the command");
             }
             tokio::time::sleep(pause).await;

@@ -24,7 +24,7 @@ mod steps;
 mod unstarted;
 mod witness;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,6 +168,8 @@ pub(super) struct Membership {
     change_lock: Arc<tokio::sync::Mutex<()>>,
     /// The last term in which this node was the leader, and when it first noticed that.
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
+    /// When members were cut off by a new address. Their earlier responses do not make them reachable.
+    cut_off: Arc<parking_lot::Mutex<BTreeMap<NodeId, Instant>>>,
     unreached: Unreached,
     local: Arc<LocalIdentity>,
 }
@@ -176,7 +178,15 @@ impl Membership {
     pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context) -> Self {
         let unreached = context.unreached.clone();
         let local = context.local.clone();
-        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached, local }
+        Self {
+            peers,
+            transfers,
+            change_lock: Arc::default(),
+            since: Arc::default(),
+            cut_off: Arc::default(),
+            unreached,
+            local,
+        }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
@@ -298,7 +308,7 @@ impl Membership {
         {
             return self.start_member(&roster, id, new, options, deadline).await;
         }
-        let (me, mut is_moving_away) = (self.raft().id(), false);
+        let (me, mut cut_off) = (self.raft().id(), None);
         let (id, plan) = match change {
             Change::Add(new) if new.is_witness() => {
                 return Box::pin(self.add_witness(&roster, new, options, deadline)).await;
@@ -310,7 +320,7 @@ impl Membership {
             },
             Change::Update(id, patch) => {
                 self.check_new_name(&roster, *id, patch)?;
-                is_moving_away = self.check_new_address(&roster, *id, patch, options).await? && *id == me;
+                cut_off = self.check_new_address(&roster, *id, patch, options).await?.then_some(*id);
                 (Some(*id), Plan::of(change, &roster)?)
             }
             Change::Remove(id) => (Some(*id), Plan::of(change, &roster)?),
@@ -318,7 +328,7 @@ impl Membership {
         let reachable = self.check_quorum(&roster, &plan, options)?;
         let mut changed = outcome_of(&roster, &plan, id, &reachable);
         let loses_own_vote = roster.voters.contains(&me) && !plan.voters.contains(&me);
-        let steps_down = loses_own_vote || is_moving_away && roster.voters.len() > 1;
+        let steps_down = loses_own_vote || cut_off == Some(me) && roster.voters.len() > 1;
         let _pause = if steps_down && !options.dry_run { Some(self.raft().pause_grants().await) } else { None };
         let target = if steps_down { Some(self.transfer_target().await?) } else { None };
         if options.dry_run || plan.changes_nothing(&roster) {
@@ -328,7 +338,10 @@ impl Membership {
             self.step_down(target, deadline).await;
             return Err(MemberError::NotLeader);
         }
-        self.raft().change_members(roster.position, plan.members.clone(), plan.voters.clone(), deadline).await?;
+        let result =
+            self.raft().change_members(roster.position, plan.members.clone(), plan.voters.clone(), deadline).await;
+        self.cut_off.lock().extend(cut_off.filter(|id| *id != me).map(|id| (id, clock::now())));
+        result?;
         changed.position = self.raft().roster().position;
         tracing::info!(?change, id = id.map(NodeId::get), "membership changed");
         Ok(changed)
@@ -349,6 +362,8 @@ impl Membership {
             *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < silence)
         };
         let mut reachable: BTreeSet<NodeId> = plan.members.keys().copied().filter(heard).collect();
+        self.cut_off.lock().retain(|_, at| at.elapsed() < silence);
+        reachable.retain(|id| !self.cut_off.lock().contains_key(id));
         if let Some((witness, report)) = self.raft().witness_report() {
             // Without the witness, all writes would wait for a site that responds but has not caught up.
             if report.is_counted && !plan.voters.contains(&witness) {

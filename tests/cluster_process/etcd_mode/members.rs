@@ -11,7 +11,8 @@ use crate::cluster_process::setup::alone;
 /// Starts a node with the list of its first start, as in a unit that is not edited.
 fn start(node: &mut Member) {
     let listed = node.initial_cluster.as_ref().unwrap().replace('=', "=http://");
-    start_as_etcd(node, &format!("--name {} --initial-cluster {listed}", node.name));
+    let own = format!("--name {} --initial-advertise-peer-urls http://{}", node.name, node.peer_addr);
+    start_as_etcd(node, &format!("{own} --initial-cluster {listed}"));
 }
 
 /// Repeats a call until its result is accepted, because a busy machine can cause an election.
@@ -54,6 +55,8 @@ async fn members_move_one_at_a_time_by_an_update_and_then_a_restart() {
         refused(id, format!("https://{new}"), "between http and https").await;
         let urls = [format!("http://{new}"), format!("http://{}", address())];
         until(other, UPDATE, json!({"ID": id, "peerURLs": urls}), Result::is_ok).await;
+        let removal = call(other, "/v3/cluster/member/remove", json!({"ID": other_id})).await;
+        assert!(removal.is_err(), "the member that is cut off counted as reachable");
         refused(other_id, format!("http://{}", address()), "the others are no quorum").await;
         until(other, "/v3/kv/put", json!({"key": "YQ=="}), Result::is_ok).await;
 
@@ -63,12 +66,20 @@ async fn members_move_one_at_a_time_by_an_update_and_then_a_restart() {
         start(node);
         node.ready().await;
         await_listed(node, id).await;
+        if !is_leader {
+            // It rejoins at its new address, although its list has the old one.
+            node.kill();
+            std::fs::write(node.dir.join("identity"), "corrupt").unwrap();
+            start(node);
+            node.ready().await;
+            assert_ne!(node.status().await.unwrap().id, id);
+        }
     }
     cluster.converged().await;
 }
 
 #[apply(concurrent_test!)]
-async fn the_name_and_the_client_url_follow_the_flags_unless_both_change_as_on_another_machine() {
+async fn the_name_and_the_client_url_follow_the_flags_unless_the_directory_may_be_a_copy() {
     let mut cluster = alone(&[]).await;
     let node = &mut cluster.nodes[0];
     node.initial_cluster = Some(format!("{}={}", node.name, node.peer_addr));
@@ -84,7 +95,7 @@ async fn the_name_and_the_client_url_follow_the_flags_unless_both_change_as_on_a
         await_listed(node, id).await;
     }
     node.kill();
-    (node.name, node.client_addr) = ("copy".into(), address());
+    (node.name, node.peer_addr) = ("copy".into(), address());
     start(node);
     assert!(!node.ended().await.success());
     assert!(node.logs().contains("belongs to node third, not copy"));

@@ -26,6 +26,7 @@ mod outputs;
 mod process;
 mod prometheus_text;
 pub(crate) mod stages;
+mod zap;
 
 pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 
@@ -133,22 +134,26 @@ pub enum TelemetryError {
 /// # Errors
 /// [`TelemetryError`] if the filter is invalid, or logging is already initialized.
 pub fn init(format: LogFormat, default_directive: &str) -> Result<(), TelemetryError> {
-    init_with_outputs(format, default_directive, &[])
+    init_with_outputs(format, default_directive, None)
 }
 
-/// Like [`init`], with a list of `stderr`, `stdout` and paths. Standard error replaces a file that can't be opened.
+/// Like [`init`]. etcd mode gives its list of `stderr`, `stdout` and paths, and gets etcd's JSON keys too.
 #[expect(clippy::disallowed_methods, reason = "only this function reads the logging variables")]
 pub(crate) fn init_with_outputs(
     format: LogFormat,
     default_directive: &str,
-    outputs: &[String],
+    etcd_outputs: Option<&[String]>,
 ) -> Result<(), TelemetryError> {
+    let outputs = etcd_outputs.unwrap_or_default();
     let filter = filter(std::env::var(EnvFilter::DEFAULT_ENV).ok(), default_directive)?;
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let (writer, failures) = outputs::open(outputs);
     let lines = lines::layer().with_writer(writer).with_ansi(colours && outputs.is_empty());
     let lines = match format {
         LogFormat::Text => lines.fmt_fields(EscapedFields).boxed(),
+        LogFormat::Json if etcd_outputs.is_some() => {
+            lines.json().flatten_event(true).map_event_format(zap::ZapKeys).boxed()
+        }
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).try_init()?;

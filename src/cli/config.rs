@@ -104,7 +104,7 @@ fn check_machine(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Fai
     let secret_files = serve::require_secret_files(config);
     let has_secret_files = secret_files.is_ok();
     let mut results = vec![
-        run_server::init_logs(config.log_format, "warn", &[]),
+        run_server::init_logs(config.log_format, "warn", None),
         run_server::raise_file_limit(std::slice::from_ref(config)),
         server.api.validate().map_err(|error| Failure::usage(error.to_string())),
         secret_files,

@@ -68,7 +68,7 @@ pub(super) fn run(
     etcd: Option<(EtcdMode<'_>, Preparation<'_>)>,
 ) -> Result<(), Failure> {
     let (etcd_mode, preparation) = etcd.unzip();
-    init_logs(config.log_format, &log_filter(config.log_level), etcd_mode.map_or(&[], |mode| mode.log_outputs))?;
+    init_logs(config.log_format, &log_filter(config.log_level), etcd_mode.map(|mode| mode.log_outputs))?;
     if let Some(EtcdMode { ignored_flags, .. }) = etcd_mode.filter(|mode| !mode.ignored_flags.is_empty()) {
         tracing::warn!(settings = ignored_flags.join(" "), "ignoring settings of etcd that have no effect here");
     }
@@ -171,7 +171,7 @@ async fn serve_node(
 
 /// Runs several nodes in this process until SIGTERM or Ctrl-C; `ready` is called once when all of them serve.
 pub(super) fn run_dev(nodes: Vec<ResolvedConfig>, ready: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-    init_logs(LogFormat::Text, LOG_DEV, &[])?;
+    init_logs(LogFormat::Text, LOG_DEV, None)?;
     raise_file_limit(&nodes)?;
     let stop = CancellationToken::new();
     let (results, node_results) = mpsc::sync_channel(2 * nodes.len());
@@ -396,12 +396,17 @@ fn log_filter(level: LogLevel) -> String {
     if level == LogLevel::Error { filter.replace("warn", "error") } else { filter }
 }
 
-pub(super) fn init_logs(format: LogFormat, default_directive: &str, outputs: &[String]) -> Result<(), Failure> {
+pub(super) fn init_logs(
+    format: LogFormat,
+    default_directive: &str,
+    etcd_outputs: Option<&[String]>,
+) -> Result<(), Failure> {
     let format = match format {
         LogFormat::Text => telemetry::LogFormat::Text,
         LogFormat::Json => telemetry::LogFormat::Json,
     };
-    telemetry::init_with_outputs(format, default_directive, outputs).map_err(|error| Failure::usage(error.to_string()))
+    telemetry::init_with_outputs(format, default_directive, etcd_outputs)
+        .map_err(|error| Failure::usage(error.to_string()))
 }
 
 fn node_config(config: &ResolvedConfig) -> NodeConfig {
@@ -479,6 +484,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         verify: Some(config.verify),
         read_leases: config.read_leases,
         local_reads: config.local_reads,
+        peer_source_ip: config.peer_source_ip,
         ignore_witness_floor: config.ignore_witness_floor,
         history: Some(config.history),
         advertised: Some(config.advertised),

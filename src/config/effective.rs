@@ -47,6 +47,7 @@ impl ResolvedConfig {
             ("learner", self.learner.into()),
             ("replaces", self.replaces.as_ref().map(text).into()),
             ("rejoin", self.rejoins.into()),
+            ("peer_source_ip", self.peer_source_ip.map(|ip| ip.to_string()).into()),
             ("bootstrap_delay", span(self.bootstrap_delay)),
             ("remove_silent_after", self.remove_silent_after.map(span).into()),
             ("remove_silent_floor", self.remove_silent_floor.into()),

@@ -213,6 +213,8 @@ pub(crate) struct ResolvedConfig {
     pub local_reads: bool,
     /// An entry that the witness requires, and without which the voters may elect a leader.
     pub(crate) ignore_witness_floor: Option<LogPosition>,
+    /// The local address of connections to other members.
+    pub(crate) peer_source_ip: Option<std::net::IpAddr>,
     /// TLS on both ports.
     pub tls: TlsSettings,
     /// Where the node behaves as etcd does.
@@ -288,6 +290,7 @@ impl ResolvedConfig {
             rtt,
             read_leases: settings.read_leases.unwrap_or(false),
             local_reads: settings.local_reads.unwrap_or(false),
+            peer_source_ip: settings.peer_source_ip,
             ignore_witness_floor: settings.ignore_witness_floor.as_deref().map(witness_floor).transpose()?,
             tls,
             listen,

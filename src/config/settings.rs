@@ -91,6 +91,9 @@ pub(crate) struct NodeSettings {
     /// Address at which the other members reach this node [default: as in --initial-cluster, or the peer address]
     #[arg(long, env = "QUORATE_ADVERTISE_PEER_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub advertise_peer_addr: Option<HostPort>,
+    /// Local IP address from which this node calls the other members [default: chosen by the route]
+    #[arg(long, env = "QUORATE_PEER_SOURCE_IP", hide_env_values = true, value_name = "IP")]
+    pub peer_source_ip: Option<std::net::IpAddr>,
     /// Zone (data centre) of this node
     ///
     /// 'quorate doctor' and dry runs of membership changes use zones to check which ones may fail. The zone is recorded

@@ -1,11 +1,13 @@
 //! [`Call`]: an admitted request of an etcd client, as its handler sees it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::error::Error;
 use super::outage::LeaderWait;
 use crate::clock::Instant;
 use crate::etcd_proto::etcdserverpb::ResponseHeader;
+use crate::node::Consistency;
 use crate::service::{Access, Caller, Request, RequestKind, ResponseBudget, Service, Write};
 use crate::state::{KeySpan, Permission, Txn, TxnReply};
 use crate::types::Revision;
@@ -73,6 +75,17 @@ impl Call {
         }
         // Use a fresh deadline: on a long-lived stream, `self.deadline` may have passed long ago.
         Ok(Box::pin(self.service.keys.take_first_revision(self.stream_request(access))).await?)
+    }
+
+    /// Like [`Self::ensure_ready_for`], but a serializable read goes on at revision 0 if there is no quorum.
+    pub(super) async fn ensure_readable(&self, access: Access<'_>, consistency: Consistency) -> Result<(), Error> {
+        const QUORUM_WAIT: Duration = Duration::from_secs(2);
+        if consistency == Consistency::Linearizable || self.service.keys.has_first_revision() {
+            return self.ensure_ready_for(access).await;
+        }
+        // The read has its own authorization.
+        let _ = Box::pin(tokio::time::timeout(QUORUM_WAIT, self.ensure_ready_for(access))).await;
+        Ok(())
     }
 
     pub(super) async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {

@@ -55,7 +55,7 @@ async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Er
     check::range(&range)?;
     let consistency = call.service.keys.prepare_etcd_read(range.serializable).await;
     let query = request::query(range)?;
-    call.ensure_ready(Some((&[Permission::Read], (&query.selector).into()))).await?;
+    call.ensure_readable(Access::Keys(&[Permission::Read], (&query.selector).into()), consistency).await?;
     let (result, newest) = call.service.keys.query(call.request((query, consistency)), &call.budget).await?;
     Ok(response::range(call.header(newest), result))
 }
@@ -87,7 +87,7 @@ async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
     let consistency = call.service.keys.prepare_etcd_read(is_serializable(&txn)).await;
     let txn = request::txn(txn)?;
     let reply = if txn.is_read_only() {
-        call.ensure_ready_for(Access::Txn(&txn)).await?;
+        call.ensure_readable(Access::Txn(&txn), consistency).await?;
         call.service.keys.query_txn(call.request((txn, consistency)), &call.budget).await?
     } else {
         call.write_txn(txn).await?

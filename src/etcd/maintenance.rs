@@ -41,6 +41,7 @@ pub(super) fn methods() -> Vec<Method> {
 }
 
 async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Error> {
+    call.service.monitoring.check_joined()?;
     let header = call.current_header().await;
     let status = call.service.monitoring.status(&call.caller)?;
     let mut errors = Vec::new();
@@ -103,7 +104,8 @@ async fn defragment(call: Arc<Call>, _: pb::DefragmentRequest) -> Result<pb::Def
 async fn hash(call: Arc<Call>, _: pb::HashRequest) -> Result<pb::HashResponse, Error> {
     call.ensure_ready(None).await?;
     let (hash, revision) = call.service.maintenance.state_hash(call.request(())).await?;
-    Ok(pb::HashResponse { header: call.header(revision), hash: hash as u32 })
+    // An empty store has the hash 0, which the JSON gateway would omit.
+    Ok(pb::HashResponse { header: call.header(revision), hash: (hash as u32).max(1) })
 }
 
 async fn hash_kv(call: Arc<Call>, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {

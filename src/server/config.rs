@@ -75,6 +75,8 @@ pub struct MemberConfig {
     /// `--initial-cluster-token`.
     pub(crate) cluster_token: Option<String>,
     pub(crate) ignore_witness_floor: Option<crate::types::LogPosition>,
+    /// The local address of connections to other members.
+    pub(crate) peer_source_ip: Option<std::net::IpAddr>,
     pub(crate) probes: Option<ProbeFrontEnd>,
     /// The response to `GET /v1/settings`. It must have no secrets.
     pub(crate) settings: SettingValues,
@@ -136,6 +138,7 @@ impl MemberConfig {
             backup_buffer_bytes: None,
             cluster_token: None,
             ignore_witness_floor: None,
+            peer_source_ip: None,
             probes: None,
             settings: SettingValues::new(),
         }

@@ -276,7 +276,8 @@ impl Server {
             TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone()).with_rtt(config.node.raft.timers.rtt);
         let rotation = config.encryption_key.clone().map(|source| unlock(&config.node.data_dir, source)).transpose()?;
         let (raft_thread, peers) = start_raft_thread(peers).map_err(|error| StartError::Raft(error.into()))?;
-        let transport = Arc::new(transport.with_reserved_thread(raft_thread.id()));
+        let transport =
+            Arc::new(transport.with_reserved_thread(raft_thread.id()).with_source_ip(config.peer_source_ip));
         let options = NodeOptions {
             raft_runtime: Some(raft_thread.handle().clone()),
             is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),

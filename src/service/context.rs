@@ -75,7 +75,9 @@ impl Context {
     /// Whether stale reads and snapshots need no confirmed permissions. A node that has no users to check must still
     /// find out whether authentication has been enabled.
     pub(super) fn accepts_stale_permissions(&self) -> bool {
-        self.etcd.stale_permissions && self.node.applied_users().is_ok_and(|users| users.auth_enabled())
+        self.etcd.stale_permissions
+            && self.node.has_member_state()
+            && self.node.applied_users().is_ok_and(|users| users.auth_enabled())
     }
 
     /// Waits briefly until this node has applied the writes that it has acknowledged. A follower can lag behind them.

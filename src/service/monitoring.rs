@@ -186,6 +186,14 @@ impl MonitoringService {
         self.context.node.is_starting_or_removed()
     }
 
+    /// With etcd's health checks, fails until a joining member has caught up. Its revision would seem to have gone back.
+    pub(crate) fn check_joined(&self) -> Result<(), ServiceError> {
+        if self.context.etcd.health_checks && !self.context.node.has_member_state() {
+            return Err(ReadError::NotReady("it is starting, or has not caught up since it joined".into()).into());
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_removed(&self) -> bool {
         self.context.node.is_removed()
     }

@@ -4,11 +4,11 @@
 //! after the cut. A connect without a response is therefore repeated on a new socket. So is a handshake.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 
 use super::Channel;
@@ -47,6 +47,7 @@ pub(super) struct Dialer {
     pub(super) limit: Duration,
     /// The time after which a TCP connect is repeated.
     pub(super) redial: Duration,
+    pub(super) source_ip: Option<IpAddr>,
 }
 
 impl Dialer {
@@ -111,7 +112,7 @@ impl Dialer {
             let left = deadline.saturating_duration_since(clock::now());
             // At most ADDRESSES_MAX, so the cast and the division are exact enough.
             let share = left / (addresses.len() - tried) as u32;
-            match timeout(share, first_to_end(self.redial, || TcpStream::connect(*address))).await {
+            match timeout(share, first_to_end(self.redial, || connect(*address, self.source_ip))).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => last = error,
                 Err(_elapsed) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not respond")),
@@ -119,6 +120,18 @@ impl Dialer {
         }
         Err(last)
     }
+}
+
+/// A source of the other IP version is not used.
+async fn connect(address: SocketAddr, source_ip: Option<IpAddr>) -> io::Result<TcpStream> {
+    let Some(ip) = source_ip.filter(|ip| ip.is_ipv4() == address.is_ipv4()) else {
+        return TcpStream::connect(address).await;
+    };
+    let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.bind(SocketAddr::new(ip, 0)).map_err(|error| {
+        io::Error::new(error.kind(), format!("can't connect from {ip} ({error}); check --peer-source-ip"))
+    })?;
+    socket.connect(address).await
 }
 
 /// The host in `HOST:PORT`, without the brackets and the zone of an IPv6 address.
@@ -157,6 +170,15 @@ async fn first_to_end<F: Future>(interval: Duration, mut attempt: impl FnMut() -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_connection_comes_from_the_source_ip() {
+        let (listener, ip) =
+            (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), IpAddr::from([127, 0, 0, 9]));
+        let _stream = connect(listener.local_addr().unwrap(), Some(ip)).await.unwrap();
+        assert_eq!(listener.accept().await.unwrap().1.ip(), ip);
+    }
 
     /// The milliseconds until a connect succeeds, if every SYN before `healed` is lost.
     async fn connected_after(healed: u64, rtt: u64) -> u128 {

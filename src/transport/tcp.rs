@@ -18,6 +18,7 @@
 //! expected at that address.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, ThreadId};
@@ -69,6 +70,7 @@ pub struct TcpTransport {
     connect_timeout: Option<Duration>,
     /// The round-trip time that the operator has configured.
     configured_rtt: Duration,
+    source_ip: Option<IpAddr>,
     reserved_thread: Option<ThreadId>,
     tls: Option<NodeTls>,
     /// The member name that is expected at each address.
@@ -139,6 +141,7 @@ impl TcpTransport {
             connect_timeout: None,
             configured_rtt: Duration::ZERO,
             reserved_thread: None,
+            source_ip: None,
             tls: None,
             expected: RwLock::default(),
             metrics,
@@ -168,6 +171,13 @@ impl TcpTransport {
         self
     }
 
+    /// Connects from this local address, which a peer may compare with this node's certificate.
+    #[must_use]
+    pub(crate) fn with_source_ip(mut self, source_ip: Option<IpAddr>) -> Self {
+        self.source_ip = source_ip;
+        self
+    }
+
     /// Gives the calls of one thread, Raft's, connections of their own. No other work can then hold them. They also
     /// stay registered with that thread's runtime, so they are served while another runtime is blocked.
     #[must_use]
@@ -184,7 +194,14 @@ impl TcpTransport {
 
     fn dialer(&self, address: &str, channel: Channel, tls: Option<PeerTls>) -> Dialer {
         let redial = REDIAL_MIN.max(self.rtt(address).unwrap_or(self.configured_rtt) * 2);
-        Dialer { address: address.to_owned(), channel, tls, limit: self.connect_timeout(), redial }
+        Dialer {
+            address: address.to_owned(),
+            channel,
+            tls,
+            limit: self.connect_timeout(),
+            redial,
+            source_ip: self.source_ip,
+        }
     }
 
     /// A dialer that expects the member which is known at that address.

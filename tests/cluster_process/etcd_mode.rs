@@ -167,6 +167,10 @@ async fn the_log_goes_to_the_listed_files_and_to_standard_error_if_one_cannot_be
         assert_eq!((starts(std::fs::read_to_string(&file).unwrap()), starts(node.logs())), expected);
     }
     assert!(node.logs().contains("can't open the log file"));
+    let line: Value = serde_json::from_str(std::fs::read_to_string(&file).unwrap().lines().next().unwrap()).unwrap();
+    for (etcds, own) in [("ts", "timestamp"), ("caller", "target"), ("msg", "message")] {
+        assert_eq!(line[etcds], line[own].as_str().unwrap());
+    }
     node.peer_addr = crate::cluster_process::process::address();
     start_as_etcd(node, &format!("--log-outputs '{}' --name other", file.display()));
     assert!(!node.ended().await.success());

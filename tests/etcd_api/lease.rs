@@ -35,9 +35,12 @@ pub(crate) async fn time_to_live(client: &Client, id: i64, keys: bool) -> Result
 }
 
 pub(crate) async fn list(client: &Client) -> Vec<i64> {
-    let all: LeaseLeasesResponse =
-        client.unary("/etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await.unwrap();
-    all.leases.iter().map(|lease| lease.id).collect()
+    try_list(client).await.unwrap()
+}
+
+pub(crate) async fn try_list(client: &Client) -> Result<Vec<i64>, Status> {
+    let all: LeaseLeasesResponse = client.unary("/etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await?;
+    Ok(all.leases.iter().map(|lease| lease.id).collect())
 }
 
 /// Renews leases on one stream, and returns the id and TTL of each response.

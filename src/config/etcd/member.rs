@@ -1,6 +1,6 @@
 //! Translates etcd's flags for a member's name, directory, URLs and first start.
 
-use std::net::ToSocketAddrs as _;
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
 use super::flags::{Flag, Flags};
@@ -92,6 +92,9 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
         return Err(advertised.error("the URL is plaintext, but a peer listener uses TLS; advertise the https URL"));
     }
     table.copy("peer_listen", Some(listen))?;
+    if let Some(ip) = source_ip(flags, &urls(&advertised)?)? {
+        table.set("peer_source_ip", ip.to_string());
+    }
 
     let discovers = ["discovery", "discovery-srv", "discovery-endpoints"].iter().any(|flag| flags.get(flag).is_some());
     let list = flags.take_or("initial-cluster", "");
@@ -125,6 +128,17 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
         }
     }
     Ok(has_tls)
+}
+
+/// With the feature gate `SetMemberLocalAddr`, the first advertised IP address that is not on loopback.
+fn source_ip(flags: &mut Flags, advertised: &[ListenUrl]) -> Result<Option<IpAddr>, ConfigError> {
+    let Some(gates) = flags.get("feature-gates").cloned() else { return Ok(None) };
+    let mut pairs = gates.value.split(',').filter_map(|gate| gate.split_once('='));
+    let Some((_, value)) = pairs.rfind(|(name, _)| name.trim() == "SetMemberLocalAddr") else { return Ok(None) };
+    flags.take("feature-gates");
+    let is_on = Flag { value: value.trim().into(), source: gates.source }.is_on()?;
+    let mut ips = advertised.iter().filter_map(|url| url.host_port()?.host().trim_matches(['[', ']']).parse().ok());
+    Ok(ips.find(|ip: &IpAddr| is_on && !ip.is_loopback() && !ip.is_unspecified()))
 }
 
 const NEEDS_TCP: &str = "members can't call each other over a Unix socket; give an http or https URL";

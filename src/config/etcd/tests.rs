@@ -240,3 +240,11 @@ fn etcds_log_level_is_kept() {
         assert_eq!(resolve(&format!("--log-level {given}")).log_level.as_str(), level);
     }
 }
+
+#[test]
+fn the_feature_gate_for_the_local_address_selects_the_advertised_ip() {
+    for (value, expected) in [("true", "10.0.0.2".parse().ok()), ("false", None)] {
+        let config = resolve(&format!("{KUBEADM} --feature-gates=LeaseCheckpoint=true,SetMemberLocalAddr={value}"));
+        assert_eq!(config.peer_source_ip, expected);
+    }
+}

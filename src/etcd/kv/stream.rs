@@ -16,7 +16,7 @@ use crate::etcd::error::Error;
 use crate::etcd::methods::Messages;
 use crate::etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader};
 use crate::node::{Consistency, ReadError};
-use crate::service::{Freshness, Request};
+use crate::service::{Access, Freshness, Request};
 use crate::state::{Page, Permission, RangeRead, SortBy, StateView};
 use crate::storage::Order;
 use crate::types::{KeyRange, Revision, Selector};
@@ -94,7 +94,7 @@ pub(super) async fn range_stream(
 
 /// A view, for a caller that is authorized to read the keys.
 async fn view(call: &Call, selector: &Selector, freshness: Freshness) -> Result<StateView, Error> {
-    call.ensure_ready(Some((&[Permission::Read], selector.into()))).await?;
+    call.ensure_readable(Access::Keys(&[Permission::Read], selector.into()), freshness.consistency).await?;
     let request = Request { deadline: call.deadline.max(call.service.deadline(None)), ..call.request(freshness) };
     Ok(call.service.read(request, Some((&[Permission::Read], selector.into()))).await?.view)
 }

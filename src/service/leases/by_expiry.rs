@@ -6,11 +6,37 @@ use std::time::Duration;
 use super::LeaseService;
 use crate::clock;
 use crate::node::ReadError;
-use crate::service::{Request, ServiceError};
-use crate::types::{LeaseId, Revision};
+use crate::service::{Caller, Request, ServiceError};
+use crate::state::{Denial, KeySpan, Lease, Permission, StateView, Users};
+use crate::types::{KeyRange, LeaseId, Revision};
 
 /// Leases are read, and their times requested from the leader, in pages of this many.
 const PAGE: usize = 10_000;
+
+/// The keys of each lease whose permission is checked.
+const KEYS_CHECKED_MAX: usize = 128;
+
+/// With shared leases, an id is enough to use a lease. So, as in etcd, the list needs permission to read the keys of
+/// other users' leases. Blocks on the disk.
+fn authorize(
+    view: &StateView,
+    users: &Users,
+    caller: &Caller,
+    leases: &[(LeaseId, Lease)],
+) -> Result<(), ServiceError> {
+    let may_read = |keys: KeySpan<'_>| users.check(&caller.principal, Permission::Read, keys).is_ok();
+    if !caller.principal.shares_leases() || may_read((&KeyRange::all()).into()) {
+        return Ok(());
+    }
+    for (id, lease) in leases.iter().filter(|(_, lease)| lease.owner.as_deref() != caller.user()) {
+        let keys = view.lease_keys(*id, lease, KEYS_CHECKED_MAX).map_err(ReadError::from)?;
+        if !keys.iter().all(|key| may_read(KeySpan::one(key.as_bytes()))) {
+            let (user, what) = (caller.user().unwrap_or_default().to_owned(), "the keys of all leases".to_owned());
+            return Err(Denial::NotAllowed { user, right: Permission::Read, what }.into());
+        }
+    }
+    Ok(())
+}
 
 impl LeaseService {
     /// The ids of the leases, and the revision that was read. A lease whose remaining time the leader does not report
@@ -31,7 +57,9 @@ impl LeaseService {
             };
             asks_leader = ids.is_empty() || !times.is_empty();
             let (now, view) = (clock::now(), view.clone());
+            let (users, caller) = (self.context.node.users(), caller.clone());
             let add = move || {
+                authorize(&view, &users, &caller, &page.leases)?;
                 for (id, lease) in page.leases {
                     let left = times.get(&id).copied().unwrap_or(Duration::from_millis(lease.ttl_ms));
                     // The leader may start the timers of consecutive grants at the same instant.

@@ -1,11 +1,13 @@
-//! etcd's procedures for a member's new peer URL, name and client URL.
+//! etcd's procedures for a member's new peer URL, name and client URL, and members that join or are left alone.
+
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{call, start_as_etcd};
 use crate::cluster_process::operator::quorate;
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 use crate::cluster_process::setup::alone;
 
 /// Starts a node with the list of its first start, as in a unit that is not edited.
@@ -99,4 +101,37 @@ async fn the_name_and_the_client_url_follow_the_flags_unless_the_directory_may_b
     start(node);
     assert!(!node.ended().await.success());
     assert!(node.logs().contains("belongs to node third, not copy"));
+}
+
+#[apply(concurrent_test!)]
+async fn the_last_member_of_an_unused_cluster_serves_a_serializable_read() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    cluster.nodes.iter_mut().for_each(start);
+    cluster.ready().await;
+    cluster.nodes[1..].iter_mut().for_each(Member::kill);
+    let read = call(&cluster.nodes[0], "/v3/kv/range", json!({"key": "YQ==", "serializable": true})).await.unwrap();
+    assert_eq!(read.get("kvs"), None);
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_that_joins_reports_no_revision_from_before_it_was_added() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    cluster.nodes.iter_mut().for_each(start);
+    cluster.ready().await;
+    for _ in 0..100 {
+        until(&cluster.nodes[1], "/v3/kv/put", json!({"key": "YQ=="}), Result::is_ok).await;
+    }
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    start(node);
+    let deadline = Instant::now() + PATIENCE;
+    let status: Value = loop {
+        match http().post(node.url("/v3/maintenance/status")).body("{}").send().await {
+            Ok(response) if response.status() == 200 => break response.json().await.unwrap(),
+            other => assert!(Instant::now() < deadline, "{other:?}"),
+        }
+        sleep(Duration::from_millis(2)).await;
+    };
+    assert!(status["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap() > 100, "{status}");
 }

@@ -80,12 +80,15 @@ async fn the_member_that_receives_a_request_decides_on_short_passwords_and_share
     lease::attach(jane, "k2", 1).await;
     assert_eq!(lease::keep_alive(jane, &[1]).await.unwrap(), [(1, 600)]);
     assert_eq!(lease::time_to_live(jane, 1, true).await.unwrap().keys, ["k1", "k2"]);
-    assert_eq!((lease::list(jane).await, lease::list(strict_jane).await), (vec![2, 1], vec![]));
+    assert_error(lease::try_list(jane).await, PermissionDenied, DENIED);
+    assert_eq!((lease::list(root).await, lease::list(strict_jane).await), (vec![2, 1], vec![]));
     lease::time_to_live(jane, 2, false).await.unwrap();
     assert_error(lease::time_to_live(jane, 2, true).await, PermissionDenied, DENIED);
     assert_error(lease::keep_alive(jane, &[2]).await, PermissionDenied, DENIED);
     assert_error(lease::revoke(jane, 2).await, PermissionDenied, DENIED);
     assert_error(lease::revoke(strict_jane, 1).await, PermissionDenied, DENIED);
+    lease::revoke(root, 2).await.unwrap();
+    assert_eq!(lease::list(jane).await, [1]);
     lease::revoke(jane, 1).await.unwrap();
     assert_eq!(get(strict_jane, "k1").await.unwrap().count, 0);
 

@@ -49,6 +49,8 @@ struct Reader<'a> {
     variables: BTreeMap<&'a str, usize>,
     expanded_bytes: usize,
     warnings: LineWarnings,
+    /// The first invalid name of each kind. It is the example in that kind's only warning.
+    invalid_names: BTreeMap<&'static str, &'a str>,
 }
 
 /// Whether only whitespace or a comment is left of a line.
@@ -83,6 +85,7 @@ impl<'a> Reader<'a> {
             variables: BTreeMap::new(),
             expanded_bytes: 0,
             warnings: LineWarnings::default(),
+            invalid_names: BTreeMap::new(),
         }
     }
 
@@ -98,6 +101,18 @@ impl<'a> Reader<'a> {
 
     fn warn(&mut self, warning: &str) {
         self.warnings.add(self.number, warning);
+    }
+
+    /// Reports a name that no shell accepts. That is not an error, because the dotenv libraries read many such names.
+    fn warn_of_name(&mut self, name: &'a str) {
+        let scope = name.split_once(':').map(|(scope, _)| scope.to_ascii_lowercase());
+        let (kind, advice) = if matches!(scope.as_deref(), Some("$env" | "${env")) {
+            ("in PowerShell's syntax", "write NAME=value, without $env:")
+        } else {
+            ("that no shell accepts", "if that is a mistake, use only A-Z, a-z, 0-9 and _, with no digit first")
+        };
+        let example = excerpt(*self.invalid_names.entry(kind).or_insert(name));
+        self.warn(&format!("a name {kind}, such as '{example}', becomes the key as it is; {advice}"));
     }
 
     fn reject_nul(&self, text: &str) -> Result<(), ItemError> {
@@ -135,6 +150,9 @@ impl<'a> Reader<'a> {
         }
         if ["!", "'", "*", "--", "::", "/*", "<"].iter().any(|marker| name.starts_with(marker)) {
             return Err(self.error(line, format!("'{}' is not a valid name; only # begins a comment", excerpt(name))));
+        }
+        if !is_variable(name) {
+            self.warn_of_name(name);
         }
         let number = self.number;
         let start = value.trim_start_matches(is_blank);

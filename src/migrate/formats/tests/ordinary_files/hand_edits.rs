@@ -148,3 +148,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn env_names_that_no_shell_accepts_are_kept_and_reported() {
+    for name in ["$env:PORT", "$Env:PORT", "${env:PORT}"] {
+        let warning = format!("line 2: a name in PowerShell's syntax, such as '{name}', becomes the key as it is");
+        assert_reads(".env", format!("A=1\n{name} = \"8080\"\n"), &["A=1", &format!("{name}=8080")], &warning);
+    }
+    for name in ["$PORT", "db.host", "my-key", "2FA", "PATH+", "PORT:", "GRÖSSE"] {
+        let line = format!("{name}=1");
+        assert_reads(".env", &line, &[&line], &format!("line 1: a name that no shell accepts, such as '{name}',"));
+    }
+    assert_reads(".env", "_a1=1\nB='x\nc.d=2'\n", &["_a1=1", "B=x\nc.d=2"], "");
+}
+
+#[test]
+fn many_invalid_env_names_cause_one_short_warning() {
+    let lines: Vec<_> = (0..1000).map(|number| format!("{}.{number}=1", "a".repeat(500))).collect();
+    let parsed = parse(".env", lines.join("\n")).unwrap();
+    assert_eq!((parsed.pairs.len(), parsed.warnings.len()), (1000, 1));
+    assert!(parsed.warnings[0].len() < 400, "{:?}", parsed.warnings);
+}

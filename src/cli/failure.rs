@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
-use super::terminal;
+use super::{hints, terminal};
 use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
 use crate::types::{Sink, redact_urls};
@@ -174,8 +174,16 @@ pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitC
             ExitCode::from(Exit::Usage as u8)
         }
         _ => {
-            let command = command_of(definition, std::env::args_os());
-            let failure = Failure::usage(parser_line(&error.to_string(), &command));
+            let rejected = hints::rejected_word(error);
+            // The words after an unknown subcommand, as in `endpoint status`, name no command.
+            let unknown = rejected.filter(|_| error.kind() == ErrorKind::InvalidSubcommand).map(OsString::from);
+            let command = command_of(definition, std::env::args_os().take_while(|word| Some(word) != unknown.as_ref()));
+            let mut message = error.to_string();
+            if let Some(hint) = rejected.and_then(|word| hints::instead_of(&command, word)) {
+                // The hint replaces clap's guesses, which follow the first line.
+                message = format!("{}; {hint}", message.lines().next().unwrap_or_default());
+            }
+            let failure = Failure::usage(parser_line(&message, &command));
             let starts_node = matches!(command.as_str(), "quorate" | "quorate serve");
             if starts_node && std::env::args_os().any(|word| etcd::is_only_for_etcd(&word.to_string_lossy())) {
                 return failure.with("to start a node with etcd's flags, use 'quorate etcd'").report();

@@ -30,6 +30,8 @@ mod export;
 mod failure;
 mod fields;
 mod hangup;
+mod help;
+mod hints;
 mod import;
 mod interrupt;
 mod kv;
@@ -169,7 +171,7 @@ pub fn run() -> ExitCode {
     // This comes first, because parsing the command line already allocates.
     let has_disabled_huge_pages = crate::host::memory::disable_huge_pages();
     let variables = std::env::vars_os().collect();
-    let mut definition = environment::normalized(Cli::command(), &variables);
+    let mut definition = environment::normalized(help::arranged(Cli::command(), None), &variables);
     let matches = definition.try_get_matches_from_mut(etcd::command_line(std::env::args_os().collect()));
     if matches.as_ref().is_ok_and(|matches| matches.value_source("token") == Some(ValueSource::CommandLine)) {
         return Failure::usage("--token would expose the token in the process list; use QUORATE_TOKEN or --token-file")

@@ -5,6 +5,7 @@ mod command_line;
 mod contexts;
 mod escaping;
 mod failover;
+mod hints;
 mod man;
 mod retries;
 mod snapshots;

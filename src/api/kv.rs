@@ -75,8 +75,9 @@ const DELETE: &[&str] = &[DURABILITY];
     ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200,
-        description = "the value", content((RawBytes = "application/octet-stream"), (Record = "application/json"))),
+    // Only the default media type is listed: given both, a generated client parses the raw value as a record.
+    (status = 200, description = "the value; with `Accept: application/json`, a `Record` instead",
+        body = RawBytes, content_type = "application/octet-stream"),
     (status = 304, description = "the key has not changed"),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "key_not_found", body = Problem, content_type = "application/problem+json"),

@@ -1,5 +1,8 @@
 //! The OpenAPI 3.1 document, generated from the handlers and wire types. A test compares it with `Route::ALL`.
 
+mod enums;
+mod operations;
+
 use std::sync::OnceLock;
 
 use axum::body::Body;
@@ -147,7 +150,28 @@ fn generate() -> serde_json::Result<Vec<u8>> {
     let requests = schemas.into_iter().flatten().filter(|(_, schema)| schema["additionalProperties"] == false);
     requests.for_each(|(_, schema)| wire::spelling::describe(schema));
     wire::lease_id::describe(&mut document["components"]["schemas"]);
+    enums::describe_schemas(&mut document["components"]["schemas"]);
+    operations::add_components(&mut document);
+    for (path, methods) in document["paths"].as_object_mut().into_iter().flatten() {
+        for (method, operation) in methods.as_object_mut().into_iter().flatten() {
+            operations::describe(path, method, operation);
+            let parameters = operation.get_mut("parameters").and_then(serde_json::Value::as_array_mut);
+            for parameter in parameters.into_iter().flatten() {
+                enums::describe_parameter(path, parameter);
+                remove_null_type(&mut parameter["schema"]);
+            }
+        }
+    }
     serde_json::to_vec_pretty(&document)
+}
+
+/// utoipa gives an optional header the type `[T, "null"]`, but a client cannot send null in a header.
+fn remove_null_type(schema: &mut serde_json::Value) {
+    if let Some(types) = schema.get_mut("type")
+        && types[1] == "null"
+    {
+        *types = types[0].take();
+    }
 }
 
 /// This document
@@ -226,6 +250,24 @@ mod tests {
             let pointer = reference.split('"').next().unwrap();
             assert!(document.pointer(pointer).is_some(), "{pointer}");
         }
+    }
+
+    #[test]
+    fn optional_headers_are_not_nullable() {
+        let document = document();
+        let parameters = document["paths"]["/v1/watch"]["get"]["parameters"].as_array().unwrap();
+        let header = parameters.iter().find(|parameter| parameter["name"] == "Last-Event-ID").unwrap();
+        assert_eq!(header["required"], false);
+        assert_eq!(header["schema"]["type"], "integer");
+    }
+
+    #[test]
+    fn variants_are_titled_after_their_tags() {
+        let document = document();
+        let schemas = &document["components"]["schemas"];
+        assert_eq!(schemas["TxnOp"]["oneOf"][0]["title"], "TxnOpPut");
+        assert_eq!(schemas["TxnOpReply"]["oneOf"][2]["title"], "TxnOpReplyDelete");
+        assert_eq!(schemas["WatchMessage"]["oneOf"][1]["title"], "WatchMessageProgress");
     }
 
     #[test]

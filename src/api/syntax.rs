@@ -8,7 +8,7 @@ use super::context::Api;
 use super::counted::{encode, scanned_json};
 use super::problem::Failure;
 use crate::codec::yaml_syntax::{self, YamlError};
-use crate::wire::{Invalid, Problem, SyntaxErrorInfo, SyntaxReply};
+use crate::wire::{Invalid, Problem, RawBytes, SyntaxErrorInfo, SyntaxReply};
 
 /// The console's `syntax.js` has the same limit.
 const TEXT_BYTES_MAX: usize = 512 * 1024;
@@ -19,7 +19,7 @@ const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Parses the body as YAML 1.2, and returns the first syntax error or duplicate key. It reads and writes no key, so any
 /// authenticated user is authorized to call it.
 #[utoipa::path(post, path = "/v1/syntax/yaml", tag = "keys",
-    request_body(content = String, content_type = "application/yaml", description = "UTF-8, at most 512 KiB"),
+    request_body(content = RawBytes, content_type = "application/yaml", description = "UTF-8, at most 512 KiB"),
     responses(
     (status = 200, description = "the result, also for invalid YAML", body = SyntaxReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),

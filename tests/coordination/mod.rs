@@ -14,6 +14,7 @@ mod files;
 mod leases;
 mod locks;
 mod mirrors;
+mod openapi;
 mod overview;
 mod preconditions;
 mod proxy;

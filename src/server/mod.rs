@@ -170,6 +170,13 @@ async fn start_metrics_thread(urls: &[ListenUrl], tls: Option<NodeTls>) -> Resul
     ProbeThread::for_metrics_urls(listeners, tls).await.map(Some).map_err(failed)
 }
 
+fn peer_transport(config: &MemberConfig, metrics: TransportMetrics) -> TcpTransport {
+    TcpTransport::new(metrics)
+        .with_tls(config.tls.clone())
+        .with_rtt(config.node.raft.timers.rtt)
+        .with_source_ip(config.peer_source_ip)
+}
+
 /// Starts the thread for Raft, and moves the peer listener to it.
 fn start_raft_thread(peers: Listeners) -> io::Result<(RuntimeThread, Listeners)> {
     let failed = |error: io::Error| io::Error::new(error.kind(), format!("can't start Raft's thread: {error}"));
@@ -272,12 +279,10 @@ impl Server {
         config.api.validate()?;
         let (metrics, tls) = (Metrics::new(), config.tls.clone());
         let transport_metrics = metrics.register(TransportMetrics::register);
-        let transport =
-            TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone()).with_rtt(config.node.raft.timers.rtt);
+        let transport = peer_transport(&config, transport_metrics.clone());
         let rotation = config.encryption_key.clone().map(|source| unlock(&config.node.data_dir, source)).transpose()?;
         let (raft_thread, peers) = start_raft_thread(peers).map_err(|error| StartError::Raft(error.into()))?;
-        let transport =
-            Arc::new(transport.with_reserved_thread(raft_thread.id()).with_source_ip(config.peer_source_ip));
+        let transport = Arc::new(transport.with_reserved_thread(raft_thread.id()));
         let options = NodeOptions {
             raft_runtime: Some(raft_thread.handle().clone()),
             is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),

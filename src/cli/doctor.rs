@@ -5,6 +5,7 @@
 
 mod bundle;
 mod diagnosis;
+mod production;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,8 @@ use crate::wire::ClusterReply;
 /// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
 /// member's clock minus this machine's, with the margin of error. Warnings do not change the exit code.
 ///
-/// With the admin permission, it also checks --local-reads, and COMMIT includes the members that have that flag.
+/// With the admin permission, it also checks the backup targets and --local-reads, and COMMIT includes the members
+/// that have that flag.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate doctor --output json\n  quorate doctor --bundle support.tar.gz")]
 pub(super) struct Doctor {
@@ -44,9 +46,12 @@ impl Doctor {
         if let Some(path) = &self.bundle {
             return Box::pin(bundle::run(global, path)).await;
         }
-        let overview = global.client()?.cluster_overview().await?.value;
+        let client = global.client()?;
+        let overview = client.cluster_overview().await?.value;
         let reports = collect_reports(global, &overview.cluster).await?;
+        let unfinished = Box::pin(production::warnings(&client, &overview.cluster, &reports)).await;
         let mut diagnosis = diagnose_nodes(&overview.cluster, reports);
+        diagnosis.warnings.extend(unfinished);
         diagnosis.witness = super::witness::describe(&overview);
         let mut out = global.out();
         match out.format {

@@ -1,0 +1,71 @@
+//! The warnings of `doctor` about an unfinished production setup: backups, their retention, and advertised URLs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::diagnosis::{MemberReport, Warning};
+use crate::client::Client;
+use crate::config::HostPort;
+use crate::wire::{ClusterReply, MemberInfo};
+
+/// `reports` are keyed by the URL at which the node responded.
+pub(super) async fn warnings(
+    client: &Client,
+    cluster: &ClusterReply,
+    reports: &BTreeMap<String, MemberReport>,
+) -> Vec<Warning> {
+    let own = || reports.iter().filter(|(_, report)| report.status.cluster_id == cluster.cluster_id);
+    let has_tls = |id: u64| own().any(|(url, report)| report.status.id == id && serves_tls(url, report));
+    let mut warnings: Vec<Warning> =
+        cluster.members.iter().filter(|member| has_tls(member.id)).filter_map(plaintext_url).collect();
+    let settings: Vec<_> = own().filter_map(|(_, report)| report.settings.as_ref()).collect();
+    // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
+    if settings.is_empty() {
+        return warnings;
+    }
+    let Ok(reply) = client.backups().await else { return warnings };
+    let targets = &reply.value.backups;
+    let configured = settings.iter().filter_map(|report| report.settings.get("backup")?.as_array()).flatten();
+    let mut blocks: Vec<(&str, &Value)> =
+        configured.filter_map(|block| Some((block["name"].as_str()?, block))).collect();
+    blocks.extend(targets.iter().filter_map(|target| Some((target.name.as_str(), target.declared.as_ref()?))));
+    let is_production =
+        cluster.members.iter().any(|member| is_remote(&member.peer_addr) || is_remote(&member.client_url));
+    if is_production && targets.is_empty() && blocks.is_empty() {
+        let text =
+            "the cluster has no backup target, so losing its disks loses all data; see 'quorate backup add --help'";
+        warnings.push(Warning { code: "no_backup", text: text.to_owned() });
+    }
+    let unlimited: BTreeSet<&str> =
+        blocks.into_iter().filter(|(_, block)| block["keep"].is_null()).map(|(name, _)| name).collect();
+    warnings.extend(unlimited.into_iter().map(|name| Warning {
+        code: "no_retention",
+        text: format!(
+            "the backup target {name} has no retention, so its archive grows without limit; run 'quorate backup set \
+             {name} keep.window=7d', or set keep.window in its [[backup]] block"
+        ),
+    }));
+    warnings
+}
+
+/// Whether an address or URL is known, and is not on loopback.
+fn is_remote(address: &str) -> bool {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    !address.is_empty() && !HostPort::names_loopback(address)
+}
+
+fn serves_tls(url: &str, report: &MemberReport) -> bool {
+    let Some(reply) = &report.settings else { return url.starts_with("https:") };
+    reply.settings.get("tls_cert").is_some_and(Value::is_string)
+        || reply.settings.get("tls_auto") == Some(&Value::Bool(true))
+}
+
+fn plaintext_url(member: &MemberInfo) -> Option<Warning> {
+    let (name, address) = (&member.name, member.client_url.strip_prefix("http://")?);
+    let text = format!(
+        "{name} serves TLS, but advertises http://{address} to clients; correct its advertise_client_url, and run \
+         'quorate member set {name} --client-url https://{address}'"
+    );
+    Some(Warning { code: "plaintext_client_url", text })
+}

@@ -19,7 +19,8 @@ pub(super) struct EncryptionArg {
     /// new data directory with it
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
     encryption_key_from: Option<KeyFrom>,
-    /// Configuration file of the node; only its encryption_key_from is used, and by 'recover' its backup settings
+    /// Configuration file of the node, for its encryption key; 'recover' also reads its backup settings, and 'restore'
+    /// its name, data directory and advertised addresses
     #[arg(long, env = "QUORATE_CONFIG", hide_env_values = true, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
 }
@@ -27,6 +28,11 @@ pub(super) struct EncryptionArg {
 impl EncryptionArg {
     pub(super) fn of_node(settings: &NodeSettings) -> Self {
         Self { encryption_key_from: settings.encryption_key_from.clone(), config: None }
+    }
+
+    /// The settings in `--config`, if that file is usable. [`Self::source`] reports a file that is needed and is not.
+    pub(super) fn settings(&self) -> Option<Box<NodeSettings>> {
+        NodeSettings::from_file(self.config.as_deref()?).ok().map(Box::new)
     }
 
     /// Where the key comes from, if there is one.

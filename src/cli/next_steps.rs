@@ -59,7 +59,7 @@ pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String])
     let others = if others.is_empty() { "each other node".to_owned() } else { others.join(", ") };
     let mut lines = vec![
         format!(
-            "\n{name} is the only member of a new cluster. Give 'quorate' your usual --cacert and token, if any.\n"
+            "\n{name} is the only member of a new cluster. Give 'quorate' your usual --context, or --cacert and token.\n"
         ),
         format!("1. Start it as before. It needs --name {name} --data-dir {dir} --advertise-peer-addr {address}{key}."),
         format!("     systemctl start quorate && quorate status --wait 10m{endpoint}"),

@@ -4,6 +4,7 @@
 //! nothing.
 
 mod archives;
+mod configured;
 mod preflight;
 mod report;
 mod stores;
@@ -14,6 +15,7 @@ use std::path::PathBuf;
 
 pub(super) use self::archives::ArchiveArgs;
 use self::archives::{Archives, NewestArchive};
+pub(super) use self::configured::reachable_url;
 use self::preflight::Preflight;
 pub(super) use self::report::result;
 use self::report::{consequences, fields, needs_no_recovery, text};
@@ -114,6 +116,9 @@ impl Recover {
     pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         if self.from.is_none() {
             self.data_dir = node_directory(&self.data_dir);
+        }
+        if let Some(settings) = self.client_url.as_ref().and_then(|_| self.encryption.settings()) {
+            self.client_url = self.client_url.take().map(|url| reachable_url(url, &settings));
         }
         let asks = (self.as_new_cluster || self.fence_former_witness) && !self.yes;
         if asks && !std::io::stdin().is_terminal() {

@@ -145,7 +145,8 @@ struct NewNode {
 }
 
 impl Restore {
-    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+    pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
+        self.apply_config();
         self.subtree.check(self.point.target())?;
         let asks = self.step == Step::Run && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
@@ -279,8 +280,31 @@ impl Restore {
         })
     }
 
+    /// Takes the options that were not given from `--config`, unless the given ones describe another node.
+    fn apply_config(&mut self) {
+        let Some(settings) = self.encryption.settings() else { return };
+        self.client_url = self.client_url.take().map(|url| recover::reachable_url(url, &settings));
+        if self.name.is_some() && self.name != settings.name {
+            return;
+        }
+        let listed = settings
+            .initial_cluster
+            .iter()
+            .flat_map(|list| list.members())
+            .find(|member| Some(&member.name) == settings.name.as_ref());
+        let peer_addr = settings.advertise_peer_addr.clone().or_else(|| listed.map(|member| member.peer_addr.clone()));
+        if self.peer_addr.is_none() || self.peer_addr == peer_addr {
+            self.peer_addr = peer_addr;
+            self.name.clone_from(&settings.name);
+            self.data_dir = self.data_dir.take().or_else(|| settings.data_dir.clone());
+            self.client_url = self.client_url.take().or_else(|| settings.advertise_client_url.clone());
+        }
+    }
+
     fn node(&self) -> Result<NewNode, Failure> {
         let (Some(data_dir), Some(name), Some(peer_addr)) = (&self.data_dir, &self.name, &self.peer_addr) else {
+            // An unusable --config is the likelier cause.
+            self.encryption.source()?;
             return Err(Failure::usage(
                 "a restore needs --data-dir, --name and --peer-addr of the new node; 'quorate restore plan' does not",
             ));

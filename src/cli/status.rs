@@ -1,6 +1,9 @@
 //! `status`: asks each endpoint for its own status, and fails if one does not answer.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use super::connect::Global;
 use super::failure::note;
@@ -26,6 +29,9 @@ pub(super) struct Status {
     /// First wait this long for all endpoints to be ready, such as 5m; the exit code is 3 if one is not
     #[arg(long, value_name = "DURATION")]
     wait: Option<Span>,
+    /// With --wait: show only the first endpoint that is ready, as after a recovery, when the others are down
+    #[arg(long, requires = "wait")]
+    any: bool,
 }
 
 impl Status {
@@ -49,10 +55,25 @@ impl Status {
         }
     }
 
+    /// The replies in the order of the clients, with each client's position. With `--any`, only the first ready node's.
+    async fn replies(&self, clients: &[Client]) -> (Vec<usize>, Vec<Result<Response<StatusReply>, Error>>) {
+        let requests = clients.iter().enumerate().map(|(at, client)| async move { (at, self.status_of(client).await) });
+        let mut pending: FuturesUnordered<_> = requests.collect();
+        let mut replies = BTreeMap::new();
+        while let Some((at, reply)) = pending.next().await {
+            if self.any && reply.as_ref().is_ok_and(|status| status.value.not_ready_reason.is_none()) {
+                return (vec![at], vec![reply]);
+            }
+            replies.insert(at, reply);
+        }
+        replies.into_iter().unzip()
+    }
+
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let clients = global.endpoints()?.iter().map(|endpoint| global.client_once(endpoint));
+        let endpoints = global.endpoints()?;
+        let clients = endpoints.iter().map(|endpoint| global.client_once(endpoint));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
-        let replies = futures::future::join_all(clients.iter().map(|client| self.status_of(client))).await;
+        let (positions, replies) = self.replies(&clients).await;
         let unready = replies.iter().flatten().find_map(|status| {
             Some(format!("{} is not ready: {}", status.value.name, status.value.not_ready_reason.as_ref()?))
         });
@@ -60,12 +81,12 @@ impl Status {
         let all_reject = replies
             .iter()
             .all(|reply| matches!(reply, Err(Error::Refused(problem)) if problem.is_certificate_rejection()));
-        let responding = replies.iter().position(Result::is_ok).map(|at| &clients[at]);
+        let responding = replies.iter().position(Result::is_ok).map(|at| &clients[positions[at]]);
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
         let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
         let mut programs = Vec::new();
-        for (endpoint, reply) in global.endpoints()?.iter().zip(replies) {
+        for (endpoint, reply) in positions.iter().map(|at| &endpoints[*at]).zip(replies) {
             match reply {
                 Ok(status) if out.format == Format::Json => out.json(&status.value)?,
                 Ok(status) => {
@@ -158,7 +179,7 @@ mod tests {
             let endpoints = format!("{},{second}", server.url());
             let cli =
                 Cli::parse_from(["quorate", "status", "--endpoint", &endpoints, "--cacert", &ca, "--timeout=60s"]);
-            let status = Status { wait: None };
+            let status = Status { wait: None, any: false };
             let Err(Failure::Line(exit, line)) = status.run(&cli.global).await else { panic!("no failure") };
             assert!(line.starts_with(start) && line.contains("requires a client certificate"), "{line}");
             assert_eq!(exit, expected);

@@ -1,0 +1,18 @@
+//! Checks the client URL of a recovered or restored node against the node's configuration file.
+
+use crate::cli::failure::note;
+use crate::config::{BaseUrl, NodeSettings};
+
+/// Changes `http://` to `https://` if the node accepts only TLS. Redirects to the node would fail otherwise.
+pub(in crate::cli) fn reachable_url(url: BaseUrl, settings: &NodeSettings) -> BaseUrl {
+    let requires_tls =
+        settings.tls_cert.is_some() && settings.tls_optional != Some(true) && settings.client_listen.is_none();
+    // A proxy may serve a plaintext URL that the file advertises.
+    let is_configured = settings.advertise_client_url.as_ref().is_some_and(|own| own.as_str() == url.as_str());
+    let address = url.as_str().strip_prefix("http://").filter(|_| requires_tls && !is_configured);
+    let Some(secure) = address.and_then(|address| format!("https://{address}").parse::<BaseUrl>().ok()) else {
+        return url;
+    };
+    note(&format!("warning: the node accepts only TLS, so it will advertise {secure} instead of {url}"));
+    secure
+}

@@ -3,13 +3,15 @@
 //! A command that creates a token prints only the token, so that a shell variable can capture it. Passwords are never
 //! arguments.
 
+mod setup;
+
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use super::Failure;
 use super::admin_recovery::RecoverAdmin;
 use super::connect::Global;
-use super::failure::note;
 use super::output::{Format, heading, readable};
 use super::prompt::password;
 use crate::client::Error;
@@ -66,6 +68,9 @@ pub(super) struct Enable {
     /// Name of the first administrator
     #[arg(value_name = "NAME", default_value = "root", value_parser = UserName::of_caller)]
     user: UserName,
+    /// After 'quorate init': send this setup secret, and make the context's token the administrator's; no token is printed
+    #[arg(long, value_name = "FILE")]
+    setup_secret_file: Option<PathBuf>,
 }
 
 /// Disable authentication; users, roles and tokens are kept
@@ -358,7 +363,10 @@ impl AuthCommand {
                 }
                 print_result(global, &reply, &text)
             }
-            Self::Enable(Enable { user }) => {
+            Self::Enable(Enable { user, setup_secret_file: Some(file) }) => {
+                Box::pin(setup::enable(global, &user, &file)).await
+            }
+            Self::Enable(Enable { user, setup_secret_file: None }) => {
                 let own = NewToken::new(user.as_str(), None, None, String::new());
                 let own = own.map_err(|error| Failure::unavailable(error.to_string()))?.text;
                 let new = global.client()?.enable_auth_as(&user, Some(own.clone())).await;
@@ -369,13 +377,7 @@ impl AuthCommand {
                     error => error.into(),
                 });
                 let new = new?.value;
-                if !new.other_administrators.is_empty() {
-                    let others = new.other_administrators.join(", ");
-                    note(&format!("other administrators already exist: {others}; remove any that you don't know"));
-                }
-                if global.endpoints()?.iter().any(|endpoint| endpoint.starts_with("http:")) {
-                    note("without TLS, tokens are sent in plaintext: see docs/operate/security.md");
-                }
+                setup::warn(global, &new.other_administrators)?;
                 print(global, &new)
             }
             Self::Disable(Disable {}) => {

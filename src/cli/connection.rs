@@ -37,7 +37,7 @@ enum Credentials<'a> {
 }
 
 /// How a command reaches a cluster. The fields are the global options of the same names.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Connection {
     pub(super) endpoints: Vec<String>,
     pub(super) timeout: Duration,

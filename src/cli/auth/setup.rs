@@ -1,0 +1,53 @@
+//! `auth enable --setup-secret-file`: enables authentication with the token that `quorate init` has generated.
+//!
+//! The token is on the operator's disk before the request is sent, so a lost response can't lock the operator out.
+
+use std::path::Path;
+
+use serde_json::json;
+
+use crate::cli::connect::Global;
+use crate::cli::connection::Connection;
+use crate::cli::failure::note;
+use crate::cli::output::Format;
+use crate::cli::{Failure, secret_file};
+use crate::service::NewToken;
+use crate::types::UserName;
+
+pub(super) async fn enable(global: &Global, user: &UserName, secret: &Path) -> Result<(), Failure> {
+    secret_file::require("--setup-secret-file", Some(secret))?;
+    let token = global.access()?.token.and_then(|text| NewToken::given(user.as_str(), text, String::new()));
+    let Some(token) = token else {
+        return Err(Failure::usage(
+            "--setup-secret-file needs the token from 'quorate init'; select the cluster with 'quorate context use'. \
+             For a cluster that was set up by hand, give the secret with --token-file instead",
+        ));
+    };
+    let status = global.client()?.auth().await?.value;
+    let user = if status.enabled {
+        status.user.ok_or_else(|| Failure::refused("authentication is already enabled, with another token"))?
+    } else {
+        let setup = Connection { token: None, token_file: Some(secret.to_owned()), ..global.connection()?.clone() };
+        let reply = setup.client_of(&setup.endpoints)?.enable_auth_as(user, Some(token.text)).await?.value;
+        warn(global, &reply.other_administrators)?;
+        user.to_string()
+    };
+    let mut out = global.out();
+    match out.format {
+        Format::Json => out.json(&json!({ "enabled": true, "user": user }))?,
+        Format::Text => out.line(&format!("authentication is enabled; you are {user}"))?,
+    }
+    out.finish()
+}
+
+/// Warns of the risks that remain after authentication has been enabled.
+pub(super) fn warn(global: &Global, other_administrators: &[String]) -> Result<(), Failure> {
+    if !other_administrators.is_empty() {
+        let others = other_administrators.join(", ");
+        note(&format!("other administrators already exist: {others}; remove any that you don't know"));
+    }
+    if global.endpoints()?.iter().any(|endpoint| endpoint.starts_with("http:")) {
+        note("without TLS, tokens are sent in plaintext: see docs/operate/security.md");
+    }
+    Ok(())
+}

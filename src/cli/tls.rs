@@ -20,7 +20,10 @@ use crate::config::{InvalidValue, Name};
 use crate::tls::{CertificateAuthority, IssuedCertificate};
 
 /// How long the CA is valid, in days: about the lifetime of the machines that trust it.
-const CA_DAYS: u32 = 3_650;
+pub(super) const CA_DAYS: u32 = 3_650;
+
+/// How long other certificates are valid by default, in days.
+pub(super) const CERTIFICATE_DAYS: u32 = 365;
 
 /// The base name of the CA's files, which no node or client may use.
 const CA_NAME: &str = "ca";
@@ -58,7 +61,8 @@ pub(super) struct Init {
     #[arg(long, value_name = "NAME")]
     cluster: Option<Name>,
     /// How long the certificates are valid
-    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3_650))]
+    #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=3_650))]
     days: u32,
     /// Sign with this existing CA, such as kubeadm's; its files are only read, and no ca.crt or ca.key is written
     #[arg(long, value_name = "FILE", requires = "issuer_key")]

@@ -134,6 +134,26 @@ impl Set {
     }
 }
 
+/// Saves the context of a new cluster in the file at `path`. Fails if the name is taken.
+pub(super) fn create(path: &Path, name: &Name, endpoints: &[String], ca: &Path, token: &Path) -> Result<(), Failure> {
+    let text = |file: &Path| {
+        let text = file.to_str().map(str::to_owned);
+        text.ok_or_else(|| Failure::usage(format!("can't save {}; give a path that is UTF-8", file.display())))
+    };
+    let context = Context {
+        endpoints: endpoints.to_vec(),
+        cacert: Some(text(ca)?),
+        token_file: Some(text(token)?),
+        ..Context::default()
+    };
+    Contexts::update(path, |all| match all.contexts.insert(name.to_string(), context.clone()) {
+        Some(_) => Err(Failure::usage(format!(
+            "the context '{name}' already exists; choose another name, or run 'quorate context remove {name}'"
+        ))),
+        None => Ok(()),
+    })
+}
+
 impl Setting {
     fn remove_from(self, context: &mut Context) {
         match self {

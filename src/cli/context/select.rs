@@ -65,7 +65,7 @@ impl Sources {
         self.options.get(option).copied().unwrap_or(Source::Default)
     }
 
-    pub(super) fn file(&self) -> Result<&Path, Failure> {
+    pub(in crate::cli) fn file(&self) -> Result<&Path, Failure> {
         let missing =
             || Failure::usage("there is no directory for contexts; set HOME or XDG_CONFIG_HOME to an absolute path");
         self.file.as_deref().ok_or_else(missing)

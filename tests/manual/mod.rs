@@ -34,6 +34,7 @@ scenes! {
     "data" => import_export_feeds_and_migration_work,
     "deploy" => a_cluster_is_started_and_changed_while_it_serves,
     "encryption" => a_directory_is_encrypted,
+    "production" => a_secure_cluster_is_set_up_and_survives_a_replacement_a_restore_and_a_recovery,
     "recovery" => a_survivor_or_a_snapshot_becomes_a_cluster,
     "runbooks" => the_runbooks_diagnose_and_repair_failures,
     "security" => certificates_users_and_the_audit_log_are_turned_on,

@@ -62,6 +62,7 @@ ready() { eventually curl -fsSk "${SCHEME:-http}://$HOST:7480/readyz"; }
 
 # A fake systemctl with start, stop and kill, which simulates a crash.
 systemctl() {
+    [[ $* != 'enable --now quorate' ]] || set -- start quorate
     [[ $2 == quorate ]] || return 5
     case $1 in
     start)

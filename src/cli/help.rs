@@ -6,7 +6,7 @@ use clap::Command;
 
 /// Every top-level command, under its heading.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Run nodes", &["dev", "serve", "etcd", "config"]),
+    ("Run nodes", &["dev", "init", "serve", "etcd", "config"]),
     ("Read and write keys", &["put", "get", "del", "list", "txn", "watch", "history", "changes", "undo"]),
     ("Coordinate clients", &["lease", "lock", "elect", "locks"]),
     ("Monitor a cluster", &["status", "doctor", "alarms", "events", "usage", "verify"]),

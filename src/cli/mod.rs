@@ -33,6 +33,7 @@ mod hangup;
 mod help;
 mod hints;
 mod import;
+mod init;
 mod interrupt;
 mod kv;
 mod leader;
@@ -106,6 +107,7 @@ struct Cli {
 enum Command {
     Serve(Box<serve::Serve>),
     Dev(dev::Dev),
+    Init(init::Init),
     Etcd(etcd::Etcd),
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -220,6 +222,7 @@ fn dispatch(
         Command::Serve(serve) => serve.run(unknown, warnings),
         Command::Etcd(etcd) => etcd.run(global, variables, unknown),
         Command::Dev(dev) => dev.run(global),
+        Command::Init(init) => init.run(global),
         Command::Config(command) => command.run(global, unknown),
         Command::Tls(command) => command.run(global),
         Command::Put(put) => client_command(async { put.run(global).await }),

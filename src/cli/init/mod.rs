@@ -161,7 +161,10 @@ impl Init {
             }
             if !members.iter().any(|member| member.name == *old) {
                 let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-                return Err(Failure::usage(format!("--replaces {old} is not a member; give one of {}", names.join(", "))));
+                return Err(Failure::usage(format!(
+                    "--replaces {old} is not a member; give one of {}",
+                    names.join(", ")
+                )));
             }
             members.retain(|member| member.name != *old);
             origin = format!("{origin}replaces = \"{old}\"\n");

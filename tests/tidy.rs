@@ -871,16 +871,17 @@ fn relative_links_point_to_existing_files() {
 }
 
 #[test]
-fn the_tests_named_on_the_security_page_exist() {
+fn the_tests_named_for_published_vulnerabilities_exist() {
     let texts = texts();
     let (_, page) =
-        texts.iter().find(|(path, _)| path == "docs/operate/security.md").expect("there is a page on security");
+        texts.iter().find(|(path, _)| path == "docs/internals/testing.md").expect("there is a page on testing");
+    let section = page.split("\n## ").find(|section| section.starts_with("Vulnerabilities")).unwrap();
     let is_test = |word: &&str| {
         !word.starts_with("quorate_")
             && word.matches('_').count() > 3
             && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
     };
-    let named: Vec<&str> = page.split('`').skip(1).step_by(2).filter(is_test).collect();
+    let named: Vec<&str> = section.split('`').skip(1).step_by(2).filter(is_test).collect();
     assert!(named.len() > 10, "the page names its tests otherwise");
     let is_there =
         |name: &&str| texts.iter().any(|(path, text)| path.ends_with(".rs") && text.contains(&format!("fn {name}(")));

@@ -116,7 +116,7 @@ fn metrics_response(api: &Api, call: &Call, metrics: String) -> Response {
 #[utoipa::path(get, path = "/v1/snapshot", tag = "operations", params(
     ("require_current" = Option<bool>, Query, description = "fail with 503 instead of sending a snapshot that may be stale"),
     ("Quorate-Timeout" = Option<String>, Header,
-        description = "how long to wait for the file to be made; an hour by default"),
+        description = "how long to wait for the file to be made, at most 60s; an hour without this header"),
 ), responses(
     (status = 200, description = "the snapshot file", body = RawBytes, content_type = "application/octet-stream"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),

@@ -39,11 +39,7 @@ pub(super) const HINTS: &[(&str, &str, &str)] = &[
     ("quorate lease", "timetolive", "use 'quorate lease show ID'"),
     ("quorate member", "update", "use 'quorate member set MEMBER --peer-addr HOST:PORT'"),
     ("quorate member add", "--peer-urls", "use 'quorate member add NAME --peer-addr HOST:PORT'"),
-    (
-        "quorate snapshot",
-        "restore",
-        "use 'quorate restore --from FILE', or 'quorate migrate --from FILE' for a snapshot of etcd",
-    ),
+    ("quorate snapshot", "restore", "use 'quorate restore --from FILE', which also takes a snapshot of etcd"),
     ("quorate snapshot", "status", "use 'quorate snapshot inspect FILE'"),
     ("quorate auth user", "add passwd", "use 'quorate auth user set NAME --password'"),
     ("quorate auth user", "get", "use 'quorate auth user list'"),

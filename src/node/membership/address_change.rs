@@ -52,7 +52,7 @@ impl Membership {
         let (local, follows_settings) = (context.local.clone(), context.follows_settings);
         let (membership, looking, addresses) = (self.clone(), self.clone(), others.clone());
         context.tasks.spawn_until_stopped(async move {
-            membership.publish_location(&local, here, &addresses, follows_settings).await
+            membership.publish_location(&local, here, &addresses, follows_settings).await;
         });
         context.tasks.spawn_until_stopped(async move { looking.find_moved_members(&others).await });
     }

@@ -171,6 +171,7 @@ pub(super) struct PeerUrls {
     name: String,
     listed: Vec<String>,
     advertised: Vec<String>,
+    listeners: Vec<ListenUrl>,
 }
 
 impl PeerUrls {
@@ -183,18 +184,30 @@ impl PeerUrls {
         let own = listed_urls(list)?.into_iter().find(|member| member.0 == valid_name(&name)).unwrap_or_default();
         let [listed, advertised] =
             [own.1, urls(advertised)?].map(|urls| urls.iter().filter_map(dial_address).collect());
-        Ok(Self { name, listed, advertised })
+        let listeners = flags.get("listen-peer-urls").map_or(Ok(Vec::new()), urls)?;
+        Ok(Self { name, listed, advertised, listeners })
     }
 
-    /// The advertised address, if the list has another machine under this name.
+    /// The advertised address, if the list has another machine under this name. Either flag may be outdated, so the
+    /// list wins if the node listens only at its address.
     pub(super) fn moved_to(&self) -> Option<HostPort> {
+        if self.listens_at(&self.listed) && !self.listens_at(&self.advertised) {
+            return None;
+        }
         self.check().err()?;
         self.advertised.iter().min_by_key(|address| HostPort::names_loopback(address))?.parse().ok()
     }
 
+    fn listens_at(&self, addresses: &[String]) -> bool {
+        addresses.iter().filter_map(|address| address.parse::<HostPort>().ok()).any(|address| {
+            let mut listeners = self.listeners.iter().filter_map(ListenUrl::host_port);
+            listeners.any(|own| own.port() == address.port() && (own.is_unspecified() || own.host() == address.host()))
+        })
+    }
+
     /// Fails, as etcd does, if the list has another machine under this name. Both would bootstrap as that member.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
-        let Self { name, listed, advertised } = self;
+        let Self { name, listed, advertised, .. } = self;
         let is_own = |listed| advertised.contains(listed) || advertised.iter().any(|own| may_be_same(own, listed));
         let Some(other) = listed.iter().find(|listed| !is_own(*listed)) else { return Ok(()) };
         invalid(format!(

@@ -248,3 +248,12 @@ fn the_feature_gate_for_the_local_address_selects_the_advertised_ip() {
         assert_eq!(config.peer_source_ip, expected);
     }
 }
+
+#[test]
+fn a_member_has_moved_to_its_advertised_address_unless_it_listens_only_at_the_listed_one() {
+    let flags = "--name a --initial-cluster a=http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.2:2380";
+    for (host, has_moved) in [("10.0.0.1", false), ("10.0.0.2", true), ("0.0.0.0", true)] {
+        let translation = translate(&format!("{flags} --listen-peer-urls http://{host}:2380"), &[]).unwrap();
+        assert_eq!(translation.moved_to(), has_moved.then(|| "10.0.0.2:2380".parse().unwrap()), "{host}");
+    }
+}

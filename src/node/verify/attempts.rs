@@ -10,14 +10,18 @@ const RESERVES_FOR: Duration = Duration::from_secs(120);
 /// The size of an offer that did not fit is assumed for this long, because each offer costs its source a snapshot.
 const OFFER_VALID_FOR: Duration = Duration::from_secs(600);
 
+/// The longest pause between attempts that cost their source little.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     pub(super) failures: usize,
-    /// The first failure since the refill last lacked space.
+    /// The first failure since the refill last lacked space, or began its first download.
     failing_since: Option<Instant>,
     /// The size and time of the last offer.
     offer: Option<(u64, Instant)>,
     lacks_space: bool,
+    downloads: usize,
 }
 
 impl Attempts {
@@ -28,6 +32,15 @@ impl Attempts {
 
     pub(super) fn note_offer(&mut self, file_bytes: u64, fits: bool, now: Instant) {
         (self.offer, self.lacks_space) = (Some((file_bytes, now)), !fits);
+        self.downloads += usize::from(fits);
+        if fits && self.downloads == 1 {
+            self.failing_since = None;
+        }
+    }
+
+    /// The limit of the growing pause before the next attempt.
+    pub(super) fn pause_max(&self, now: Instant) -> Duration {
+        if self.downloads > 1 && !self.lacks_space && self.is_blocked(now) { OFFER_VALID_FOR } else { PAUSE_MAX }
     }
 
     /// The size that must fit before another offer is requested.
@@ -51,11 +64,21 @@ mod tests {
         let (mut attempts, start) = (Attempts::default(), crate::clock::now());
         let blocked = [0, 119, 120, 150].map(|seconds| {
             let now = start + Duration::from_secs(seconds);
-            attempts.note_failure(now);
             attempts.note_offer(7, true, now);
-            attempts.is_blocked(now)
+            attempts.note_failure(now);
+            (attempts.is_blocked(now), attempts.pause_max(now).as_secs())
         });
-        assert_eq!(blocked, [false, false, true, true]);
+        assert_eq!(blocked, [(false, 30), (false, 30), (true, 600), (true, 600)]);
+    }
+
+    #[test]
+    fn the_first_download_gets_the_reserve_after_any_wait_for_a_source() {
+        let (mut attempts, start) = (Attempts::default(), crate::clock::now());
+        let later = start + RESERVES_FOR;
+        attempts.note_failure(start);
+        assert_eq!((attempts.is_blocked(later), attempts.pause_max(later)), (true, PAUSE_MAX));
+        attempts.note_offer(7, true, later);
+        assert!(!attempts.is_blocked(later));
     }
 
     #[test]

@@ -26,8 +26,8 @@ use crate::types::NodeId;
 const REPAIRS_MAX: usize = 3;
 const REPAIRS_WINDOW_MS: u64 = 24 * 3_600 * 1_000;
 
-/// The first and the longest pause after a failed attempt.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// The pause after the first failed attempt.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
 /// A part of a snapshot is requested this often before the attempt fails.
 const PART_TRIES: usize = 3;
@@ -61,7 +61,7 @@ fn new_state_bytes(reader: &StateReader) -> u64 {
 impl Verifier {
     /// Returns once the replica is repaired and serves again.
     pub(super) async fn repair(&self) {
-        let (mut pause, mut attempts) = (RETRY_PAUSES.0, Attempts::default());
+        let (mut pause, mut attempts) = (FIRST_PAUSE, Attempts::default());
         while let Err(error) = self.try_repair(&mut attempts).await {
             attempts.note_failure(clock::now());
             let is_pending = self.raft.integrity().status().has_fenced_state();
@@ -72,7 +72,7 @@ impl Verifier {
             }
             self.state().progress = None;
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_PAUSES.1);
+            pause = (pause * 2).min(attempts.pause_max(clock::now()));
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::LeaseService;
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::node::ReadError;
 use crate::service::{Caller, Request, ServiceError};
 use crate::state::{Denial, KeySpan, Lease, Permission, StateView, Users};
@@ -23,12 +23,16 @@ fn authorize(
     users: &Users,
     caller: &Caller,
     leases: &[(LeaseId, Lease)],
+    deadline: Instant,
 ) -> Result<(), ServiceError> {
     let may_read = |keys: KeySpan<'_>| users.check(&caller.principal, Permission::Read, keys).is_ok();
     if !caller.principal.shares_leases() || may_read((&KeyRange::all()).into()) {
         return Ok(());
     }
     for (id, lease) in leases.iter().filter(|(_, lease)| lease.owner.as_deref() != caller.user()) {
+        if clock::now() >= deadline {
+            return Err(ServiceError::DeadlinePassed);
+        }
         let keys = view.lease_keys(*id, lease, KEYS_CHECKED_MAX).map_err(ReadError::from)?;
         if !keys.iter().all(|key| may_read(KeySpan::one(key.as_bytes()))) {
             let (user, what) = (caller.user().unwrap_or_default().to_owned(), "the keys of all leases".to_owned());
@@ -57,9 +61,9 @@ impl LeaseService {
             };
             asks_leader = ids.is_empty() || !times.is_empty();
             let (now, view) = (clock::now(), view.clone());
-            let (users, caller) = (self.context.node.users(), caller.clone());
+            let (users, caller) = (self.context.node.applied_users()?, caller.clone());
             let add = move || {
-                authorize(&view, &users, &caller, &page.leases)?;
+                authorize(&view, &users, &caller, &page.leases, deadline)?;
                 for (id, lease) in page.leases {
                     let left = times.get(&id).copied().unwrap_or(Duration::from_millis(lease.ttl_ms));
                     // The leader may start the timers of consecutive grants at the same instant.

@@ -90,7 +90,8 @@ use output::Output;
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version = version::of_this_program(), propagate_version = true, max_term_width = 100)]
 #[command(
-    after_help = "Exit codes: 0 success, 1 rejected or partly done, 2 usage error, 3 unavailable or outcome unknown, 4 corrupt data\n\n\
+    after_help = "Exit codes: 0 success, 1 rejected or partly done, 2 usage error,\n\
+     3 unavailable or outcome unknown, 4 corrupt data\n\n\
      Example:\n  \
      quorate dev &\n  \
      quorate put greeting hello\n  \

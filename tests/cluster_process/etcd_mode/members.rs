@@ -57,8 +57,8 @@ async fn members_move_one_at_a_time_by_an_update_and_then_a_restart() {
         refused(id, format!("https://{new}"), "between http and https").await;
         let urls = [format!("http://{new}"), format!("http://{}", address())];
         until(other, UPDATE, json!({"ID": id, "peerURLs": urls}), Result::is_ok).await;
-        let removal = call(other, "/v3/cluster/member/remove", json!({"ID": other_id})).await;
-        assert!(removal.is_err(), "the member that is cut off counted as reachable");
+        let lacks_quorum = |result: &Result<Value, String>| result.as_ref().unwrap_err().contains("not enough started");
+        until(other, "/v3/cluster/member/remove", json!({"ID": other_id}), lacks_quorum).await;
         refused(other_id, format!("http://{}", address()), "the others are no quorum").await;
         until(other, "/v3/kv/put", json!({"key": "YQ=="}), Result::is_ok).await;
 

@@ -89,7 +89,9 @@ lacks quorate_ cat block.out
 says 'you are root' bash -eu block
 exits_with 1 anonymous put a b
 exits_with 1 anonymous --token-file prod/n1/setup.secret put a b
+eventually says '"full":\{' quorate backup status --output json
 printed production 'backup drill'
+output_has '^states_compared: +[1-9]'
 lacks 'backup target|advertises|authentication|security' quorate doctor
 says 'revision 1$' quorate put some/key kept
 
@@ -102,7 +104,8 @@ printed runbooks 'install.sh && systemctl enable'
 operator
 printed runbooks 'context set'
 eventually has_voters n1n3n4
-quorate backup run main --wait
+# The lost member may have been the archiver, whose role moves after a timeout.
+eventually says 'archived at revision 1,' quorate backup run main --wait
 
 # All disks are gone.
 for n in 1 3 4; do loses_disk $n; bash ~/quorate-node/install.sh; done
@@ -139,7 +142,7 @@ operator
 eventually has_voters n1n4
 says '^newer$' quorate get some/key
 exits_with 1 anonymous get some/key
-quorate backup run main --wait
+eventually says 'archived at revision [0-9]{10}' quorate backup run main --wait
 
 # What 'doctor' finds.
 mkdir second
@@ -156,7 +159,9 @@ says 'client_url: +https://10.0.0.4:7480' quorate restore --from "file://$SITE/b
 
 # Only a cluster beyond loopback needs a backup. 'doctor' reaches this one at its endpoint, not at the advertised URL.
 SCHEME=http
-alone 5
+on 5
+service --name n5 --data-dir /var/lib/quorate --initial-cluster n5=10.0.0.5:7481
+ready
 lacks 'no backup target' quorate doctor
 quorate member set n5 --client-url http://n5.invalid:7480
 says '"no_backup"' quorate doctor --output json

@@ -194,19 +194,21 @@ impl Init {
         };
         if url.starts_with("file:") {
             lines.push("   First mount the backup directory, and let the service write to it:".to_owned());
-            lines.push("   see docs/start/install.md#sandbox".to_owned());
+            lines.push("   see docs/start/production.md#setting-up".to_owned());
         }
         let credentials = match self.credentials_file {
             Some(_) => format!(" --credentials-file {}", file(folders::CREDENTIALS)),
             None => String::new(),
         };
+        // The nodes could not read a report that another user stores in their directory.
+        let proof = if url.starts_with("file:") { " --no-proof" } else { "" };
         lines.extend([
             "3. Here, enable authentication. Until then, any client can read and write keys.".to_owned(),
             format!("     quorate context use {cluster}"),
             format!("     quorate auth enable --setup-secret-file {} --timeout 5m", file(folders::SETUP_SECRET)),
             "4. Test the backup, and check the cluster:".to_owned(),
             "     quorate backup run main --wait".to_owned(),
-            format!("     quorate backup drill main --identity {}{credentials}", file(folders::BACKUP_KEY)),
+            format!("     quorate backup drill main --identity {}{credentials}{proof}", file(folders::BACKUP_KEY)),
             "     quorate doctor".to_owned(),
         ]);
         lines

@@ -89,14 +89,12 @@ use output::Output;
 /// A strongly consistent key-value store: Raft, plain HTTP, disaster recovery built in
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version = version::of_this_program(), propagate_version = true, max_term_width = 100)]
-#[command(
-    after_help = "Exit codes: 0 success, 1 rejected or partly done, 2 usage error,\n\
+#[command(after_help = "Exit codes: 0 success, 1 rejected or partly done, 2 usage error,\n\
      3 unavailable or outcome unknown, 4 corrupt data\n\n\
      Example:\n  \
      quorate dev &\n  \
      quorate put greeting hello\n  \
-     quorate get greeting"
-)]
+     quorate get greeting")]
 struct Cli {
     #[command(flatten)]
     global: Global,

@@ -32,7 +32,8 @@ impl EncryptionArg {
 
     /// The settings in `--config`, if that file is usable. [`Self::source`] reports a file that is needed and is not.
     pub(super) fn settings(&self) -> Option<Box<NodeSettings>> {
-        NodeSettings::from_file(self.config.as_deref()?).ok().map(Box::new)
+        // A pipe can be read only once, and the key must not be missed.
+        NodeSettings::from_file(self.config.as_deref().filter(|path| path.is_file())?).ok().map(Box::new)
     }
 
     /// Where the key comes from, if there is one.

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 pub(super) use self::archives::ArchiveArgs;
 use self::archives::{Archives, NewestArchive};
-pub(super) use self::configured::reachable_url;
+pub(super) use self::configured::{peer_addr_in, reachable_url, settings_of};
 use self::preflight::Preflight;
 pub(super) use self::report::result;
 use self::report::{consequences, fields, needs_no_recovery, text};
@@ -117,7 +117,7 @@ impl Recover {
         if self.from.is_none() {
             self.data_dir = node_directory(&self.data_dir);
         }
-        if let Some(settings) = self.client_url.as_ref().and_then(|_| self.encryption.settings()) {
+        if let Some(settings) = settings_of(&self.encryption, self.name.as_ref(), self.peer_addr.as_ref()) {
             self.client_url = self.client_url.take().map(|url| reachable_url(url, &settings));
         }
         let asks = (self.as_new_cluster || self.fence_former_witness) && !self.yes;

@@ -282,21 +282,15 @@ impl Restore {
 
     /// Takes the options that were not given from `--config`, unless the given ones describe another node.
     fn apply_config(&mut self) {
-        let Some(settings) = self.encryption.settings() else { return };
-        self.client_url = self.client_url.take().map(|url| recover::reachable_url(url, &settings));
-        if self.name.is_some() && self.name != settings.name {
+        let Some(settings) = recover::settings_of(&self.encryption, self.name.as_ref(), self.peer_addr.as_ref()) else {
             return;
-        }
-        let listed = settings
-            .initial_cluster
-            .iter()
-            .flat_map(|list| list.members())
-            .find(|member| Some(&member.name) == settings.name.as_ref());
-        let peer_addr = settings.advertise_peer_addr.clone().or_else(|| listed.map(|member| member.peer_addr.clone()));
-        if self.peer_addr.is_none() || self.peer_addr == peer_addr {
-            self.peer_addr = peer_addr;
+        };
+        self.client_url = self.client_url.take().map(|url| recover::reachable_url(url, &settings));
+        // A copy in another directory must not take the addresses of a running node.
+        if self.data_dir.is_none() || self.data_dir == settings.data_dir {
+            self.peer_addr = recover::peer_addr_in(&settings).cloned();
             self.name.clone_from(&settings.name);
-            self.data_dir = self.data_dir.take().or_else(|| settings.data_dir.clone());
+            self.data_dir.clone_from(&settings.data_dir);
             self.client_url = self.client_url.take().or_else(|| settings.advertise_client_url.clone());
         }
     }

@@ -162,7 +162,8 @@ impl Init {
             if !members.iter().any(|member| member.name == *old) {
                 let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
                 return Err(Failure::usage(format!(
-                    "--replaces {old} is not a member; give one of {}",
+                    "--replaces {old} is not a member; give one of {}. If another folder's quorate.toml replaces {old}, \
+                     remove that setting first",
                     names.join(", ")
                 )));
             }

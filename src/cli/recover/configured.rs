@@ -1,7 +1,26 @@
-//! Checks the client URL of a recovered or restored node against the node's configuration file.
+//! The addresses of a recovered or restored node, according to its configuration file.
 
+use crate::cli::encryption_key::EncryptionArg;
 use crate::cli::failure::note;
-use crate::config::{BaseUrl, NodeSettings};
+use crate::config::{BaseUrl, HostPort, Name, NodeSettings};
+
+/// The settings in `--config`, unless the given name or peer address belongs to another node.
+pub(in crate::cli) fn settings_of(
+    arguments: &EncryptionArg,
+    name: Option<&Name>,
+    peer_addr: Option<&HostPort>,
+) -> Option<Box<NodeSettings>> {
+    arguments.settings().filter(|settings| {
+        (name.is_none() || name == settings.name.as_ref())
+            && (peer_addr.is_none() || peer_addr == peer_addr_in(settings))
+    })
+}
+
+pub(in crate::cli) fn peer_addr_in(settings: &NodeSettings) -> Option<&HostPort> {
+    let mut members = settings.initial_cluster.iter().flat_map(|list| list.members());
+    let listed = members.find(|member| Some(&member.name) == settings.name.as_ref());
+    settings.advertise_peer_addr.as_ref().or(listed.map(|member| &member.peer_addr))
+}
 
 /// Changes `http://` to `https://` if the node accepts only TLS. Redirects to the node would fail otherwise.
 pub(in crate::cli) fn reachable_url(url: BaseUrl, settings: &NodeSettings) -> BaseUrl {

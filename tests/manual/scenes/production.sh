@@ -41,6 +41,7 @@ runuser() {
 }
 
 has_voters() { [[ $(quorate member list | grep -E ' (voter|leader) .*dc[123].*https:' | grep -Eo ' n[0-9] ' | sort | tr -d ' \n') == "$1" ]]; }
+joins_n1() { sed -Ei 's/^(initial_cluster|join) = .*/join = ["n1.example:7481"]/' /etc/quorate.toml; }
 loses_disk() { at "$1"; systemctl kill quorate; rm -r /var/lib/quorate; }
 files() { find prod .config -type f -exec cksum {} + | sort; ls . prod; }
 
@@ -120,6 +121,7 @@ operator
 printed runbooks '--any'
 says '^kept$' quorate get some/key
 at 3
+joins_n1
 printed runbooks 'mv -T'
 operator
 eventually has_voters n1n3
@@ -137,6 +139,7 @@ lacks . find "$DISK" -name backup.key
 operator
 printed runbooks '--any'
 at 4
+joins_n1
 printed runbooks 'mv -T'
 operator
 eventually has_voters n1n4
@@ -153,9 +156,14 @@ eventually lacks 'no retention' quorate doctor
 quorate member set n4 --client-url http://10.0.0.4:7480
 eventually says 'n4 serves TLS, but advertises http://' quorate doctor
 
-# A restore corrects such a URL.
-says 'client_url: +https://10.0.0.4:7480' quorate restore --from "file://$SITE/bucket" --cluster "$(printf %016x "$cluster")" \
-    --identity prod/operator/backup.key --config /etc/quorate.toml --data-dir copy --client-url http://10.0.0.4:7480 --yes
+# A restore corrects such a URL, but only for the node that the file describes.
+restore_copy() {
+    quorate restore --from "file://$SITE/bucket" --cluster "$(printf %016x "$cluster")" --yes \
+        --identity prod/operator/backup.key --config /etc/quorate.toml --client-url http://10.0.0.4:7480 "$@"
+}
+says 'needs --data-dir, --name' exits_with 2 restore_copy --data-dir copy
+says 'client_url: +https://10.0.0.4:7480' restore_copy --data-dir copy --name n4 --peer-addr 10.0.0.4:7481
+says 'client_url: +http://10.0.0.4:7480' restore_copy --data-dir lab --name lab --peer-addr 10.0.0.4:7481
 
 # Only a cluster beyond loopback needs a backup. 'doctor' reaches this one at its endpoint, not at the advertised URL.
 SCHEME=http

@@ -21,7 +21,8 @@ pub(super) async fn with_shared_snapshots(members: usize, flags: &[&str]) -> Clu
     until("the newest level", async || (quorate(first, "", "level raise").await.0 == 0).then_some(())).await;
     put(first, KEY, value().into()).await;
     let written = first.status().await.unwrap().last_log_index;
-    for node in &cluster.nodes {
+    // A shared snapshot has its own copy of a value that is not checkpointed yet, so two later ones must replace it.
+    for node in cluster.nodes.iter().flat_map(|node| [node; 3]) {
         until("two shared snapshots, and a purge", async || {
             put(first, "filler", value().into()).await;
             // A member that lags would get a snapshot, and with it another state directory.
@@ -59,8 +60,9 @@ async fn a_truncated_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
     let mut cluster = with_shared_snapshots(3, &["--encryption-key-from", &source(1)]).await;
     close_value_file(&mut cluster.nodes[1]).await;
     truncate(&cluster.nodes[1]);
-    // The export finds it, without a scrub.
-    assert!(get(&cluster.nodes[1], "", "/v1/snapshot").await.is_none_or(|(status, _)| status != 200));
+    // The export finds it, without a scrub. It can succeed only by waiting for the refill.
+    let has_failed = get(&cluster.nodes[1], "", "/v1/snapshot").await.is_none_or(|(status, _)| status != 200);
+    assert!(has_failed || cluster.nodes[1].logs().contains("the state of this replica was replaced"));
     repaired(&cluster.nodes[1], "").await;
     serves(&cluster.nodes[1], KEY, &value()).await;
 

@@ -273,7 +273,8 @@ def an_alarm_shows_its_runbook_without_the_network(console: Console) -> None:
     expect(dialog.get_by_role("listitem").filter(has_text="Check the machine's memory and disk")).to_be_visible()
     page.evaluate("async () => (await import('./pages/cluster/runbook.js')).openRunbook('A node is down')")
     page.get_by_role("button", name="replace it").last.click()
-    expect(page.get_by_role("dialog", name="Replacing the node").locator("pre")).to_contain_text("--replaces n3")
+    blocks = page.get_by_role("dialog", name="Replacing the node").locator("pre")
+    expect(blocks.filter(has_text="quorate serve")).to_contain_text("--replaces n3")
 
 
 @scenario(short=True)

@@ -13,7 +13,7 @@ use super::cluster::split_guard::SplitGuard;
 use super::datadir::lineage::Phase;
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::Peers;
-use super::request::QUARANTINED;
+use super::request::{QUARANTINED, UNLOADED};
 use super::tasks::Tasks;
 use crate::clock::Instant;
 use crate::raft::{Fatal, Leader, RaftNode, Timers};
@@ -140,7 +140,11 @@ impl Context {
 
     /// Fails while this replica must serve nothing from its state.
     pub(super) fn check_not_quarantined(&self) -> Result<(), String> {
-        if self.started().is_some_and(|raft| raft.integrity().is_fenced()) { Err(QUARANTINED.into()) } else { Ok(()) }
+        match self.started().map(RaftNode::integrity).filter(|integrity| integrity.is_fenced()) {
+            Some(integrity) if integrity.is_unloaded() => Err(UNLOADED.into()),
+            Some(_) => Err(QUARANTINED.into()),
+            None => Ok(()),
+        }
     }
 
     /// Like [`Self::raft`], for work that does not use the state, and so continues during a quarantine.

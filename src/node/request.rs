@@ -14,6 +14,9 @@ use crate::types::Revision;
 pub(super) const QUARANTINED: &str =
     "its replica is corrupt or differs from the others, and is quarantined until it is repaired; try another node";
 
+/// Why a member serves no requests after a start on a full disk.
+pub(super) const UNLOADED: &str = "it has no disk space to load its state; free disk space on it, or try another node";
+
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {

@@ -4,6 +4,7 @@
 //! - The storage is measured twice a second, and the decisions of `replica::policy` are carried out.
 //! - A node that serves bounded reads keeps refreshing its proof of freshness.
 //! - Files of abandoned snapshot transfers are removed.
+//! - A state that did not fit at startup is loaded, even if there is nothing to apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +80,9 @@ impl Maintenance {
         let keeper =
             StorageKeeper { raft: raft.clone(), log: log.clone(), state: state.clone(), me, snapshot_log_bytes, holds };
         until(Box::pin(keeper.run()));
+        if state.integrity.is_unloaded() {
+            until(Box::pin(load_state(raft.clone())));
+        }
         until(Box::pin(remove_leftovers(receiver, state)));
         until(Box::pin(freshness(barrier)));
         until(Box::pin(watch_for_fatal_errors(raft, log, fatal)));
@@ -140,14 +144,14 @@ impl StorageKeeper {
         let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;
         // Read last, because a transfer or an archive may have started meanwhile.
         sizes.log.needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
-        sizes.awaits_refill = self.state.integrity.status().has_fenced_state();
+        sizes.awaits_refill = self.state.integrity.awaits_refill();
         Ok(sizes)
     }
 
     fn publish_limits(&self, decisions: &Decisions, sizes: &Measurements) {
         let (gauge, reader) = (&self.state.snapshots.disk, self.state.reader());
         if let Some((usage, data)) = decisions.disk {
-            gauge.set(usage, data, sizes.log.appended + sizes.log.copied);
+            gauge.set(usage, data, decisions.refill, sizes.log.appended + sizes.log.copied);
             gauge.set_lacks_catch_up_space(decisions.lacks_catch_up_space);
         }
         if decisions.disk.is_some() || sizes.disks.is_empty() {
@@ -208,6 +212,11 @@ fn followers(metrics: &RaftMetrics<TypeConfig>, me: NodeId) -> Vec<Follower> {
     let replication = metrics.replication.iter().flatten().filter(|(id, _)| **id != me && !is_witness(*id));
     let heard = |id| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
     replication.map(|(id, matched)| Follower { matched: matched.map(|id| id.index), heard: heard(id) }).collect()
+}
+
+async fn load_state(raft: openraft::Raft<TypeConfig, StateStore>) {
+    // Fails only if the node is stopping, or has reported a fatal error.
+    let _ = raft.with_state_machine(|store: &mut StateStore| Box::pin(store.load_postponed())).await;
 }
 
 /// Removes partly received snapshots once their transfer will not be resumed.

@@ -40,7 +40,7 @@ pub use crate::host::background::lower_thread_priority;
 pub use crate::replica::clocks::{ClockError, ClockReading, Clocks};
 pub use crate::replica::fatal::Fatal;
 pub use crate::replica::generations::Engines;
-pub(crate) use crate::replica::integrity::{IntegrityStatus, StateMark};
+pub(crate) use crate::replica::integrity::{Integrity, IntegrityStatus, StateMark};
 pub use crate::replica::membership::MembershipError;
 pub(crate) use crate::replica::snapshot_store::ExportReader;
 pub use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};

@@ -24,8 +24,8 @@ use crate::host;
 use crate::replica::integrity::Integrity;
 use crate::state::StateMachine;
 use crate::storage::{
-    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngines, Order, Scan, SharedCache,
-    SledConfig, ValueOwner, Values,
+    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngine, MemoryEngines, Order, Scan,
+    SharedCache, SledConfig, ValueOwner, Values,
 };
 
 /// The shares of the engine's memory for its cache and for freshly written pages, in percent. The rest is for the index
@@ -44,6 +44,9 @@ pub(crate) const UNREPAIRABLE: &str = "a value was not repaired";
 
 /// The extension of a directory that is not a generation yet.
 const TEMPORARY: &str = "tmp";
+
+/// The number of [`Generations::placeholder`]. Those on disk start at 1.
+const PLACEHOLDER: u64 = 0;
 
 /// The exit code for corrupt data, which is part of the command line's contract.
 const EXIT_CORRUPT: i32 = 4;
@@ -97,11 +100,11 @@ pub(crate) struct StartedMachine {
 /// The directory of a state that is not a generation yet. It is removed when this is dropped, so close its engine
 /// first.
 #[derive(Debug)]
-pub(crate) struct TemporaryState(PathBuf);
+pub(crate) struct TemporaryState(PathBuf, Engines);
 
 impl Drop for TemporaryState {
     fn drop(&mut self) {
-        remove(&self.0, &Engines::Sled);
+        remove(&self.0, &self.1);
     }
 }
 
@@ -163,14 +166,14 @@ impl Generations {
         Ok(self.numbers()?.first().map_or(1, |newest| newest + 1))
     }
 
-    /// Whether the engines keep their data in their directories, so that [`Self::promote`] works.
+    /// Whether the engines keep their data in their directories.
     pub(crate) fn is_on_disk(&self) -> bool {
         matches!(self.engines, Engines::Sled)
     }
 
     /// Creates an empty engine in a directory that startup never opens.
     pub(crate) fn open_temporary(&self) -> Result<(TemporaryState, Box<dyn Engine>), storage::Error> {
-        let directory = TemporaryState(self.dir.join(format!("{}.{TEMPORARY}", host::random())));
+        let directory = TemporaryState(self.dir.join(format!("{}.{TEMPORARY}", host::random())), self.engines.clone());
         let engine = self.engine_at(&directory.0)?;
         Ok((directory, engine))
     }
@@ -178,8 +181,11 @@ impl Generations {
     /// Makes a temporary state the next generation, and opens it. Its engine must be closed.
     pub(crate) fn promote(&self, state: &TemporaryState) -> Result<Arc<Generation>, storage::Error> {
         let number = self.next_number()?;
-        let renamed = std::fs::rename(&state.0, self.dir.join(number.to_string()));
-        renamed.map_err(|source| self.error("rename a loaded state in", source))?;
+        let path = self.dir.join(number.to_string());
+        std::fs::rename(&state.0, &path).map_err(|source| self.error("rename a loaded state in", source))?;
+        if let Engines::Memory(engines) = &self.engines {
+            engines.rename(&state.0, &path);
+        }
         // Opening makes the new name durable.
         self.open(number)
     }
@@ -224,8 +230,17 @@ impl Generations {
             Err(error) => return Err(self.error("check for a corruption marker in", error)),
         }
         let is_new = matches!(path.try_exists(), Ok(false));
-        let engine = Some(self.engine_at(&path)?);
-        Ok(Arc::new(Generation {
+        Ok(self.generation(number, is_new, self.engine_at(&path)?))
+    }
+
+    /// An empty state without files, for a node that has no disk space for its own.
+    pub(super) fn placeholder(&self) -> Arc<Generation> {
+        self.generation(PLACEHOLDER, true, Box::new(MemoryEngine::new()))
+    }
+
+    fn generation(&self, number: u64, is_new: bool, engine: Box<dyn Engine>) -> Arc<Generation> {
+        let path = self.dir.join(number.to_string());
+        Arc::new(Generation {
             corrupt_values: CorruptValues::open(&path),
             path,
             number,
@@ -235,9 +250,9 @@ impl Generations {
             corruption_marker: AtomicBool::default(),
             integrity: Mutex::default(),
             removed_files: Mutex::default(),
-            engine,
+            engine: Some(engine),
             engines: self.engines.clone(),
-        }))
+        })
     }
 
     fn engine_at(&self, path: &Path) -> Result<Box<dyn Engine>, storage::Error> {
@@ -349,6 +364,10 @@ fn exit_process(path: &Path, reason: &storage::Error) {
 }
 
 impl Generation {
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.number == PLACEHOLDER
+    }
+
     /// Schedules the directory for removal when the last user drops this generation.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::Release);

@@ -1,7 +1,8 @@
 //! What replica verification needs from Raft: the state hash at recent log positions, and a fence.
 //!
 //! A fenced member still votes and stores the log, so fencing never costs a quorum or an acknowledged write. It sends
-//! no snapshot, and accepts no forwarded command. `node::verify` decides when a member is fenced.
+//! no snapshot, and accepts no forwarded command. A member is fenced while `node::verify` has quarantined it, and while
+//! it has no disk space to load its state.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,11 @@ pub(crate) struct StateMark {
 /// What is known about the soundness of this replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IntegrityStatus {
+    /// Whether it is quarantined or unloaded.
     pub(crate) is_fenced: bool,
+    pub(crate) is_quarantined: bool,
+    /// Whether the state is an empty placeholder, because there was no disk space to load it at startup.
+    is_unloaded: bool,
     /// The value of `replacements` when the replica was last fenced.
     fenced_state: u64,
     /// Whether its state hash differs from another member's, and no majority shares it.
@@ -74,10 +79,36 @@ impl Integrity {
         self.0.is_fenced.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_fenced(&self, is_fenced: bool) {
+    pub(crate) fn is_unloaded(&self) -> bool {
+        self.is_fenced() && self.0.status.borrow().is_unloaded
+    }
+
+    /// Whether the replica is quarantined, and still has the state for which it was.
+    pub(crate) fn awaits_refill(&self) -> bool {
+        let awaits = |status: &IntegrityStatus| status.is_quarantined && status.has_fenced_state();
+        self.is_fenced() && awaits(&self.0.status.borrow())
+    }
+
+    pub(crate) fn set_quarantined(&self, is_quarantined: bool) {
+        self.change_fence(|status| status.is_quarantined = is_quarantined);
+    }
+
+    pub(crate) fn set_unloaded(&self, is_unloaded: bool) {
+        self.change_fence(|status| status.is_unloaded = is_unloaded);
+    }
+
+    /// Returns once the state is loaded.
+    pub(crate) async fn loaded(&self) {
+        self.wait_for(|status| !status.is_unloaded).await;
+    }
+
+    /// The fence then applies to the present state.
+    fn change_fence(&self, change: impl FnOnce(&mut IntegrityStatus)) {
         self.0.status.send_modify(|status| {
-            (status.is_fenced, status.fenced_state) = (is_fenced, status.replacements);
-            self.0.is_fenced.store(is_fenced, Ordering::Release);
+            change(status);
+            (status.is_fenced, status.fenced_state) =
+                (status.is_quarantined || status.is_unloaded, status.replacements);
+            self.0.is_fenced.store(status.is_fenced, Ordering::Release);
         });
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::disks::{Disk, LOG, SNAPSHOTS, STATE};
 use super::retention::{self, LogActivity, LogView, Pressure};
 use super::sizes::{CompactionStatus, Measurements, SnapshotFileSizes};
-use super::space::{DataSizes, DiskUsage, RepairSpace};
+use super::space::{DataSizes, DiskUsage, RefillSpace, RepairSpace};
 use crate::clock::Instant;
 use crate::state::GarbageLimits;
 use crate::types::NodeId;
@@ -49,6 +49,7 @@ pub(crate) struct Decisions {
     pub(crate) rechecks_value_files: bool,
     /// The disk and reserve by which writes are admitted; `None` to keep the last ones.
     pub(crate) disk: Option<(DiskUsage, DataSizes)>,
+    pub(crate) refill: RefillSpace,
     pub(crate) lacks_catch_up_space: bool,
 }
 
@@ -128,7 +129,12 @@ impl Policy {
         let state_disk = sizes.disks.iter().find(|disk| disk.parts.contains(&STATE));
         let repair = state_disk.and_then(|disk| repair_space(sizes, disk, data));
         let state_disk = state_disk.map(|disk| DiskUsage::of(disk, data));
-        let enforced = DiskUsage::tightest(enforced.into_iter().chain(self.refill_reserve(sizes, state_disk, repair)));
+        let for_refill = self.refill_reserve(sizes, state_disk, repair);
+        let refill = RefillSpace {
+            is_pending: sizes.awaits_refill,
+            log_bytes: for_refill.map(|disk| disk.for_writes() / COPIES_IN_REFILL),
+        };
+        let enforced = DiskUsage::tightest(enforced.into_iter().chain(for_refill.filter(|_| sizes.awaits_refill)));
         let files = FilePolicy { snapshot_log_bytes: self.snapshot_log_bytes, sizes, state_disk, repair, pressure };
 
         let is_idle = self.activity.is_idle(now, self.written, self.snapshot_log_bytes);
@@ -153,12 +159,13 @@ impl Policy {
             garbage: files.garbage_limits(),
             rechecks_value_files: may_replace || pressure > Pressure::None,
             disk: enforced.filter(|_| !self.was_freeing).map(|disk| (disk, data)),
+            refill,
             lacks_catch_up_space: self.lacks_catch_up_space(now, sizes, data),
         }
     }
 
-    /// Rejects writes before they take the space of a pending refill. They would otherwise fill the disk, and then be
-    /// rejected until an operator acts.
+    /// The reserve for a refill that is pending, or starts now. Writes would otherwise fill the disk, because a
+    /// quarantined member can't purge its log.
     fn refill_reserve(
         &mut self,
         sizes: &Measurements,
@@ -169,7 +176,7 @@ impl Policy {
         if !sizes.awaits_refill || self.refill_budget.is_none() {
             self.refill_budget = measured.map(|bytes| (self.written, bytes));
         }
-        let ((before, budget), disk) = self.refill_budget.zip(disk).filter(|_| sizes.awaits_refill)?;
+        let ((before, budget), disk) = self.refill_budget.zip(disk)?;
         let written = self.written.saturating_sub(before);
         // A later measurement counts the unfinished state as used, but also sees space that an operator has added.
         let budget = measured.map_or(budget, |bytes| budget.max(bytes + written * COPIES_AT_ONCE));

@@ -4,7 +4,7 @@
 //! the snapshot, after the whole file is verified as the announced one. Until then, the current state is untouched.
 //!
 //! A load that would fill the disk stops, and the snapshot is rejected. After any other failure, the complete file is
-//! verified and loaded as usual. A simulation has no thread that could wait for the file, so it always does that.
+//! verified and loaded again.
 
 use std::io::{self, Read};
 use std::pin::pin;
@@ -74,15 +74,13 @@ pub(crate) struct PreloadedState {
 }
 
 impl Preloader {
-    /// Returns `None` where preloading is not possible.
-    pub(crate) fn new(generations: Generations, tasks: &TaskTracker, shutdown: &CancellationToken) -> Option<Self> {
-        let is_possible = generations.is_on_disk() && !host::is_simulated();
-        is_possible.then(|| Self {
+    pub(crate) fn new(generations: Generations, tasks: &TaskTracker, shutdown: &CancellationToken) -> Self {
+        Self {
             generations: Arc::new(Mutex::new(Some(generations))),
             has_filled_disk: CancellationToken::new(),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
-        })
+        }
     }
 
     /// Starts to load a file that was announced with this fingerprint.
@@ -98,10 +96,7 @@ impl Preloader {
             match load(generations.as_ref()?, stream, announced) {
                 // If the transfer is gone, the state is removed here.
                 Ok(state) => return loaded.send(state).ok(),
-                // Not an error of the system, so the load has stopped in time, and its engine is closed.
-                Err(LoadError::Engine(error)) if error.is_no_space() && !error.is_resource_error() => {
-                    is_over_budget.cancel();
-                }
+                Err(error) if error.has_stopped_for_space() => is_over_budget.cancel(),
                 Err(LoadError::Engine(error)) => {
                     tracing::warn!(%error, "can't load a snapshot during its transfer; restart this node to release the disk space of that attempt");
                     *generations = None;
@@ -155,10 +150,10 @@ impl Preload {
         self.growing.extend_to(&self.file, bytes);
     }
 
-    /// Reports that the file is complete, and waits for the load. Returns `None` if it failed.
-    pub(crate) async fn finish(self) -> Option<PreloadedState> {
+    /// Reports at once that the file is complete. The future waits for the load, and returns `None` if it failed.
+    pub(crate) fn finish(self) -> impl Future<Output = Option<PreloadedState>> {
         self.growing.complete();
-        self.result.await.ok()
+        async move { self.result.await.ok() }
     }
 }
 

@@ -362,6 +362,11 @@ impl SnapshotStore {
         &self.dir
     }
 
+    /// Where a refill stores the snapshot of another member. Startup removes a leftover file.
+    pub(crate) fn refill_path(&self) -> PathBuf {
+        self.dir.join(format!("refill.{EXTENSION}.tmp"))
+    }
+
     /// The newest snapshot that is not known to be corrupt.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotHandle> {

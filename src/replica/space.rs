@@ -122,6 +122,11 @@ impl DiskUsage {
         self.space.free.saturating_sub(self.reserve)
     }
 
+    /// The bytes that writes may still take. Those in flight may use half a margin of the reserve.
+    pub(super) fn for_writes(&self) -> u64 {
+        self.space.free.saturating_add(margin(self.space) / 2).saturating_sub(self.reserve)
+    }
+
     /// How much garbage the value files may hold, given how much the disk has now: half of the space that would be
     /// spare without it. A margin is deducted, because writes resume only above the reserve. `None` if collecting all
     /// garbage would not restore the reserve.
@@ -145,7 +150,7 @@ impl DiskUsage {
         DiskReport {
             is_short: free < self.reserve + if was_short { half_margin } else { 0 },
             is_own_data: self.stored >= size.saturating_sub(free) / 2,
-            spare: free.saturating_add(half_margin).saturating_sub(self.reserve),
+            spare: self.for_writes(),
             measured_at,
         }
     }
@@ -234,7 +239,6 @@ pub(crate) struct DiskGauge {
     copied_bytes: Arc<AtomicU64>,
     is_checkpoint_waiting: Arc<AtomicBool>,
     lacks_catch_up_space: Arc<AtomicBool>,
-    is_refill_blocked: Arc<AtomicBool>,
     /// The end of the leader's snapshot that did not fit, until this member has applied that far.
     rejected_snapshot: Arc<Mutex<Option<LogPosition>>>,
     /// Cancelled once the first measurement has ended, with or without a result.
@@ -246,12 +250,23 @@ struct Measurement {
     usage: DiskUsage,
     report: DiskReport,
     sizes: DataSizes,
+    refill: RefillSpace,
+}
+
+/// What a refill leaves of the disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RefillSpace {
+    pub(crate) is_pending: bool,
+    /// The bytes of log that fit beside it; `None` if it does not fit anyway.
+    pub(crate) log_bytes: Option<u64>,
 }
 
 impl DiskGauge {
-    pub(crate) fn set(&self, usage: DiskUsage, sizes: DataSizes, measured_at: u64) {
+    pub(crate) fn set(&self, usage: DiskUsage, sizes: DataSizes, refill: RefillSpace, measured_at: u64) {
         let report = usage.report(self.report().is_short, measured_at);
-        *self.latest.lock() = Some(Measurement { usage, report, sizes });
+        // Deleting keys frees nothing before a refill, so this member lags instead of stopping the cluster.
+        let report = DiskReport { is_own_data: report.is_own_data && !refill.is_pending, ..report };
+        *self.latest.lock() = Some(Measurement { usage, report, sizes, refill });
     }
 
     pub(crate) fn copied_bytes(&self, reader: &StateReader) -> u64 {
@@ -264,8 +279,6 @@ impl DiskGauge {
         // This member then can't apply deletes. So report that deleting keys would not help.
         if self.is_checkpoint_waiting() || self.is_catch_up_blocked() {
             DiskReport { is_short: true, is_own_data: false, ..report }
-        } else if self.is_refill_blocked() {
-            DiskReport { is_own_data: false, ..report }
         } else {
             report
         }
@@ -275,19 +288,18 @@ impl DiskGauge {
         self.latest.lock().map(|measurement| measurement.usage)
     }
 
-    /// Fails if entries of `bytes` from the leader may not fit. `added` is what this node has added so far.
-    pub(crate) fn check_entries(&self, bytes: u64, added: u64) -> io::Result<()> {
-        let Some(Measurement { usage, report, sizes }) = *self.latest.lock() else { return Ok(()) };
+    /// Fails if entries of `bytes` from the leader may not fit, or would take the space of a pending refill. `added` is
+    /// what this node has added so far.
+    pub(crate) fn check_entries(&self, bytes: u64, added: u64, awaits_refill: bool) -> io::Result<()> {
+        let Some(Measurement { usage, report, sizes, refill }) = *self.latest.lock() else { return Ok(()) };
+        let unmeasured = bytes + added.saturating_sub(report.measured_at);
         // Entries take space twice: in the log and in the state store.
-        let needed = 2 * (bytes + added.saturating_sub(report.measured_at));
-        if bytes > 0 && usage.space.free < floor(usage.space, sizes.overlay) + needed {
-            Err(no_space())
-        } else {
-            Ok(())
-        }
+        let fits = usage.space.free >= floor(usage.space, sizes.overlay) + 2 * unmeasured;
+        let blocks_refill = awaits_refill && refill.log_bytes.is_some_and(|bytes_max| unmeasured > bytes_max);
+        if bytes > 0 && (!fits || blocks_refill) { Err(no_space()) } else { Ok(()) }
     }
 
-    /// Whether a checkpoint waits for disk space, so that `apply` stops soon.
+    /// Whether a checkpoint, or the load at startup, waits for disk space. `apply` then stops soon.
     pub(crate) fn is_checkpoint_waiting(&self) -> bool {
         self.is_checkpoint_waiting.load(Ordering::Relaxed)
     }
@@ -309,15 +321,6 @@ impl DiskGauge {
 
     pub(crate) fn note_applied(&self, applied: Option<LogPosition>) {
         self.rejected_snapshot.lock().take_if(|rejected| Some(*rejected) <= applied);
-    }
-
-    /// Whether a pending refill does not fit, or keeps failing. Rejecting the cluster's writes would not help then.
-    pub(crate) fn is_refill_blocked(&self) -> bool {
-        self.is_refill_blocked.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_refill_blocked(&self, is_blocked: bool) {
-        self.is_refill_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Whether the data is too large for a catch-up on this disk.
@@ -424,7 +427,12 @@ mod tests {
         let gauge = DiskGauge::default();
         let measure = |free: u64| {
             let space = DiskSpace { free: free * MIB, size: 320 * MIB };
-            gauge.set(DiskUsage { space, reserve: 80 * MIB, stored: 121 * MIB }, DataSizes::default(), 0);
+            gauge.set(
+                DiskUsage { space, reserve: 80 * MIB, stored: 121 * MIB },
+                DataSizes::default(),
+                RefillSpace::default(),
+                0,
+            );
             let report = gauge.report();
             (report.is_short, report.spare / MIB, report.is_own_data)
         };
@@ -456,7 +464,8 @@ mod tests {
         let (dir, gauge) = (tempfile::tempdir().unwrap(), DiskGauge::default());
         let space = disk_of(dir.path()).unwrap();
         let check = |overlay| {
-            gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, DataSizes { overlay, ..DataSizes::default() }, 0);
+            let sizes = DataSizes { overlay, ..DataSizes::default() };
+            gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, sizes, RefillSpace::default(), 0);
             gauge.check_snapshot(dir.path(), 0).map_err(|error| error.kind())
         };
         assert_eq!([0, space.size].map(check), [Ok(()), Err(io::ErrorKind::StorageFull)]);
@@ -469,7 +478,7 @@ mod tests {
             fs::create_dir(dir.path().join(part)).unwrap();
         }
         let space = disk_of(dir.path()).unwrap();
-        gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, DataSizes::default(), 0);
+        gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, DataSizes::default(), RefillSpace::default(), 0);
         let fits = |quarters| gauge.check_incoming(&dir.path().join(SNAPSHOTS), space.free / 4 * quarters).is_ok();
         assert_eq!([1, 3].map(fits), [true, false]);
     }

@@ -204,7 +204,7 @@ impl MonitoringService {
     }
 
     pub(crate) fn is_quarantined(&self) -> bool {
-        self.context.node.check_not_quarantined().is_err()
+        self.context.node.is_quarantined()
     }
 
     pub(crate) fn disk_free_bytes(&self) -> Option<u64> {

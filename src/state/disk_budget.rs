@@ -85,6 +85,12 @@ impl<'a> DiskBudget<'a> {
 /// Returns whether this many more bytes may be written.
 pub(crate) type HasSpace<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
+/// Fails unless a load may write this many bytes.
+pub(crate) fn require_space(has_space: HasSpace<'_>, bytes: u64) -> Result<(), Error> {
+    let full = || Error::Io { action: "load a snapshot".to_owned(), source: io::ErrorKind::StorageFull.into() };
+    has_space(bytes).then_some(()).ok_or_else(full)
+}
+
 /// Ends a load before it fills the disk. It measures before each write, because the snapshot's file may grow meanwhile.
 pub(super) struct LoadBudget<'a> {
     has_space: HasSpace<'a>,
@@ -99,10 +105,7 @@ impl<'a> LoadBudget<'a> {
 
     /// Fails unless this many bytes fit beside the unflushed rows.
     pub(super) fn check(&self, bytes: u64) -> Result<(), Error> {
-        if (self.has_space)(bytes + self.unflushed.load(Ordering::Relaxed)) {
-            return Ok(());
-        }
-        Err(Error::Io { action: "load a snapshot".to_owned(), source: io::ErrorKind::StorageFull.into() })
+        require_space(self.has_space, bytes + self.unflushed.load(Ordering::Relaxed))
     }
 
     pub(super) fn commit(&self, engine: &dyn Engine, batch: Batch) -> Result<(), Error> {

@@ -91,6 +91,13 @@ pub enum LoadError<E> {
     },
 }
 
+impl<E> LoadError<E> {
+    /// Whether the load has stopped before the disk was full. Unlike after a failed write, its engine can be closed.
+    pub(crate) fn has_stopped_for_space(&self) -> bool {
+        matches!(self, Self::Engine(error) if error.is_no_space() && !error.is_resource_error())
+    }
+}
+
 impl<E> From<LayerError> for LoadError<E> {
     fn from(error: LayerError) -> Self {
         match error {

@@ -98,7 +98,7 @@ pub use compaction::CompactionReport;
 pub use config::StateConfig;
 pub(crate) use copies::CopyEstimate;
 pub(crate) use cost::INLINE_COST_MAX;
-pub(crate) use disk_budget::HasSpace;
+pub(crate) use disk_budget::{HasSpace, require_space};
 pub(crate) use history_hold::HistoryHold;
 pub use internal_keys::{InternalKey, InternalMark};
 pub(crate) use key_history::{HistoryRead, KeyHistory, KeyVersion, OlderVersions};

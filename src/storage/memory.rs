@@ -202,6 +202,14 @@ impl MemoryEngines {
         self.0.lock().remove(path);
     }
 
+    /// Moves an engine to another path.
+    pub(crate) fn rename(&self, from: &Path, to: &Path) {
+        let mut engines = self.0.lock();
+        if let Some(engine) = engines.remove(from) {
+            engines.insert(to.to_owned(), engine);
+        }
+    }
+
     /// All engines, sorted by path.
     #[must_use]
     pub fn all(&self) -> Vec<MemoryEngine> {

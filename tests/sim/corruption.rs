@@ -48,6 +48,8 @@ pub(crate) struct Corruption {
     /// How many replicas the plan corrupts.
     pub(crate) planned: usize,
     pub(crate) first: Option<MachineIndex>,
+    /// An intact replica that a script has quarantined.
+    pub(crate) quarantined: Option<MachineIndex>,
     /// For each unrepaired replica: the number of its current process, and the step since which it has been serving.
     unrepaired: BTreeMap<MachineIndex, (u64, u64)>,
 }

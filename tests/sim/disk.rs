@@ -26,6 +26,8 @@ pub(crate) struct Disk {
     engines: MemoryEngines,
     /// The bytes of other programs.
     pub(crate) foreign: AtomicU64,
+    /// Other programs take whatever is free beyond this.
+    pub(crate) free_max: AtomicU64,
     peak: AtomicU64,
     /// The open file keeps its inode from being reused.
     bad_sectors: Mutex<Vec<(File, Range<u64>)>>,
@@ -47,6 +49,7 @@ impl Disk {
             log: log.clone(),
             engines: engines.clone(),
             foreign,
+            free_max: DISK_BYTES.into(),
             peak,
             bad_sectors,
             was_damaged,
@@ -101,7 +104,7 @@ impl SimulatedDisk for Disk {
         let pages: u64 = self.engines.all().iter().map(|engine| engine.size_on_disk().unwrap()).sum();
         let used = inodes.values().sum::<u64>() + pages + self.log.size() + self.foreign.load(Ordering::Relaxed);
         self.peak.fetch_max(used, Ordering::Relaxed);
-        DiskSpace { free: DISK_BYTES.saturating_sub(used), size: DISK_BYTES }
+        DiskSpace { free: DISK_BYTES.saturating_sub(used).min(self.free_max.load(Ordering::Relaxed)), size: DISK_BYTES }
     }
 
     fn is_unreadable(&self, file: &File, bytes: Range<u64>) -> bool {

@@ -3,7 +3,7 @@
 //! - Whatever a cluster accepts, a member with the same disk can catch up on, restart with and delete.
 //! - A corrupt value is repaired from any member that has it. If none has, only what needs that value fails.
 //!
-//! As in all runs, no process may exit and no replica may be quarantined.
+//! As in all runs, no process may exit and no replica may quarantine itself.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -36,8 +36,9 @@ const FULL_AFTER: u64 = 3_000;
 
 /// A plan for every tenth seed from 1000 on, and `None` for other seeds.
 pub(crate) fn plan(seed: u64) -> Option<Plan> {
-    let scripts: [Script; 4] = [full_disks, garbage_on_full_disks, corrupt_values, lost_value];
-    (seed >= 1_000 && seed % 10 == 3).then(|| scripted(seed, scripts[(seed / 10 % 4) as usize]))
+    let scripts: [Script; 6] =
+        [full_disks, garbage_on_full_disks, corrupt_values, lost_value, lagging_quarantine, no_space_for_the_state];
+    (seed >= 1_000 && seed % 10 == 3).then(|| scripted(seed, scripts[(seed / 10) as usize % scripts.len()]))
 }
 
 fn scripted(seed: u64, script: Script) -> Plan {
@@ -212,6 +213,53 @@ fn garbage_on_full_disks(world: &mut World) -> Result<(), Violation> {
     world.put_all(count..count + count / 6).map(drop)
 }
 
+/// A quarantined member returns when it lacks more log than fits beside its refill.
+fn lagging_quarantine(world: &mut World) -> Result<(), Violation> {
+    let values = world.put_all(0..(DISK_BYTES / 6) as usize / VALUE_BYTES)?;
+    world.purge()?;
+    let leader = world.settle()?;
+    let away = (leader + 1) % MEMBERS;
+    world.crash(away, Crash::Kill, None)?;
+    // An unreadable marker counts as a quarantine.
+    std::fs::write(world.machines[away].folder.join("quarantined.json"), "").unwrap();
+    world.corruption.quarantined = Some(away);
+    let filler = compare(9_999, &vec![0; 10 * VALUE_BYTES].into());
+    for _ in 0..world.random.random_range(values.len() * 30..values.len() * 35) / 100 {
+        world.commit(leader, &filler)?;
+    }
+    world.boot(away)?;
+    world.all_serve(&values)
+}
+
+/// Other files leave a member that must rebuild its state only the space for its vote.
+fn no_space_for_the_state(world: &mut World) -> Result<(), Violation> {
+    let mut values = world.put_all(0..48)?;
+    world.purge()?;
+    let leader = world.settle()?;
+    let full = (leader + 1) % MEMBERS;
+    world.crash(full, Crash::Kill, None)?;
+    world.disk(full).remove_state();
+    let free = world.random.random_range(20_000..120_000);
+    world.disk(full).free_max.store(free, Ordering::Relaxed);
+    world.boot(full)?;
+    world.until("a member without space raises an alarm", |world| {
+        Ok(world.status_of(full).alarms.iter().any(|alarm| alarm.detail.contains("the state does not fit")))
+    })?;
+    world.restart_now(full)?;
+    let (other, term) = (MEMBERS - leader - full, world.status_of(leader).term);
+    world.crash(leader, Crash::Kill, None)?;
+    world.until("a member without space votes", |world| {
+        let status = world.status_of(other);
+        Ok(status.role == Role::Leader && status.term > term)
+    })?;
+    require(world.view(full)?.is_none(), "a member without its state serves nothing", full)?;
+    world.boot(leader)?;
+    values.extend([(48, world.random_value())]);
+    world.commit(other, &put(48, &values[&48]))?;
+    world.disk(full).free_max.store(DISK_BYTES, Ordering::Relaxed);
+    world.all_serve(&values)
+}
+
 fn corrupt_values(world: &mut World) -> Result<(), Violation> {
     let mut values = world.put_all(0..48)?;
     let garbage: Vec<_> = values.values().step_by(8).cloned().collect();
@@ -296,6 +344,37 @@ fn a_rebuild_that_does_not_fit_beside_the_old_state_replaces_it() {
 #[apply(concurrent_test!)]
 fn deletes_free_the_disks_of_a_store_that_is_too_large_for_a_catch_up() {
     run_through(&scripted(1, garbage_on_full_disks));
+}
+
+#[apply(concurrent_test!)]
+fn a_quarantined_member_is_refilled_although_the_log_that_it_lacks_does_not_fit() {
+    run_through(&scripted(1, lagging_quarantine));
+}
+
+#[apply(concurrent_test!)]
+fn a_member_without_space_for_its_state_votes_and_loads_it_later() {
+    run_through(&scripted(1, no_space_for_the_state));
+}
+
+/// Only the load shows how large the state is, because these values compress well.
+#[apply(concurrent_test!)]
+fn the_load_of_a_received_snapshot_stops_before_it_fills_the_disk() {
+    run_through(&scripted(1, |world| {
+        let away = world.settle()?;
+        world.crash(away, Crash::Kill, None)?;
+        let leader = world.settle()?;
+        let values: Values = (0..100).map(|number| (number, vec![number as u8; VALUE_BYTES].into())).collect();
+        values.iter().try_for_each(|(number, value)| world.commit(leader, &put(*number, value)))?;
+        world.purge()?;
+        let taken = world.disk(away).space().free - (values.len() * VALUE_BYTES) as u64 / 2;
+        world.disk(away).foreign.store(taken, Ordering::Relaxed);
+        world.boot(away)?;
+        world.until("a member without space raises an alarm", |world| {
+            Ok(world.status_of(away).alarms.iter().any(|alarm| alarm.detail.contains("does not fit")))
+        })?;
+        world.disk(away).foreign.store(0, Ordering::Relaxed);
+        world.all_serve(&values)
+    }));
 }
 
 #[apply(concurrent_test!)]

@@ -561,11 +561,14 @@ impl World {
         }
         // Until the start has finished, Raft's metrics still have their initial values.
         let started = matches!(self.machines[place].started(), Some(Ok(())));
-        if !started || self.is_corrupt(place)? {
+        // A member without its state has applied nothing, although it has a snapshot.
+        let is_unloaded = status.readiness.as_ref().is_err_and(|why| why.contains("no disk space to load its state"));
+        if !started || is_unloaded || self.is_corrupt(place)? {
             return Ok(());
         }
         self.checks.status(place, &status)?;
         if self.corruption.planned == 0
+            && self.corruption.quarantined != Some(place)
             && let Some(replica) = self.machines[place].node().and_then(Node::local_verification)
         {
             self.checks.verification(&self.machines[place], &status, &replica)?;

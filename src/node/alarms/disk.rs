@@ -16,7 +16,7 @@ use prometheus_client::registry::Unit;
 use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
-use crate::raft::{DiskGauge, DiskUsage};
+use crate::raft::{DiskGauge, DiskUsage, Integrity};
 
 /// An alarm that is active while less than `percent` of the disk is free.
 struct Level {
@@ -64,17 +64,19 @@ impl Disk {
         DiskCollector(self.data_dir.clone())
     }
 
-    pub(super) fn causes(&mut self, gauge: &DiskGauge, awaits_refill: bool) -> Causes {
+    pub(super) fn causes(&mut self, gauge: &DiskGauge, integrity: &Integrity) -> Causes {
         let space = fullest_disk(&self.data_dir);
         let mut cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
         if let Some(cause) = cause.as_mut().filter(|_| gauge.is_catch_up_blocked()) {
             cause.detail = format!("the leader's snapshot does not fit, so this member lags: {}", cause.detail);
             cause.action = "free disk space or enlarge the disk: a catch-up needs free space for up to twice the data";
         }
-        if let Some(cause) = cause.as_mut().filter(|_| awaits_refill) {
-            cause.action = "this quarantined member needs the space for its refill, so deleting keys does not help; \
-                            puts resume after the refill. If that fails, see \
-                            docs/runbooks.md#a-replica-is-quarantined";
+        if let Some(cause) = cause.as_mut().filter(|_| integrity.is_unloaded()) {
+            cause.detail = format!("the state does not fit, so this member only votes: {}", cause.detail);
+            cause.action = "free disk space or enlarge the disk; the member then loads its state without a restart";
+        } else if let Some(cause) = cause.as_mut().filter(|_| integrity.awaits_refill()) {
+            cause.action = "this quarantined member keeps the space for its refill, and lags until that ends. If it \
+                            fails, see docs/runbooks.md#a-replica-is-quarantined";
         }
         let cause = cause.or_else(|| gauge.lacks_catch_up_space().then(no_catch_up_space));
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()

@@ -158,7 +158,7 @@ impl AlarmChecks {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
                 found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
-                found.extend(disk.causes(self.raft.disk(), self.raft.integrity().status().has_fenced_state()));
+                found.extend(disk.causes(self.raft.disk(), self.raft.integrity()));
                 found.extend(stall.cause(self.raft.pending_flush()));
                 found.extend(quotas.causes(&self.raft));
                 found.extend(self.quotas.history_cause(&self.raft));
@@ -190,7 +190,8 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     let url = context.member.client_url.as_str();
     let is_exposed = auth.is_exposed() || !(url.is_empty() || is_local(url));
     // A node that waits for its first snapshot does not know yet whether authentication is enabled.
-    let has_state = context.started().is_some_and(|raft| !raft.committed_roster().members.is_empty());
+    let loaded = context.started().filter(|raft| !raft.integrity().is_unloaded());
+    let has_state = loaded.is_some_and(|raft| !raft.committed_roster().members.is_empty());
     (is_exposed && has_state && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
 }
 

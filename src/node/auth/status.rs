@@ -36,7 +36,7 @@ enum AuthStatus {
 /// Why a node does not know whether authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Uncertainty {
-    /// It is starting, or was removed from the cluster.
+    /// It is starting, has not loaded its state, or was removed from the cluster.
     NotRunning,
     /// It has not joined, or has not caught up since it started.
     CatchingUp,
@@ -56,6 +56,8 @@ impl AuthState {
     /// Whether authentication is enabled. Cheap.
     fn auth_status(&self) -> AuthStatus {
         let Some(raft) = self.context.started() else { return AuthStatus::Unknown(Uncertainty::NotRunning) };
+        // Read before the state, because the load may end in between.
+        let is_unloaded = raft.integrity().is_unloaded();
         let applied = raft.reader().applied();
         if applied.users.auth_enabled() {
             AuthStatus::Enabled
@@ -65,6 +67,8 @@ impl AuthState {
             AuthStatus::Unknown(Uncertainty::NotRunning)
         } else if self.prober.reports_auth_after(applied.position) {
             AuthStatus::Unknown(Uncertainty::EnabledElsewhere)
+        } else if is_unloaded {
+            AuthStatus::Unknown(Uncertainty::NotRunning)
         } else if self.is_auth_confirmed(raft) {
             AuthStatus::Disabled
         } else {
@@ -83,7 +87,8 @@ impl AuthState {
 
     /// Whether the node has caught up at least to the point where it became a member.
     pub(in crate::node) fn has_member_state(&self) -> bool {
-        self.context.started().is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
+        let loaded = self.context.started().filter(|raft| !raft.integrity().is_unloaded());
+        loaded.is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
     }
 
     /// Whether authentication is enabled. Waits until `deadline` at most if the node is about to find out.
@@ -174,6 +179,7 @@ impl AuthState {
         let (auth, raft) = (Arc::clone(self), raft.clone());
         let work = async move {
             let timeout = auth.context.timers.leader_silence();
+            raft.integrity().loaded().await;
             loop {
                 match raft.read_barrier(clock::now() + timeout).await {
                     Ok(()) => break,

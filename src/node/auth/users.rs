@@ -8,7 +8,7 @@ use crate::latest_value;
 use crate::node::cluster::format_level::FormatLevel;
 use crate::node::kv::read::barrier_error;
 use crate::node::kv::submit::Submitter;
-use crate::node::request::{ReadError, WriteError};
+use crate::node::request::{ReadError, UNLOADED, WriteError};
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
 use crate::state::{Level, UserChange, Users};
@@ -28,6 +28,9 @@ impl AuthState {
     /// The users that requests are authorized against. Unlike [`Self::users`], refuses while the node starts.
     pub(in crate::node) fn applied_users(&self) -> Result<Users, ReadError> {
         let raft = self.context.started().map_or_else(|| self.context.raft(), Ok).map_err(ReadError::NotReady)?;
+        if raft.integrity().is_unloaded() {
+            return Err(ReadError::NotReady(UNLOADED.into()));
+        }
         Ok(raft.reader().applied().users.clone())
     }
 

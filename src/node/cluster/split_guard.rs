@@ -205,5 +205,5 @@ fn has_data(raft: &RaftNode) -> bool {
         1 => !matches!(raft.reader().view().count(&KeyRange::all()), Ok(0)),
         _ => true,
     };
-    has_had_keys || applied.users.users().next().is_some()
+    has_had_keys || applied.users.users().next().is_some() || raft.integrity().is_unloaded()
 }

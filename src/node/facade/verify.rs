@@ -41,7 +41,11 @@ impl Node {
         Err(ReadError::NotReady(reason.to_owned()))
     }
 
-    /// Fails while this replica is quarantined. Cheap.
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.0.context.started().is_some_and(|raft| raft.integrity().status().is_quarantined)
+    }
+
+    /// Fails while this replica is quarantined, or its state is not loaded. Cheap.
     pub(crate) fn check_not_quarantined(&self) -> Result<(), ReadError> {
         self.0.context.check_not_quarantined().map_err(ReadError::NotReady)
     }

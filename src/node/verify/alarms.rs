@@ -56,7 +56,7 @@ impl Verifier {
             "run 'quorate verify', and bring back any member that is down; see docs/runbooks.md#replicas-differ";
         let mut causes = Causes::new();
         match &state.report {
-            Some(report) if self.is_fenced() => {
+            Some(report) if self.is_quarantined() => {
                 let outcome = match &state.repair_error {
                     None => "this member serves nothing while it is refilled".to_owned(),
                     Some(error) => format!("this member serves nothing, and can't be refilled: {error}"),

@@ -250,7 +250,7 @@ impl Verifier {
 
     /// Stops serving, and starts the repair.
     fn fence(&self, state: &mut State) {
-        self.raft.integrity().set_fenced(true);
+        self.raft.integrity().set_quarantined(true);
         state.served_wrong = self.raft.reader().applied().revision;
         self.metrics.quarantined.set(1);
         self.wake_worker.notify_one();

@@ -180,8 +180,10 @@ impl Verifier {
         let (quarantined, repaired) = (evidence.read_marker(), evidence.repairs().pop());
         if quarantined.is_some() {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
-            raft.integrity().set_fenced(true);
+            raft.integrity().set_quarantined(true);
         }
+        let metrics = metrics.register(VerifyMetrics::register);
+        metrics.quarantined.set(quarantined.is_some().into());
         let differing = evidence.read_dispute();
         raft.integrity().set_disputed(!differing.is_empty());
         let state = State {
@@ -193,8 +195,6 @@ impl Verifier {
             repaired,
             ..State::default()
         };
-        let metrics = metrics.register(VerifyMetrics::register);
-        metrics.quarantined.set(raft.integrity().is_fenced().into());
         Arc::new(Self {
             config,
             name: name.to_owned(),
@@ -228,6 +228,10 @@ impl Verifier {
         self.raft.integrity().is_fenced()
     }
 
+    fn is_quarantined(&self) -> bool {
+        self.raft.integrity().status().is_quarantined
+    }
+
     /// The other members.
     fn others(&self) -> Vec<NodeId> {
         self.raft.roster().members.into_keys().filter(|id| *id != self.raft.id()).collect()
@@ -247,7 +251,7 @@ impl Verifier {
         let state = self.state();
         ReplicaStatus {
             state: match &state.finding {
-                _ if self.is_fenced() => ReplicaState::Quarantined,
+                _ if self.is_quarantined() => ReplicaState::Quarantined,
                 Some(_) => ReplicaState::Mismatch,
                 None => ReplicaState::Ok,
             },
@@ -286,6 +290,7 @@ impl Verifier {
 
     /// Runs the long jobs one at a time: first the search for differing keys, then a repair, then scrubs.
     async fn work(self: Arc<Self>) {
+        self.raft.integrity().loaded().await;
         let spread = |pause: Duration| pause + pause * (host::random() % 1_000) as u32 / 1_000;
         let mut due = self.config.scrub_interval.map(|pause| clock::now() + spread(pause.min(FIRST_SCRUB_AFTER)));
         loop {

@@ -44,8 +44,8 @@ fn check_space(file: &Path, needed: u64) -> io::Result<()> {
     // Some file systems report a size of zero.
     match file.parent().and_then(host::disk_space).filter(|disk| disk.size > 0 && disk.free < needed) {
         Some(disk) => Err(io::Error::other(format!(
-            "it needs about {} of disk space, and {} are free; add that space and twice the log that this member lacks, \
-             or see 'A replica is quarantined' in the runbooks",
+            "it needs about {} of disk space, and {} are free; add space, or see 'A replica is quarantined' in the \
+             runbooks",
             bytesize::ByteSize(needed),
             bytesize::ByteSize(disk.free)
         ))),
@@ -62,16 +62,17 @@ impl Verifier {
     /// Returns once the replica is repaired and serves again.
     pub(super) async fn repair(&self) {
         let (mut pause, mut attempts) = (FIRST_PAUSE, Attempts::default());
-        while let Err(error) = self.try_repair(&mut attempts).await {
-            attempts.note_failure(clock::now());
-            let is_pending = self.raft.integrity().status().has_fenced_state();
-            self.raft.disk().set_refill_blocked(is_pending && attempts.is_blocked(clock::now()));
+        loop {
+            let replacements = self.raft.integrity().status().replacements;
+            let Err(error) = self.try_repair(&mut attempts).await else { return };
+            attempts.failures += 1;
             let error = error.to_string();
             if self.state().repair_error.replace(error.clone()).as_ref() != Some(&error) {
                 tracing::error!(error, "can't refill this replica; retrying");
             }
             self.state().progress = None;
-            tokio::time::sleep(pause).await;
+            let replaced = self.raft.integrity().wait_for(|now| now.replacements != replacements);
+            let _ = tokio::time::timeout(pause, replaced).await;
             pause = (pause * 2).min(attempts.pause_max(clock::now()));
         }
     }
@@ -80,7 +81,7 @@ impl Verifier {
     pub(super) async fn save_marker(&self) -> io::Result<DifferenceReport> {
         let _marker = self.marker.lock().await;
         let (evidence, report) = (self.evidence.clone(), self.state().report.clone().unwrap_or_default());
-        if !self.is_fenced() {
+        if !self.is_quarantined() {
             return Ok(report);
         }
         host::blocking(move || evidence.write_marker(&report).map(|()| report)).await?
@@ -112,10 +113,19 @@ impl Verifier {
 
     /// Replaces the state, and returns the report.
     async fn refill(&self, attempts: &mut Attempts) -> io::Result<DifferenceReport> {
-        // Fence again, so that no snapshot is taken even if the state was replaced during the quarantine.
-        self.raft.integrity().set_fenced(true);
         self.set_progress(VerifyPhase::Refilling, 0, 0);
-        let sources = self.sources().await;
+        let status = self.raft.integrity().status();
+        let (sources, differs) = self.sources(attempts.rejected_bytes(clock::now()).is_some()).await;
+        if !status.has_fenced_state() {
+            // A catch-up is as good as a refill, and no reserve covers another copy beside its snapshot.
+            if !differs && self.raft.integrity().status().corruptions == 0 {
+                tracing::warn!("a snapshot of another member has replaced the quarantined state");
+                self.raft.remove_older_snapshots().await?;
+                return self.save_marker().await;
+            }
+            // No snapshot may be taken of the new state either.
+            self.raft.integrity().set_quarantined(true);
+        }
         let source = sources.get(attempts.failures % sources.len().max(1)).copied();
         let (mut report, before) = (self.save_marker().await?, *self.raft.applied().borrow());
         let (evidence, prepared) = (self.evidence.clone(), report.clone());
@@ -133,7 +143,6 @@ impl Verifier {
             let _ = host::blocking(move || std::fs::remove_file(path)).await;
             return Err(io::Error::other(format!("the refill from {name} failed: {error}")));
         }
-        self.raft.disk().set_refill_blocked(false);
         tracing::warn!(source = name, quarantine = %folder.display(), "the state of this replica was replaced");
         let after = *self.raft.applied().borrow();
         if after.revision < before.revision || (after.position == before.position && after.hash != before.hash) {
@@ -148,10 +157,12 @@ impl Verifier {
     }
 
     /// The refill sources to try in turn. An outvoted replica's own snapshots may contain its fault, so they are used
-    /// only if all members that outvoted it are now unhealthy or quarantined.
-    async fn sources(&self) -> Vec<RefillSource> {
+    /// only if all members that outvoted it are now unhealthy or quarantined. If a download `lacks_space`, they are also
+    /// used if the healthy members have the same state hash. Also returns whether one of those has another.
+    async fn sources(&self, lacks_space: bool) -> (Vec<RefillSource>, bool) {
         let (others, roster, mut answers) = (self.others(), self.raft.roster(), Answers::default());
-        if let Some(mine) = self.raft.integrity().newest_mark() {
+        let newest = self.raft.integrity().newest_mark();
+        if let Some(mine) = newest {
             let ask = |id| async move { (id, self.ask_with_retries(id, Request::Mark(mine.index)).await) };
             answers = Answers::of(mine.index, join_all(others.iter().copied().map(ask)).await);
             if let Some(majority) = verdict::witnesses(&roster, &FindingKind::Corrupt, mine, answers.votes()) {
@@ -160,12 +171,15 @@ impl Verifier {
         }
         let report = self.state().report.clone().unwrap_or_default();
         let mut members: Vec<NodeId> = report.witnesses.iter().map(|(id, _)| *id).collect();
-        let own_log = members.iter().all(|id| answers.is_unfit(*id)).then_some(RefillSource::OwnLog);
+        let differs = answers.votes().any(|(_, theirs)| Some(theirs) != newest);
+        let is_confirmed = !differs && answers.votes().next().is_some();
+        let has_no_source = members.iter().all(|id| answers.is_unfit(*id));
+        let own_log = (has_no_source || lacks_space && is_confirmed).then_some(RefillSource::OwnLog);
         members.retain(|id| others.contains(id));
         if members.is_empty() {
             members = others.into_iter().filter(|id| roster.voters.contains(id)).collect();
         }
-        own_log.into_iter().chain(members.into_iter().map(RefillSource::Member)).collect()
+        (own_log.into_iter().chain(members.into_iter().map(RefillSource::Member)).collect(), differs)
     }
 
     async fn rebuild(&self, quarantine: &Path) -> io::Result<()> {
@@ -191,6 +205,9 @@ impl Verifier {
                 _ => "it does not answer".to_owned(),
             })
         };
+        if self.raft.is_catching_up() {
+            return Err(io::Error::other("this member is receiving the leader's snapshot instead"));
+        }
         if let Some(file_bytes) = attempts.rejected_bytes(clock::now()) {
             self.make_space(file_bytes, quarantine).await?;
         }
@@ -201,7 +218,6 @@ impl Verifier {
         };
         let checked = self.make_space(file_bytes, quarantine).await;
         attempts.note_offer(file_bytes, checked.is_ok(), clock::now());
-        self.raft.disk().set_refill_blocked(attempts.is_blocked(clock::now()));
         checked?;
         let path = self.raft.refill_path();
         let mut file = host::blocking(move || DataFile::create(&path)).await??;
@@ -257,7 +273,7 @@ impl Verifier {
         state.is_rebuilt = false;
         self.metrics.repairs.inc();
         self.metrics.quarantined.set(0);
-        self.raft.integrity().set_fenced(false);
+        self.raft.integrity().set_quarantined(false);
         self.wake_comparison.notify_one();
         Ok(())
     }

@@ -8,7 +8,6 @@ use std::sync::atomic::AtomicBool;
 
 use futures::future::join3;
 use tokio::sync::Mutex;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{Inner, RaftNode};
@@ -150,9 +149,9 @@ impl RaftNode {
         let network = network(config, identity, &state, (&holds, &transfers), (&votes, &lease), metrics);
         let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
         let acknowledged = network.acknowledged.clone();
+        let (shutdown, tasks, serving) = (store.shutdown.clone(), TaskTracker::new(), ServingRuntime::new(serving));
         let raft = start_openraft(config, network, log.clone(), store).await?;
 
-        let (shutdown, tasks, serving) = (CancellationToken::new(), TaskTracker::new(), ServingRuntime::new(serving));
         let leadership = Leadership::new(me, raft.server_metrics());
         leadership.set_forked(forked_leader.get().is_some());
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
@@ -427,7 +426,7 @@ fn receiver(
     state: &StateAccess,
     log: &LogStore,
     transfers: SnapshotTransferMetrics,
-    preloader: Option<Preloader>,
+    preloader: Preloader,
 ) -> Arc<Mutex<Receiver>> {
     let found = log.last().max(state.applied().borrow().position);
     Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfers).with_preloader(preloader)))

@@ -3,7 +3,8 @@
 //!
 //! A refill keeps the log, the vote and the member id. It loads the snapshot into a new generation of the state store,
 //! replays the local log on top, and swaps the two states between two applies, at the same log position. openraft
-//! therefore notices nothing.
+//! therefore notices nothing. A member that has no disk space for the log up to that snapshot installs it instead, as in
+//! a catch-up.
 //!
 //! After a crash at any step, startup finds a state or a snapshot that the log continues. It may be the old one, so
 //! the caller must keep the member fenced across restarts until the refill has returned.
@@ -14,18 +15,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::RaftNode;
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::host;
 use crate::host::background;
 use crate::raft::log_store::{LogScrub, READ_BYTES_MAX};
 use crate::raft::read::barrier::BarrierError;
 use crate::raft::store::state_store::StateStore;
+use crate::raft::types::Vote;
 use crate::raft::{AppliedTo, LogError};
 use crate::replica::copy_marker::CopyMarker;
 use crate::replica::generations::{Generation, StartedMachine};
 use crate::replica::integrity::Integrity;
 use crate::replica::load::mark_if_corrupt;
-use crate::replica::snapshot_store::{EXTENSION, SnapshotHandle};
+use crate::replica::snapshot_store::SnapshotHandle;
 use crate::replica::space::{checkpoint_space, load_space_check, page_bytes};
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
@@ -34,6 +36,9 @@ use crate::types::LogPosition;
 
 /// How long a refill waits for the local log to reach the snapshot.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
+
+/// How often a refill that waits for the log checks whether this member rejects its entries.
+const REJECTION_POLL: Duration = Duration::from_millis(200);
 
 /// How often the log is replayed into the new state while the old one keeps applying. Applying pauses for the
 /// remainder.
@@ -87,27 +92,45 @@ impl RaftNode {
         let covered = self.snapshot(deadline).await?.meta().position;
         let Some(index) = covered.map(|position| position.index.get()) else { return Ok(()) };
         // openraft purges only up to the snapshot in its metrics.
-        let wait = self.0.raft.wait(Some(deadline.saturating_duration_since(crate::clock::now())));
+        let wait = self.0.raft.wait(Some(deadline.saturating_duration_since(clock::now())));
         let known = wait.metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= index), "a snapshot");
         known.await.map_err(|_| BarrierError::Lagging)?;
         let upto = index.min(self.0.log.retained_after().unwrap_or(u64::MAX));
         self.0.raft.trigger().purge_log(upto).await.map_err(|_| BarrierError::Stopping)
     }
 
-    /// Where to store the snapshot for [`Self::refill`]. Startup removes a leftover file.
+    /// Where to store the snapshot for [`Self::refill`].
     pub(crate) fn refill_path(&self) -> PathBuf {
-        self.0.state.snapshots.dir().join(format!("refill.{EXTENSION}.tmp"))
+        self.0.state.snapshots.refill_path()
+    }
+
+    /// Whether a snapshot from the leader is being received or installed.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.0.server.receiver.try_lock().ok().is_none_or(|receiver| receiver.is_active())
+    }
+
+    /// Removes all snapshots before the newest, which has come from another member.
+    pub(crate) async fn remove_older_snapshots(&self) -> io::Result<()> {
+        let snapshots = Arc::clone(&self.0.state.snapshots);
+        let newest = snapshots.newest().and_then(|file| file.meta().position).unwrap_or_default();
+        Ok(host::blocking(move || snapshots.forget_before(newest)).await?)
     }
 
     /// Replaces the state and the snapshots of this fenced member by the snapshot at [`Self::refill_path`], which must
-    /// cover everything that was applied here when it was fenced. The old ones move to the folder `quarantine`.
+    /// cover everything that was applied here when it was fenced. The old ones move to the folder `quarantine`,
+    /// unless disk space is short.
     pub(crate) async fn refill(&self, sha256: [u8; 32], quarantine: &Path) -> io::Result<()> {
         let path = self.refill_path();
         let header = host::blocking(move || snapshot::inspect(&path)).await?.map_err(io::Error::other)?;
-        let mut applied = self.applied();
-        let caught_up = applied.wait_for(|applied: &AppliedTo| applied.position >= header.position);
-        if !matches!(tokio::time::timeout(CATCH_UP_TIME, caught_up).await, Ok(Ok(_))) {
-            return Err(io::Error::other("the local log has not reached the snapshot"));
+        if let Some(last) = header.position
+            && let Some(vote) = self.wait_for_log(last).await?
+        {
+            tracing::warn!(%last, "no disk space for the log up to the refill's snapshot; skipping those entries");
+            self.0.server.install_refill(sha256, vote, last.into()).await?;
+            if self.integrity().awaits_refill() {
+                return Err(io::Error::other("the leader has changed during the installation"));
+            }
+            return self.remove_older_snapshots().await;
         }
         let (path, snapshots) = (self.refill_path(), Arc::clone(&self.0.state.snapshots));
         let old_snapshots = quarantine.join("snapshots");
@@ -117,6 +140,24 @@ impl RaftNode {
             snapshots.replace_with_copy(&path, sha256, &old_snapshots)
         };
         self.replace_state(Box::new(load), quarantine).await
+    }
+
+    /// Waits until this member has applied a snapshot's `last` entry. If it has no disk space for those entries, returns
+    /// the vote with which to install the snapshot.
+    async fn wait_for_log(&self, last: LogPosition) -> io::Result<Option<Vote>> {
+        let (mut applied, deadline) = (self.applied(), clock::now() + CATCH_UP_TIME);
+        while clock::now() < deadline {
+            let caught_up = applied.wait_for(|applied: &AppliedTo| applied.position >= Some(last));
+            match tokio::time::timeout(REJECTION_POLL, caught_up).await.map(|result| result.is_ok()) {
+                Ok(true) => return Ok(None),
+                Ok(false) => break,
+                Err(_) => {}
+            }
+            if let Some(vote) = self.0.server.vote_for_install(last.into()) {
+                return Ok(Some(vote));
+            }
+        }
+        Err(io::Error::other("the local log has not reached the snapshot"))
     }
 
     /// Like [`Self::refill`], from this member's newest snapshot and its log. That snapshot is from before any stored

@@ -33,6 +33,7 @@ impl PeerServer {
             let _ = Box::pin(tokio::time::timeout(WAIT_MAX, disk.first_measurement.cancelled())).await;
         }
         let added = self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
-        self.leadership.note_disk_check(disk.check_entries(append.entries.iter().map(logged_bytes).sum(), added))
+        let bytes = append.entries.iter().map(logged_bytes).sum();
+        self.leadership.note_disk_check(disk.check_entries(bytes, added, self.state.integrity.awaits_refill()))
     }
 }

@@ -15,7 +15,7 @@ use crate::host;
 use crate::host::background;
 use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::replica::snapshot_store::{Fingerprint, SnapshotStore};
 use crate::types::LogPosition;
 
@@ -48,13 +48,19 @@ impl PeerServer {
 
     fn check_space(&self, receiver: &mut Receiver, offer: &SnapshotOffer) -> io::Result<()> {
         let snapshots = &self.state.snapshots;
+        // No reserve covers two downloads. The refill installs its own if this node's log does not reach it.
+        if snapshots.refill_path().exists() {
+            return self.leadership.note_disk_check(Err(io::Error::other("this member is being refilled")));
+        }
         // The space that the load has taken so far must not be demanded again. Each part checks the disk reserve.
         let fits = receiver.is_receiving(offer)
-            || !receiver.is_paused() && snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes).is_ok();
+            || !receiver.is_paused()
+                && !self.state.integrity.is_unloaded()
+                && snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes).is_ok();
         if !fits && receiver.abort_preload() {
             return Err(io::Error::other("this member is freeing the disk space of an earlier transfer"));
         }
-        self.leadership.note_disk_check(if fits { Ok(()) } else { Err(reject(snapshots, offer)) })
+        self.leadership.note_disk_check(if fits { Ok(()) } else { Err(reject(snapshots, offer.meta.last_log_id)) })
     }
 
     pub(super) async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
@@ -64,7 +70,7 @@ impl PeerServer {
             && let Some(offer) = receiver.offer()
         {
             receiver.abandon().await?;
-            return Err(reject(snapshots, &offer));
+            return Err(reject(snapshots, offer.meta.last_log_id));
         }
         Ok(Response::SnapshotProgress { received: receiver.part(part).await.map_err(io::Error::other)? })
     }
@@ -77,16 +83,48 @@ impl PeerServer {
         Ok(Response::SnapshotInstalled(response))
     }
 
-    /// Installs the received file, unless this node is already past it. The installation runs in its own task. If a
-    /// broken connection cancelled it, the next transfer would write into a file that is being installed.
+    /// Installs the received file, unless this node is already past it.
     async fn adopt_snapshot(&self, offer: SnapshotOffer) -> io::Result<SnapshotResponse<TypeConfig>> {
         // Held throughout, so that a second transfer waits for this installation and then finds the snapshot applied.
-        let receiver = Arc::clone(&self.receiver).lock_owned().await;
+        let mut receiver = Arc::clone(&self.receiver).lock_owned().await;
         if self.has_applied(&offer) {
             let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other)?;
             return Ok(SnapshotResponse::new(vote));
         }
-        let installation = install(self.raft.clone(), Arc::clone(&self.state.snapshots), receiver, offer);
+        let (raft, snapshots) = (self.raft.clone(), Arc::clone(&self.state.snapshots));
+        self.run_installation(async move {
+            let file = receiver.end(&offer).await.map_err(io::Error::other)?;
+            install(raft, snapshots, receiver, file, (offer.vote, offer.meta.last_log_id)).await
+        })
+        .await
+    }
+
+    /// The vote of a leader that could have sent a committed snapshot that ends at `last`, if this node needs that
+    /// snapshot because it rejects the entries before it.
+    pub(in crate::raft) fn vote_for_install(&self, last: LogId) -> Option<Vote> {
+        let vote = self.leadership.vote();
+        let is_follower = vote.committed && vote.leader_id.node_id != self.me && self.forked_leader.get().is_none();
+        let lacks_entries = self.leadership.rejects_data() && self.log.committed() < Some(last.into());
+        (is_follower && lacks_entries && last.leader_id <= vote.leader_id).then_some(vote)
+    }
+
+    /// Installs the file of a refill, as if the leader of `vote` had sent it. Raft ignores it if the vote is outdated.
+    pub(in crate::raft) async fn install_refill(&self, sha256: [u8; 32], vote: Vote, last: LogId) -> io::Result<()> {
+        let mut receiver = Arc::clone(&self.receiver).lock_owned().await;
+        let (raft, snapshots) = (self.raft.clone(), Arc::clone(&self.state.snapshots));
+        self.run_installation(async move {
+            let file = receiver.load_file(snapshots.refill_path(), sha256).await?;
+            install(raft, snapshots, receiver, file, (vote, Some(last))).await.map(drop)
+        })
+        .await
+    }
+
+    /// Runs it in its own task. If a broken connection cancelled it, the next transfer would write into a file that is
+    /// being installed.
+    async fn run_installation<T: Send + 'static>(
+        &self,
+        installation: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
         let stopped = self.shutdown.clone();
         let task = self.tasks.spawn(async move {
             tokio::select! {
@@ -100,26 +138,22 @@ impl PeerServer {
 }
 
 /// Records that a snapshot does not fit, and returns the error for the leader.
-fn reject(snapshots: &SnapshotStore, offer: &SnapshotOffer) -> io::Error {
-    snapshots.disk.block_catch_up(offer.meta.last_log_id.map(LogPosition::from))
+fn reject(snapshots: &SnapshotStore, last: Option<LogId>) -> io::Error {
+    snapshots.disk.block_catch_up(last.map(LogPosition::from))
 }
 
 async fn install(
     raft: openraft::Raft<TypeConfig, StateStore>,
     snapshots: Arc<SnapshotStore>,
     mut receiver: OwnedMutexGuard<Receiver>,
-    offer: SnapshotOffer,
+    file: ReceivedFile,
+    (vote, last): (Vote, Option<LogId>),
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let ReceivedFile { path: incoming, fingerprint, preload } = receiver.end(&offer).await.map_err(io::Error::other)?;
-    let out_of_space = preload.as_ref().map(|preload| preload.out_of_space.clone());
-    let preloaded = match preload {
-        Some(preload) => preload.finish().await,
-        None => None,
-    };
+    let ReceivedFile { path: incoming, fingerprint, preloaded, is_out_of_space } = file;
     // Once the file has its final name, the node can't run without loading it.
-    if out_of_space.is_some_and(|token| token.is_cancelled()) {
+    if is_out_of_space {
         receiver.abandon().await?;
-        return Err(reject(&snapshots, &offer));
+        return Err(reject(&snapshots, last));
     }
     let (path, is_preloaded) = (incoming.clone(), preloaded.is_some());
     let adopt = move || match (preloaded, fingerprint) {
@@ -137,7 +171,7 @@ async fn install(
     };
     tracing::info!(file = %handle.path().display(), bytes = handle.file_bytes(), preloaded = is_preloaded, "installing a snapshot from the leader");
     let snapshot = as_openraft(handle.clone())?;
-    let response = raft.install_full_snapshot(offer.vote, snapshot).await.map_err(io::Error::other)?;
+    let response = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
     // Raft ignores a snapshot from a deposed leader, and one that the log has overtaken.
     if let Some(unused) = handle.take_preloaded() {
         host::blocking(move || drop(unused)).await?;

@@ -3,7 +3,8 @@
 //! The state store is only a checkpoint of the log and the verified snapshots. It is used if it opens, its applied
 //! marker decodes, and the marked entry is between the purge mark and the end of the log and matches the log. Otherwise
 //! the newest intact snapshot is loaded into the next generation. openraft then replays the log, which continues the
-//! state without a gap or a conflict.
+//! state without a gap or a conflict. If there is no disk space for that load, the node starts with a placeholder
+//! (`state_store::postponed`).
 //!
 //! openraft applies a committed entry on a follower before that follower has flushed it. After a power loss, the
 //! applied marker or a snapshot can therefore be ahead of the log. Such a marker is not trusted. Such a snapshot is
@@ -115,7 +116,8 @@ pub(in crate::raft) async fn open_machine(
     if let Some(purged) = extent.purged {
         snapshots.forget_before(purged.into());
     }
-    if let Some(position) = started.machine.applied().position {
+    let postponed = snapshots.newest().filter(|_| started.generation.is_placeholder());
+    if let Some(position) = postponed.map_or(started.machine.applied().position, |file| file.meta().position) {
         continue_from(position, &extent, log).await?;
     }
     Ok(started)

@@ -7,6 +7,7 @@
 //! - A snapshot is pinned between two applies, and written by `snapshot_builder` while writes continue.
 //! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
 
+mod postponed;
 mod snapshot_builder;
 
 use std::io;
@@ -20,6 +21,7 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _};
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use self::snapshot_builder::{SnapshotBuilder, SnapshotGuard};
 use super::membership::{as_openraft, decode_membership, encode_membership};
@@ -133,6 +135,10 @@ pub(in crate::raft) struct StateStore {
     machine: Arc<Mutex<StateMachine>>,
     membership: StoredMembership,
     generation: Arc<Generation>,
+    /// The snapshot that is still to be loaded, while the machine is a placeholder.
+    postponed: Option<SnapshotHandle>,
+    /// Cancelled when the node stops.
+    pub(in crate::raft) shutdown: CancellationToken,
     checkpoint: CheckpointThread,
     throttle: WriteThrottle,
     generations: Generations,
@@ -193,33 +199,33 @@ impl StateStore {
             integrity: integrity.clone(),
             outcomes: AwaitedOutcomes::default(),
         };
-        Ok((
-            Self {
-                machine: Arc::new(Mutex::new(machine)),
-                membership,
-                generation,
-                checkpoint,
-                throttle: WriteThrottle::default(),
-                generations,
-                origins,
-                deferred: None,
-                config,
-                reader,
-                applied,
-                targets,
-                levels,
-                quotas,
-                internal_revisions,
-                users,
-                mirrors,
-                snapshots,
-                integrity,
-                outcomes: access.outcomes.clone(),
-                metrics,
-                fatal,
-            },
-            access,
-        ))
+        let store = Self {
+            machine: Arc::new(Mutex::new(machine)),
+            membership,
+            generation,
+            postponed: None,
+            shutdown: CancellationToken::new(),
+            checkpoint,
+            throttle: WriteThrottle::default(),
+            generations,
+            origins,
+            deferred: None,
+            config,
+            reader,
+            applied,
+            targets,
+            levels,
+            quotas,
+            internal_revisions,
+            users,
+            mirrors,
+            snapshots,
+            integrity,
+            outcomes: access.outcomes.clone(),
+            metrics,
+            fatal,
+        };
+        Ok((store.postpone_load()?, access))
     }
 
     /// `spent` is the cost of the entries that this task has applied since it last yielded.
@@ -278,10 +284,13 @@ impl StateStore {
         reader.write_backlog()
     }
 
-    /// Applies the committed log at startup. Returns `false` if it stopped early, because a checkpoint lacks disk
-    /// space or a value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the
-    /// others meanwhile.
+    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or a
+    /// value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
+    /// meanwhile.
     pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
+        if self.postponed.is_some() {
+            return Ok(false);
+        }
         let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
         let (from, to) = (next(self.applied.borrow().position), next(log.committed()));
         let (reader, started) = (self.reader.load_full(), clock::now());
@@ -528,13 +537,18 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.machine.lock().applied().position.map(Into::into), self.membership.clone()))
+        let position = match &self.postponed {
+            Some(snapshot) => snapshot.meta().position,
+            None => self.machine.lock().applied().position,
+        };
+        Ok((position.map(Into::into), self.membership.clone()))
     }
 
     async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
+        self.load_postponed().await?;
         let entries = match &self.deferred {
             Some(log) => Either::Left(log.resolve(entries.try_collect().await.inspect_err(|error| self.fail(error))?)),
             None => Either::Right(entries),

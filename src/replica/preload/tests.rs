@@ -65,7 +65,7 @@ impl Fixture {
         }
         let generations = Generations::new(&dir.path().join("state"), 1024 * 1024);
         drop(generations.open_newest().unwrap());
-        let preloader = Preloader::new(generations.clone(), &TaskTracker::new(), &CancellationToken::new()).unwrap();
+        let preloader = Preloader::new(generations.clone(), &TaskTracker::new(), &CancellationToken::new());
         preloader.tasks.close();
         Self {
             generations,

@@ -38,23 +38,26 @@ async fn with_lagging_member() -> Cluster {
     cluster
 }
 
+/// Makes the log grow, but not the state, so a full disk accepts it.
+async fn grow_log(node: &Member, bytes: usize) {
+    let unused = json!({ "key": "unused", "target": "value", "op": "==", "value": "x".repeat(WRITE_BYTES) });
+    let filler = json!({ "compare": [unused], "success": [{ "delete": { "key": "unused" } }] });
+    for _ in 0..bytes / WRITE_BYTES {
+        let (status, body) = send_across_elections(http().post(node.url("/v1/txn")).json(&filler)).await;
+        assert_eq!(status, 200, "{body}");
+    }
+}
+
 /// Stops the first member until the others have purged entries that it lacks.
 async fn leave_behind(cluster: &mut Cluster) {
     // The next leader keeps no log for a member that it has never heard.
     make_leader(cluster, 0).await;
     cluster.nodes[0].kill();
-    // It makes the log grow, but not the state, so a full disk accepts it.
-    let unused = json!({ "key": "unused", "target": "value", "op": "==", "value": "x".repeat(WRITE_BYTES) });
-    let filler = json!({ "compare": [unused], "success": [{ "delete": { "key": "unused" } }] });
-    let write = async |node: &Member| {
-        let (status, body) = send_across_elections(http().post(node.url("/v1/txn")).json(&filler)).await;
-        assert_eq!(status, 200, "{body}");
-    };
-    write(&cluster.nodes[1]).await;
+    grow_log(&cluster.nodes[1], WRITE_BYTES).await;
     let missed = cluster.nodes[1].status().await.unwrap().last_log_index;
     for node in &cluster.nodes[1..] {
         until("the purge", async || {
-            write(node).await;
+            grow_log(node, WRITE_BYTES).await;
             (node.status().await?.purged_index > missed).then_some(())
         })
         .await;
@@ -111,7 +114,7 @@ async fn a_refill_and_a_rejoin_fit_beside_as_much_data_and_garbage_as_the_cluste
 }
 
 #[apply(concurrent_test!)]
-async fn puts_are_rejected_before_they_take_the_space_of_a_pending_refill() {
+async fn a_quarantined_member_lags_instead_of_letting_puts_take_the_space_of_its_refill() {
     let mut cluster = start_sharing(1).await;
     write_all(&cluster.nodes[1], Data::LongValue, DISK_BYTES / 5 / WRITE_BYTES).await;
     cluster.converged().await;
@@ -126,26 +129,39 @@ async fn puts_are_rejected_before_they_take_the_space_of_a_pending_refill() {
     cluster.nodes[1].ready().await;
     let (quarantined, node) = (&cluster.nodes[0], &cluster.nodes[1]);
     until("the start", async || quarantined.status().await).await;
-    until("a rejected put", async || {
-        let (status, reply) = put(node, Data::LongValue, 0).await;
-        if status == 200 {
-            send(http().post(node.url("/v1/compact")).json(&json!({ "revision": reply["revision"] }))).await;
-        }
-        (status == 507 && has_alarm(quarantined).await).then_some(())
-    })
-    .await;
+    grow_log(node, DISK_BYTES / 2).await;
+    let is_refilled = |node: &Member| node.logs().contains("this replica was refilled");
+    until("the alarm", async || (has_alarm(quarantined).await || is_refilled(quarantined)).then_some(())).await;
+    write_all(node, Data::LongValue, 1).await;
     for node in &mut cluster.nodes[1..] {
         node.kill();
         node.settings.flags.pop();
         node.start();
     }
-    until("the refill", async || cluster.nodes[0].logs().contains("this replica was refilled").then_some(())).await;
+    until("the refill", async || is_refilled(&cluster.nodes[0]).then_some(())).await;
     cluster.ready().await;
     write_all(&cluster.nodes[1], Data::LongValue, 1).await;
+    cluster.converged().await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_quarantined_member_that_needs_the_leaders_snapshot_is_repaired_with_one_copy() {
+    let mut cluster = start_sharing(3).await;
+    fill(&cluster.nodes, 3, Data::LongValue).await;
+    leave_behind(&mut cluster).await;
+    fs::write(cluster.nodes[0].dir.join("quarantined.json"), "").unwrap();
+    cluster.nodes[0].start();
+    cluster.ready().await;
+    cluster.converged().await;
+    assert_eq!(cluster.nodes[0].logs().matches("this replica was refilled").count(), 1);
 }
 
 /// A cluster whose first member is quarantined, and has too little space for its refill beside the file `other`.
 async fn with_blocked_refill(other_bytes: usize) -> Cluster {
+    with_space_for_refill(other_bytes, DISK_BYTES as u64 / 10).await
+}
+
+async fn with_space_for_refill(other_bytes: usize, free: u64) -> Cluster {
     let mut cluster = start_sharing(1).await;
     write_all(&cluster.nodes[1], Data::LongValue, DISK_BYTES / 5 / WRITE_BYTES).await;
     cluster.converged().await;
@@ -154,7 +170,7 @@ async fn with_blocked_refill(other_bytes: usize) -> Cluster {
     node.terminate().await;
     fs::write(node.dir.join("quarantined.json"), "").unwrap();
     fs::write(node.dir.join("other"), vec![0; other_bytes]).unwrap();
-    set_disk_size(node, used_bytes(&node.dir) + DISK_BYTES as u64 / 10);
+    set_disk_size(node, used_bytes(&node.dir) + free);
     node.start();
     let has_failed = |line: &str| line.contains("the refill from n") && line.contains("of disk space");
     until("a refill that does not fit", async || node.logs().lines().any(has_failed).then_some(())).await;
@@ -167,6 +183,14 @@ async fn a_member_whose_refill_does_not_fit_stays_up_and_does_not_stop_the_clust
     write_all(&cluster.nodes[1], Data::LongValue, DISK_BYTES / 5 / WRITE_BYTES).await;
     until("the alarm", async || has_alarm(&cluster.nodes[0]).await.then_some(())).await;
     assert!(cluster.nodes[0].is_running());
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_with_the_right_hash_and_space_for_only_one_more_copy_rebuilds_from_its_own_snapshot() {
+    let mut cluster = with_space_for_refill(0, DISK_BYTES as u64 * 7 / 25).await;
+    cluster.ready().await;
+    assert!(cluster.nodes[0].logs().contains("its own snapshot and log"));
+    cluster.converged().await;
 }
 
 #[apply(concurrent_test!)]
@@ -265,5 +289,77 @@ async fn a_received_snapshot_that_does_not_fit_beside_the_old_state_replaces_it_
     node.start();
     node.ready().await;
     assert!(old.iter().all(|file| !file.exists()));
+    cluster.converged().await;
+}
+
+/// Stops a member, and leaves it a snapshot but no space for its state, until the returned file is removed.
+async fn stop_without_space_for_state(node: &mut Member, snapshot: &Path) -> PathBuf {
+    node.terminate().await;
+    ["state", "snapshots"].iter().for_each(|part| fs::remove_dir_all(node.dir.join(part)).unwrap());
+    fs::create_dir(node.dir.join("snapshots")).unwrap();
+    let position = quorate::state::snapshot::inspect(snapshot).unwrap().position.unwrap();
+    fs::copy(snapshot, node.dir.join(format!("snapshots/{}-{}.snapshot", position.term, position.index))).unwrap();
+    leave_free(node, 1_000_000)
+}
+
+/// A cluster with a fifth of a disk of data, and a file with its snapshot.
+async fn with_saved_snapshot(small: usize) -> (Cluster, PathBuf) {
+    let cluster = start_sharing(small).await;
+    for number in 0..DISK_BYTES / 5 / WRITE_BYTES {
+        put_plain(&cluster.nodes[1], &format!("data/{number}")).await;
+    }
+    cluster.converged().await;
+    for node in &cluster.nodes[..small] {
+        shorten_log(node).await;
+    }
+    let file = cluster.dir.path().join("saved");
+    assert_eq!(quorate(&cluster.nodes[1], "", &format!("snapshot save {}", file.display())).await.0, 0);
+    (cluster, file)
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_without_space_for_its_state_votes_serves_nothing_and_loads_it_once_it_fits() {
+    let (mut cluster, snapshot) = with_saved_snapshot(1).await;
+    let other = stop_without_space_for_state(&mut cluster.nodes[0], &snapshot).await;
+    cluster.nodes[0].start();
+    let is_blocked = async || quorate(&cluster.nodes[1], "", "alarms").await.1.contains("the state does not fit");
+    until("the alarm", async || is_blocked().await.then_some(())).await;
+    let (status, problem) = send(http().get(cluster.nodes[0].url("/v1/kv/data/0?consistency=stale"))).await;
+    assert!(status == 503 && problem.to_string().contains("no disk space to load its state"), "{problem}");
+    cluster.nodes[0].terminate().await;
+    cluster.nodes[0].start();
+
+    let elections = |node: &Member| node.logs().matches("this node is now the leader").count();
+    let leader = until("a leader with a state", async || Some(cluster.leader().await).filter(|at| *at != 0)).await;
+    let before = elections(&cluster.nodes[3 - leader]);
+    cluster.nodes[leader].kill();
+    until("an election", async || (elections(&cluster.nodes[3 - leader]) > before).then_some(())).await;
+    cluster.nodes[leader].start();
+
+    fs::remove_file(other).unwrap();
+    cluster.ready().await;
+    cluster.converged().await;
+    until("the end of the alarm", async || (!has_alarm(&cluster.nodes[0]).await).then_some(())).await;
+    assert!(!cluster.nodes[0].logs().contains("quarantined"));
+}
+
+#[apply(concurrent_test!)]
+async fn members_without_space_for_their_states_refuse_admin_requests_because_they_have_no_users_to_check() {
+    let (mut cluster, snapshot) = with_saved_snapshot(3).await;
+    let mut others = Vec::new();
+    for node in &mut cluster.nodes {
+        others.push(stop_without_space_for_state(node, &snapshot).await);
+    }
+    cluster.nodes.iter_mut().for_each(Member::start);
+    for node in &cluster.nodes {
+        until("a leader", async || node.status().await?.leader).await;
+        for request in [http().delete(node.url("/v1/cluster/members/3")), http().get(node.url("/v1/verify"))] {
+            let (status, problem) = send(request).await;
+            assert!(status == 503 && problem.to_string().contains("no disk space to load"), "{status}: {problem}");
+        }
+    }
+    others.iter().for_each(|other| fs::remove_file(other).unwrap());
+    cluster.ready().await;
+    write_all(&cluster.nodes[0], Data::LongValue, 1).await;
     cluster.converged().await;
 }

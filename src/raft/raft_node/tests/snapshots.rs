@@ -100,14 +100,14 @@ async fn a_quarantined_replica_sends_no_snapshot_and_a_snapshot_of_a_suspect_rep
     let (mut cluster, lagging, _file) = one_behind(1).await;
     let running: Vec<RaftNode> = cluster.members.keys().map(|id| cluster.node(*id)).collect();
     running.iter().for_each(|node| node.integrity().set_disputed(true));
-    running.iter().for_each(|node| node.integrity().set_fenced(true));
+    running.iter().for_each(|node| node.integrity().set_quarantined(true));
     cluster.open(lagging).await;
     // Long enough for the leader to find that the member needs a snapshot.
     let heartbeats = || cluster.gate(lagging).calls(Channel::Heartbeat);
     let before = heartbeats();
     until("the leader has called the member", || heartbeats() >= before + 15).await;
     assert_eq!(cluster.gate(lagging).calls(Channel::Snapshot), 0);
-    running.into_iter().for_each(|node| node.integrity().set_fenced(false));
+    running.into_iter().for_each(|node| node.integrity().set_quarantined(false));
     caught_up(&cluster, lagging).await;
     assert!(cluster.node(lagging).copy_marker().is_set());
     cluster.stop_all().await;

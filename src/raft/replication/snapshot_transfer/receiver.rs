@@ -14,7 +14,7 @@ use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
-use crate::replica::preload::{Preload, Preloader};
+use crate::replica::preload::{Preload, PreloadedState, Preloader};
 use crate::replica::snapshot_store::Fingerprint;
 use crate::types::LogPosition;
 
@@ -77,11 +77,14 @@ struct Incoming {
     last_part_at: Instant,
 }
 
-/// A complete file that is on disk, and not verified yet.
+/// A complete file that is on disk.
 pub(in crate::raft) struct ReceivedFile {
     pub(in crate::raft) path: PathBuf,
     pub(in crate::raft) fingerprint: Fingerprint,
-    pub(in crate::raft) preload: Option<Preload>,
+    /// Without it, the file is not verified yet.
+    pub(in crate::raft) preloaded: Option<PreloadedState>,
+    /// Whether its state does not fit on the disk.
+    pub(in crate::raft) is_out_of_space: bool,
 }
 
 /// The name of a file that is being received. It contains the SHA-256, so that an interrupted transfer can resume.
@@ -116,8 +119,8 @@ impl Receiver {
     }
 
     /// Loads each snapshot while it is received.
-    pub(in crate::raft) fn with_preloader(self, preloader: Option<Preloader>) -> Self {
-        Self { preloader, ..self }
+    pub(in crate::raft) fn with_preloader(self, preloader: Preloader) -> Self {
+        Self { preloader: Some(preloader), ..self }
     }
 
     /// Removes partial snapshots that will not be resumed: those that end no later than `applied`. For files from
@@ -154,6 +157,11 @@ impl Receiver {
 
     pub(in crate::raft) fn is_receiving(&self, offer: &SnapshotOffer) -> bool {
         self.current.as_ref().is_some_and(|current| current.offer.sha256 == offer.sha256)
+    }
+
+    /// Whether a transfer has made progress recently.
+    pub(in crate::raft) fn is_active(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| current.last_part_at.elapsed() <= STALL_MAX)
     }
 
     /// The offer of the current transfer.
@@ -264,7 +272,8 @@ impl Receiver {
             (current.received, current.last_part_at) = (end, clock::now());
             current.synced = if syncs { end } else { current.synced };
             self.metrics.received.inc_by(end - offset);
-            if let Some(preloader) = &self.preloader {
+            // A simulation has no thread that could wait for the next part.
+            if let Some(preloader) = self.preloader.as_ref().filter(|_| !host::is_simulated()) {
                 let Incoming { preload, file, fingerprint, .. } = current;
                 preload.get_or_insert_with(|| preloader.start(file, *fingerprint)).extend_to(end);
             }
@@ -272,7 +281,7 @@ impl Receiver {
         Ok(current.received)
     }
 
-    /// Ends the transfer: fsyncs the file and returns it. The caller must verify it.
+    /// Ends the transfer: fsyncs the file, and waits for its load.
     pub(in crate::raft) async fn end(&mut self, offer: &SnapshotOffer) -> Result<ReceivedFile, ReceiveError> {
         let complete = |current: &Incoming| {
             current.offer.sha256 == offer.sha256 && current.received == current.file_bytes.unwrap_or(offer.file_bytes)
@@ -280,12 +289,35 @@ impl Receiver {
         let Some(current) = self.current.take_if(|current| complete(current)) else {
             return Err(ReceiveError::NotAnnounced);
         };
-        let Incoming { path, fingerprint, file, preload, received, .. } = current;
+        let Incoming { path, fingerprint, file, preload, .. } = current;
+        Ok(self.finish_load(path, fingerprint, file, preload).await?)
+    }
+
+    /// Like [`Self::end`], for a complete file that did not come from this receiver.
+    pub(in crate::raft) async fn load_file(&mut self, path: PathBuf, sha256: [u8; 32]) -> io::Result<ReceivedFile> {
+        let opened = path.clone();
+        let file = Arc::new(run_blocking(move || DataFile::open(&opened)).await?);
+        self.began_at = clock::now();
+        self.finish_load(path, Fingerprint::File(sha256), file, None).await
+    }
+
+    async fn finish_load(
+        &self,
+        path: PathBuf,
+        fingerprint: Fingerprint,
+        file: Arc<DataFile>,
+        preload: Option<Preload>,
+    ) -> io::Result<ReceivedFile> {
+        let synced = Arc::clone(&file);
+        let bytes = run_blocking(move || synced.sync_all().and_then(|()| synced.size())).await?;
         // A resumed transfer may have had no part left. Only a preload finds out whether the state fits.
-        let preload = preload.or_else(|| Some(self.preloader.as_ref()?.start(&file, fingerprint)));
-        let preload = preload.inspect(|preload| preload.extend_to(received));
-        run_blocking(move || file.sync_all()).await?;
-        Ok(ReceivedFile { path, fingerprint, preload })
+        let Some(preload) = preload.or_else(|| Some(self.preloader.as_ref()?.start(&file, fingerprint))) else {
+            return Ok(ReceivedFile { path, fingerprint, preloaded: None, is_out_of_space: false });
+        };
+        preload.extend_to(bytes);
+        let out_of_space = preload.out_of_space.clone();
+        let preloaded = preload.finish().await;
+        Ok(ReceivedFile { path, fingerprint, preloaded, is_out_of_space: out_of_space.is_cancelled() })
     }
 }
 

@@ -52,7 +52,7 @@ fn or_placeholder(
     if !loaded.as_ref().is_err_and(LoadError::has_stopped_for_space) {
         return loaded;
     }
-    tracing::error!("no disk space for the state; this node only votes and stores the log until you free space");
+    tracing::error!("no disk space for the state; this node only votes until you free space");
     let generation = generations.placeholder();
     Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
 }

@@ -58,7 +58,7 @@ fn floor(disk: DiskSpace, overlay: u64) -> u64 {
 /// The reason for rejecting the leader's data. It never varies: the leader recognizes it, and rate-limits it in its log.
 pub(crate) const NO_SPACE: &str = "this member's disk is nearly full; free disk space on it";
 
-fn no_space() -> io::Error {
+pub(crate) fn no_space() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, NO_SPACE)
 }
 

@@ -72,8 +72,9 @@ impl Disk {
             cause.action = "free disk space or enlarge the disk: a catch-up needs free space for up to twice the data";
         }
         if let Some(cause) = cause.as_mut().filter(|_| integrity.is_unloaded()) {
-            cause.detail = format!("the state does not fit, so this member only votes: {}", cause.detail);
-            cause.action = "free disk space or enlarge the disk; the member then loads its state without a restart";
+            cause.detail = "the state does not fit, so this member only votes".into();
+            cause.action = "free as much disk space as state/ takes on another member, or enlarge the disk; this member \
+                            then loads its state without a restart";
         } else if let Some(cause) = cause.as_mut().filter(|_| integrity.awaits_refill()) {
             cause.action = "this quarantined member keeps the space for its refill, and lags until that ends. If it \
                             fails, see docs/runbooks.md#a-replica-is-quarantined";

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::AuthState;
 use crate::clock::{self, Instant};
-use crate::node::request::ReadError;
+use crate::node::request::{ReadError, UNLOADED};
 use crate::raft::{BarrierError, RaftNode};
 
 /// How often the permissions are confirmed with the leader while authentication is enabled.
@@ -36,8 +36,10 @@ enum AuthStatus {
 /// Why a node does not know whether authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Uncertainty {
-    /// It is starting, has not loaded its state, or was removed from the cluster.
+    /// It is starting, or was removed from the cluster.
     NotRunning,
+    /// It has no disk space to load its state. That can last long, so it refuses monitoring requests too.
+    Unloaded,
     /// It has not joined, or has not caught up since it started.
     CatchingUp,
     /// Its log enables authentication in an entry that it has not applied.
@@ -56,8 +58,9 @@ impl AuthState {
     /// Whether authentication is enabled. Cheap.
     fn auth_status(&self) -> AuthStatus {
         let Some(raft) = self.context.started() else { return AuthStatus::Unknown(Uncertainty::NotRunning) };
-        // Read before the state, because the load may end in between.
-        let is_unloaded = raft.integrity().is_unloaded();
+        if raft.integrity().is_unloaded() {
+            return AuthStatus::Unknown(Uncertainty::Unloaded);
+        }
         let applied = raft.reader().applied();
         if applied.users.auth_enabled() {
             AuthStatus::Enabled
@@ -67,8 +70,6 @@ impl AuthState {
             AuthStatus::Unknown(Uncertainty::NotRunning)
         } else if self.prober.reports_auth_after(applied.position) {
             AuthStatus::Unknown(Uncertainty::EnabledElsewhere)
-        } else if is_unloaded {
-            AuthStatus::Unknown(Uncertainty::NotRunning)
         } else if self.is_auth_confirmed(raft) {
             AuthStatus::Disabled
         } else {
@@ -128,6 +129,7 @@ impl AuthState {
             Uncertainty::NotRunning => {
                 ReadError::NotReady(self.context.raft().err().unwrap_or_else(|| "it is starting".into()))
             }
+            Uncertainty::Unloaded => ReadError::NotReady(UNLOADED.into()),
             Uncertainty::CatchingUp if self.context.leader().is_none() => ReadError::NoLeader,
             Uncertainty::CatchingUp => ReadError::NotReady(
                 "it has not caught up with the leader, so it does not know whether authentication is enabled; try another node"

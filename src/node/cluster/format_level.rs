@@ -106,7 +106,7 @@ impl FormatLevel {
         let agreed_by = |id: NodeId| (is_marked && id.get() <= FIRST_IDS).then_some(newest);
         let known = others.map(|(id, member)| (member.name, supported_by(id).or_else(|| agreed_by(id))));
         let known = known.chain([(self.context.member.name.clone(), Some(Level::NEWEST))]);
-        let level = raft.reader().applied().level;
+        let level = if raft.integrity().is_unloaded() { self.marked_level() } else { raft.reader().applied().level };
         let held_back_by = known.filter(|(_, supported)| level < newest && *supported < Some(newest)).collect();
         FormatLevels { level, newest, held_back_by }
     }

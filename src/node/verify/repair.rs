@@ -114,6 +114,9 @@ impl Verifier {
     /// Replaces the state, and returns the report.
     async fn refill(&self, attempts: &mut Attempts) -> io::Result<DifferenceReport> {
         self.set_progress(VerifyPhase::Refilling, 0, 0);
+        while self.raft.is_catching_up().await {
+            tokio::time::sleep(FIRST_PAUSE).await;
+        }
         let status = self.raft.integrity().status();
         let (sources, differs) = self.sources(attempts.rejected_bytes(clock::now()).is_some()).await;
         if !status.has_fenced_state() {
@@ -132,7 +135,7 @@ impl Verifier {
         let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
         let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
             RefillSource::Member(id) => {
-                let refill = async { self.raft.refill(self.fetch(id, &folder, attempts).await?, &folder).await };
+                let refill = async { self.raft.refill(id, self.fetch(id, &folder, attempts).await?, &folder).await };
                 (self.names(&[id].into()).concat(), Box::pin(refill).await)
             }
             RefillSource::OwnLog => ("its own snapshot and log".to_owned(), Box::pin(self.rebuild(&folder)).await),
@@ -205,9 +208,6 @@ impl Verifier {
                 _ => "it does not answer".to_owned(),
             })
         };
-        if self.raft.is_catching_up() {
-            return Err(io::Error::other("this member is receiving the leader's snapshot instead"));
-        }
         if let Some(file_bytes) = attempts.rejected_bytes(clock::now()) {
             self.make_space(file_bytes, quarantine).await?;
         }
@@ -221,6 +221,10 @@ impl Verifier {
         checked?;
         let path = self.raft.refill_path();
         let mut file = host::blocking(move || DataFile::create(&path)).await??;
+        // That file keeps new transfers from beginning. No reserve covers two downloads.
+        if self.raft.is_catching_up().await || !self.raft.integrity().awaits_refill() {
+            return Err(io::Error::other("this member is receiving the leader's snapshot instead"));
+        }
         let (mut offset, mut tries) = (0, 0);
         while offset < file_bytes {
             match self.ask(source, Request::Part { sha256, offset }).await {

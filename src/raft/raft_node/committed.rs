@@ -96,7 +96,10 @@ impl RaftNode {
     /// Retains the log after this index for the archive, up to a limit; `None` if nothing is to be archived. Until the
     /// first call, all entries are retained up to that limit.
     pub fn retain_log_after(&self, archived: Option<LogIndex>) {
-        self.0.log.retain_after(archived.map(LogIndex::get));
+        // The backup targets are in the state.
+        if !self.0.state.integrity.is_unloaded() {
+            self.0.log.retain_after(archived.map(LogIndex::get));
+        }
     }
 }
 

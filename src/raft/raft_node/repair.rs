@@ -3,7 +3,7 @@
 //!
 //! A refill keeps the log, the vote and the member id. It loads the snapshot into a new generation of the state store,
 //! replays the local log on top, and swaps the two states between two applies, at the same log position. openraft
-//! therefore notices nothing. A member that has no disk space for the log up to that snapshot installs it instead, as in
+//! therefore notices nothing. If the local log does not reach that snapshot, openraft installs it instead, as in
 //! a catch-up.
 //!
 //! After a crash at any step, startup finds a state or a snapshot that the log continues. It may be the old one, so
@@ -32,13 +32,14 @@ use crate::replica::space::{checkpoint_space, load_space_check, page_bytes};
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
 use crate::storage::Engine as _;
-use crate::types::LogPosition;
+use crate::types::{LogPosition, NodeId};
 
 /// How long a refill waits for the local log to reach the snapshot.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
-/// How often a refill that waits for the log checks whether this member rejects its entries.
-const REJECTION_POLL: Duration = Duration::from_millis(200);
+/// After this long, or once this member rejects entries, the refill skips those that it lacks.
+const SKIP_AFTER: Duration = Duration::from_secs(10);
+const SKIP_POLL: Duration = Duration::from_millis(200);
 
 /// How often the log is replayed into the new state while the old one keeps applying. Applying pauses for the
 /// remainder.
@@ -104,9 +105,9 @@ impl RaftNode {
         self.0.state.snapshots.refill_path()
     }
 
-    /// Whether a snapshot from the leader is being received or installed.
-    pub(crate) fn is_catching_up(&self) -> bool {
-        self.0.server.receiver.try_lock().ok().is_none_or(|receiver| receiver.is_active())
+    /// Whether a snapshot from the leader is being received. Waits for an installation to end.
+    pub(crate) async fn is_catching_up(&self) -> bool {
+        self.0.server.receiver.lock().await.is_active()
     }
 
     /// Removes all snapshots before the newest, which has come from another member.
@@ -118,14 +119,14 @@ impl RaftNode {
 
     /// Replaces the state and the snapshots of this fenced member by the snapshot at [`Self::refill_path`], which must
     /// cover everything that was applied here when it was fenced. The old ones move to the folder `quarantine`,
-    /// unless disk space is short.
-    pub(crate) async fn refill(&self, sha256: [u8; 32], quarantine: &Path) -> io::Result<()> {
+    /// unless the local log does not reach that snapshot.
+    pub(crate) async fn refill(&self, source: NodeId, sha256: [u8; 32], quarantine: &Path) -> io::Result<()> {
         let path = self.refill_path();
         let header = host::blocking(move || snapshot::inspect(&path)).await?.map_err(io::Error::other)?;
         if let Some(last) = header.position
-            && let Some(vote) = self.wait_for_log(last).await?
+            && let Some(vote) = Box::pin(self.wait_for_log(source, last)).await?
         {
-            tracing::warn!(%last, "no disk space for the log up to the refill's snapshot; skipping those entries");
+            tracing::warn!(%last, "the log has not reached the refill's snapshot; installing it as a catch-up");
             self.0.server.install_refill(sha256, vote, last.into()).await?;
             if self.integrity().awaits_refill() {
                 return Err(io::Error::other("the leader has changed during the installation"));
@@ -142,18 +143,20 @@ impl RaftNode {
         self.replace_state(Box::new(load), quarantine).await
     }
 
-    /// Waits until this member has applied a snapshot's `last` entry. If it has no disk space for those entries, returns
-    /// the vote with which to install the snapshot.
-    async fn wait_for_log(&self, last: LogPosition) -> io::Result<Option<Vote>> {
-        let (mut applied, deadline) = (self.applied(), clock::now() + CATCH_UP_TIME);
-        while clock::now() < deadline {
+    /// Waits until this member has applied a snapshot's `last` entry. If it does not get those entries, returns the
+    /// vote with which to install the snapshot.
+    async fn wait_for_log(&self, source: NodeId, last: LogPosition) -> io::Result<Option<Vote>> {
+        let (mut applied, began_at) = (self.applied(), clock::now());
+        while began_at.elapsed() < CATCH_UP_TIME {
             let caught_up = applied.wait_for(|applied: &AppliedTo| applied.position >= Some(last));
-            match tokio::time::timeout(REJECTION_POLL, caught_up).await.map(|result| result.is_ok()) {
+            match tokio::time::timeout(SKIP_POLL, caught_up).await.map(|result| result.is_ok()) {
                 Ok(true) => return Ok(None),
                 Ok(false) => break,
                 Err(_) => {}
             }
-            if let Some(vote) = self.0.server.vote_for_install(last.into()) {
+            if (self.rejects_data() || began_at.elapsed() >= SKIP_AFTER)
+                && let Some(vote) = self.0.server.vote_for_install(source, last.into()).await
+            {
                 return Ok(Some(vote));
             }
         }

@@ -11,6 +11,7 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::server::PeerServer;
 use crate::raft::types::{Entry, TypeConfig};
+use crate::replica::space::no_space;
 
 /// How long entries wait for the first measurement of the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -34,6 +35,12 @@ impl PeerServer {
         }
         let added = self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
         let bytes = append.entries.iter().map(logged_bytes).sum();
-        self.leadership.note_disk_check(disk.check_entries(bytes, added, self.state.integrity.awaits_refill()))
+        let integrity = &self.state.integrity;
+        // Without a state, the log can't be purged. It would take the space that is freed for the load.
+        let check = match bytes > 0 && integrity.is_unloaded() {
+            true => Err(no_space()),
+            false => disk.check_entries(bytes, added, integrity.awaits_refill()),
+        };
+        self.leadership.note_disk_check(check)
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use openraft::raft::SnapshotResponse;
 use tokio::sync::OwnedMutexGuard;
 
-use super::messages::{Response, SnapshotOffer, SnapshotPart};
+use super::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use super::server::PeerServer;
 use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
 use crate::host;
@@ -17,7 +17,8 @@ use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::replica::snapshot_store::{Fingerprint, SnapshotStore};
-use crate::types::LogPosition;
+use crate::transport::Channel;
+use crate::types::{LogPosition, NodeId};
 
 impl PeerServer {
     /// Whether this node has already applied all entries that the offered snapshot covers.
@@ -50,7 +51,7 @@ impl PeerServer {
         let snapshots = &self.state.snapshots;
         // No reserve covers two downloads. The refill installs its own if this node's log does not reach it.
         if snapshots.refill_path().exists() {
-            return self.leadership.note_disk_check(Err(io::Error::other("this member is being refilled")));
+            return Err(io::Error::other("this member is being refilled"));
         }
         // The space that the load has taken so far must not be demanded again. Each part checks the disk reserve.
         let fits = receiver.is_receiving(offer)
@@ -99,13 +100,22 @@ impl PeerServer {
         .await
     }
 
-    /// The vote of a leader that could have sent a committed snapshot that ends at `last`, if this node needs that
-    /// snapshot because it rejects the entries before it.
-    pub(in crate::raft) fn vote_for_install(&self, last: LogId) -> Option<Vote> {
+    /// The vote of this node's leader, if that leader could have sent the snapshot that `source` has sent, and this
+    /// node has not committed its `last` entry.
+    pub(in crate::raft) async fn vote_for_install(&self, source: NodeId, last: LogId) -> Option<Vote> {
         let vote = self.leadership.vote();
         let is_follower = vote.committed && vote.leader_id.node_id != self.me && self.forked_leader.get().is_none();
-        let lacks_entries = self.leadership.rejects_data() && self.log.committed() < Some(last.into());
-        (is_follower && lacks_entries && last.leader_id <= vote.leader_id).then_some(vote)
+        if !is_follower || last.leader_id > vote.leader_id || self.log.committed() >= Some(last.into()) {
+            return None;
+        }
+        // This leader has all that was committed before it. It may lack an old entry that a later leader has committed.
+        let (member, timeout) =
+            (self.leadership.roster().members.remove(&source)?, self.read_index.timers.election_max);
+        let peers = &self.read_index.peers;
+        match peers.call_located(source, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout).await {
+            Ok(Response::LeadershipStatus(status)) if status.vote.leader_id <= vote.leader_id => Some(vote),
+            _ => None,
+        }
     }
 
     /// Installs the file of a refill, as if the leader of `vote` had sent it. Raft ignores it if the vote is outdated.

@@ -330,12 +330,21 @@ async fn a_member_without_space_for_its_state_votes_serves_nothing_and_loads_it_
     cluster.nodes[0].start();
 
     let elections = |node: &Member| node.logs().matches("this node is now the leader").count();
-    let leader = until("a leader with a state", async || Some(cluster.leader().await).filter(|at| *at != 0)).await;
+    let leader = until("a leader with a state", async || {
+        let status = cluster.nodes[1].status().await?;
+        let other = cluster.nodes[2].status().await?.id;
+        [status.id, other].iter().position(|id| Some(*id) == status.leader).map(|at| at + 1)
+    })
+    .await;
     let before = elections(&cluster.nodes[3 - leader]);
     cluster.nodes[leader].kill();
     until("an election", async || (elections(&cluster.nodes[3 - leader]) > before).then_some(())).await;
     cluster.nodes[leader].start();
 
+    let log_bytes = used_bytes(&cluster.nodes[0].dir.join("log"));
+    grow_log(&cluster.nodes[3 - leader], 8 * WRITE_BYTES).await;
+    let grown = used_bytes(&cluster.nodes[0].dir.join("log")).saturating_sub(log_bytes);
+    assert!(grown < WRITE_BYTES as u64, "the log has taken {grown} bytes of the space for the state");
     fs::remove_file(other).unwrap();
     cluster.ready().await;
     cluster.converged().await;
@@ -344,7 +353,7 @@ async fn a_member_without_space_for_its_state_votes_serves_nothing_and_loads_it_
 }
 
 #[apply(concurrent_test!)]
-async fn members_without_space_for_their_states_refuse_admin_requests_because_they_have_no_users_to_check() {
+async fn members_without_space_for_their_states_refuse_all_requests_because_they_have_no_users_to_check() {
     let (mut cluster, snapshot) = with_saved_snapshot(3).await;
     let mut others = Vec::new();
     for node in &mut cluster.nodes {
@@ -352,8 +361,10 @@ async fn members_without_space_for_their_states_refuse_admin_requests_because_th
     }
     cluster.nodes.iter_mut().for_each(Member::start);
     for node in &cluster.nodes {
-        until("a leader", async || node.status().await?.leader).await;
-        for request in [http().delete(node.url("/v1/cluster/members/3")), http().get(node.url("/v1/verify"))] {
+        let has_leader = |logs: &str| logs.contains("following leader") || logs.contains("is now the leader");
+        until("a leader", async || has_leader(node.logs().split_once("this node only votes")?.1).then_some(())).await;
+        let reads = ["/v1/verify", "/v1/status", "/metrics"].map(|path| http().get(node.url(path)));
+        for request in reads.into_iter().chain([http().delete(node.url("/v1/cluster/members/3"))]) {
             let (status, problem) = send(request).await;
             assert!(status == 503 && problem.to_string().contains("no disk space to load"), "{status}: {problem}");
         }

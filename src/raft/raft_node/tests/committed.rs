@@ -89,3 +89,15 @@ async fn the_log_is_kept_until_it_is_archived() {
     until("the log is purged", || node.log_starts_after().is_some_and(|purged| purged.index.get() > 2)).await;
     cluster.stop_all().await;
 }
+
+#[tokio::test]
+async fn a_node_without_its_state_keeps_the_log_for_the_backup_targets_that_it_can_not_see() {
+    let cluster = Cluster::start(1).await;
+    let node = cluster.node(cluster.leader().await);
+    let retained = [true, false].map(|is_unloaded| {
+        node.integrity().set_unloaded(is_unloaded);
+        node.retain_log_after(None);
+        node.log().retained_after()
+    });
+    assert_eq!(retained, [Some(0), None]);
+}

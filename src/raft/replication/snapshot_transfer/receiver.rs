@@ -293,11 +293,13 @@ impl Receiver {
         Ok(self.finish_load(path, fingerprint, file, preload).await?)
     }
 
-    /// Like [`Self::end`], for a complete file that did not come from this receiver.
+    /// Like [`Self::end`], for a complete file that did not come from this receiver. It ends the current transfer.
     pub(in crate::raft) async fn load_file(&mut self, path: PathBuf, sha256: [u8; 32]) -> io::Result<ReceivedFile> {
-        let opened = path.clone();
-        let file = Arc::new(run_blocking(move || DataFile::open(&opened)).await?);
-        self.began_at = clock::now();
+        // The load of an interrupted transfer would block this one.
+        (self.current, self.began_at) = (None, clock::now());
+        let (dir, opened) = (self.dir.clone(), path.clone());
+        let file =
+            Arc::new(run_blocking(move || remove_others(&dir, "").and_then(|()| DataFile::open(&opened))).await?);
         self.finish_load(path, Fingerprint::File(sha256), file, None).await
     }
 
@@ -423,6 +425,16 @@ mod tests {
         receiver.begin(offer(&[1; 10], 1)).await.unwrap();
         receiver.begin(offer(&[2; 10], 2)).await.unwrap();
         assert_eq!(names(dir.path()), [incoming_name(&offer(&[], 2))]);
+    }
+
+    #[tokio::test]
+    async fn the_file_of_a_refill_ends_an_interrupted_transfer() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut receiver, refill) = (receiver(dir.path()), dir.path().join("refill"));
+        receiver.begin(offer(&[1; 10], 1)).await.unwrap();
+        std::fs::write(&refill, [2; 10]).unwrap();
+        receiver.load_file(refill, [2; 32]).await.unwrap();
+        assert_eq!((receiver.is_active(), names(dir.path())), (false, vec!["refill".to_owned()]));
     }
 
     fn names(dir: &Path) -> Vec<String> {

@@ -16,6 +16,7 @@ const METRICS: &str = include_str!("../docs/reference/metrics.md");
 const CONDITIONAL: &[&str] = &[
     "quorate_encryption_key_available",
     "quorate_raft_purged_index",
+    "quorate_store_keys",
     "quorate_baseline_fsync_seconds",
     "quorate_forecast_fsync_timeout_seconds",
     "quorate_forecast_disk_full_seconds",

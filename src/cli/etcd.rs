@@ -1,6 +1,7 @@
 //! `etcd`: runs one node with etcd's flags, variables or YAML file.
 
 use std::ffi::{OsStr, OsString};
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use clap::{Args as _, FromArgMatches as _};
@@ -11,8 +12,8 @@ use super::environment::{self, Variables};
 use super::etcd_restore::{Preparation, missing_members, open_restored};
 use super::output::Format;
 use super::run_server::EtcdMode;
-use super::{Failure, Output, etcd_data, failure, run_server, serve, version};
-use crate::config::etcd::{Arguments, Translation};
+use super::{Failure, Output, etcd_data, etcd_discovery, failure, run_server, serve, version};
+use crate::config::etcd::{Arguments, Discovery, Translation};
 use crate::config::{NodeSettings, ResolvedConfig};
 use crate::migrate::cluster::EtcdDirectory;
 
@@ -82,8 +83,11 @@ impl Etcd {
             Err(error) if prints_config => failure::note(&format!("warning: {error}")),
             result => result?,
         }
-        etcd_data::ignore_outdated_list(&mut settings, translation.moved_to().filter(|_| !has_own_peer_addr));
-        let mut config = ResolvedConfig::resolve(settings.clone())?;
+        if settings.data_dir.as_deref().is_some_and(etcd_data::has_node) {
+            let moved_to = if has_own_peer_addr { None } else { translation.moved_to() };
+            etcd_data::ignore_outdated_list(&mut settings, moved_to)?;
+        }
+        let config = ResolvedConfig::resolve(settings.clone())?;
         if prints_config {
             translation.warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));
             return print(&(variable_comments(variables) + &translation.into_toml(&settings)));
@@ -91,17 +95,12 @@ impl Etcd {
         let encryption = EncryptionArg::of_node(&settings);
         let is_migrated = settings.data_dir != given_dir;
         let has_data = is_migrated || config.data_dir.join("identity").exists();
-        if !has_data && config.initial_cluster.is_none() && config.join.is_none() {
-            return Err(Failure::usage(format!(
-                "{} has no data, and no other member is known; list all members in --initial-cluster (discovery is not \
-                 supported)",
-                config.data_dir.display()
-            )));
+        run_server::init_node_logs(&config, Some(&translation.log_outputs))?;
+        if !is_migrated && find_members(&mut settings, &config.data_dir, translation.discovery.as_ref())?.is_break() {
+            return Ok(());
         }
-        if let Some(warning) = check_root_password(variables, &mut settings, has_data)? {
-            translation.warnings.push(warning);
-            config = ResolvedConfig::resolve(settings)?;
-        }
+        translation.warnings.extend(check_root_password(variables, &mut settings, has_data)?);
+        let mut config = ResolvedConfig::resolve(settings)?;
         if !has_data && !has_own_peer_addr {
             translation.check_first_start()?;
         }
@@ -120,6 +119,34 @@ impl Etcd {
         let preparation = Preparation { restored, forces_new_cluster, data_dir, encryption, global };
         run_server::run(config, unknown, &translation.warnings, Some((mode, preparation)))
     }
+}
+
+/// Makes sure that a node without data knows other members, if necessary by discovery. Breaks after SIGTERM or Ctrl-C.
+fn find_members(
+    settings: &mut NodeSettings,
+    data_dir: &Path,
+    discovery: Option<&Discovery>,
+) -> Result<ControlFlow<()>, Failure> {
+    if settings.initial_cluster.is_some() || settings.join.is_some() {
+        return Ok(ControlFlow::Continue(()));
+    }
+    settings.initial_cluster = match (discovery, etcd_data::has_node(data_dir)) {
+        (Some(discovery), false) => match etcd_discovery::discover(discovery)? {
+            None => return Ok(ControlFlow::Break(())),
+            members => members,
+        },
+        // A node writes that file once it is a member.
+        (Some(discovery), true) if !data_dir.join("members").exists() => etcd_discovery::recall(discovery),
+        (_, true) => None,
+        (None, false) => {
+            return Err(Failure::usage(format!(
+                "{} has no data, and no other member is known; list all members in --initial-cluster. A new cluster can \
+                 also use --discovery-token, but not --discovery or --discovery-srv",
+                data_dir.display()
+            )));
+        }
+    };
+    Ok(ControlFlow::Continue(()))
 }
 
 /// Bitnami's scripts enable authentication in a new cluster if one of these variables is set. So a node with one never

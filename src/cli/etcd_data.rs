@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use super::Failure;
-use crate::config::{Addresses, InvalidValue, NodeSettings};
+use crate::config::{Addresses, InitialCluster, InvalidValue, NodeSettings};
 use crate::migrate::cluster::EtcdDirectory;
 use crate::node::EtcdOrigin;
 use crate::types::HostPort;
@@ -30,16 +30,25 @@ pub(super) fn adjust_settings(
     settings.data_dir = Some(migrated);
     // These flags date from when the member was added to etcd. kubeadm's first member lists only itself, and would
     // bootstrap a second cluster if it lost its data.
-    let listed = settings.initial_cluster.take();
-    let mut others: Vec<String> = settings.join.iter().flat_map(Addresses::all).map(ToString::to_string).collect();
     let invalid = |error: InvalidValue| Failure::usage(format!("the members in {}: {error}", data_dir.display()));
-    if let Some(origin) = &origin {
-        others.extend(origin.others().map(|other| other.member.peer_addr.clone()));
-        if origin.has_replaced_name() {
-            settings.name = Some(origin.me.member.name.parse().map_err(invalid)?);
-        }
+    if let Some(origin) = origin.as_ref().filter(|origin| origin.has_replaced_name()) {
+        settings.name = Some(origin.me.member.name.parse().map_err(invalid)?);
     }
-    if let Some(listed) = &listed {
+    let known = origin.iter().flat_map(EtcdOrigin::others).map(|other| other.member.peer_addr.clone());
+    join_instead_of_bootstrap(settings, known.collect()).map_err(invalid)?;
+    if is_lost && settings.join.is_none() {
+        return Err(Failure::usage(lost_node(directory)));
+    }
+    // The node then joins in the role that the cluster lists.
+    settings.learner = None;
+    Ok(())
+}
+
+/// Replaces the list of initial members with a join through the other listed members, and through `others`. The node
+/// then never bootstraps a cluster, and joins only one that lists it.
+fn join_instead_of_bootstrap(settings: &mut NodeSettings, mut others: Vec<String>) -> Result<(), InvalidValue> {
+    others.extend(settings.join.iter().flat_map(Addresses::all).map(ToString::to_string));
+    if let Some(listed) = settings.initial_cluster.take() {
         let members = listed.members().iter().filter(|member| Some(&member.name) != settings.name.as_ref());
         let members = members.filter(|member| Some(&member.peer_addr) != settings.advertise_peer_addr.as_ref());
         others.extend(members.map(|member| member.peer_addr.to_string()));
@@ -47,35 +56,22 @@ pub(super) fn adjust_settings(
     others.sort();
     others.dedup();
     if !others.is_empty() {
-        settings.join = Some(others.join(",").parse().map_err(invalid)?);
-    } else if is_lost {
-        return Err(Failure::usage(lost_node(directory)));
+        settings.join = Some(others.join(",").parse()?);
     }
-    // The node then joins only if the cluster lists it, and in the listed role.
-    settings.learner = None;
     settings.replaces = settings.name.clone().filter(|_| settings.join.is_some());
     Ok(())
 }
 
 /// etcd ignores `--initial-cluster` once it has data, so the list may lack the member's present name or address.
-/// It then only gives the addresses for a rejoin.
-pub(super) fn ignore_outdated_list(settings: &mut NodeSettings, moved_to: Option<HostPort>) {
-    if !settings.data_dir.as_deref().is_some_and(has_node) {
-        return;
+/// It then only gives the addresses for a rejoin. Call it only for a node that has data.
+pub(super) fn ignore_outdated_list(settings: &mut NodeSettings, moved_to: Option<HostPort>) -> Result<(), Failure> {
+    let lacks_name = |listed: &InitialCluster| settings.name.as_ref().is_none_or(|name| listed.find(name).is_none());
+    if settings.initial_cluster.as_ref().is_some_and(|listed| moved_to.is_some() || lacks_name(listed)) {
+        join_instead_of_bootstrap(settings, Vec::new())
+            .map_err(|error| Failure::usage(format!("--initial-cluster: {error}")))?;
     }
-    let (name, has_moved, listed_at) =
-        (settings.name.as_ref(), moved_to.is_some(), settings.advertise_peer_addr.clone());
-    settings.advertise_peer_addr = moved_to.or_else(|| listed_at.clone());
-    let outdated = settings
-        .initial_cluster
-        .take_if(|listed| has_moved || listed.members().iter().all(|member| Some(&member.name) != name));
-    let Some(listed) = outdated else { return };
-    let addresses = listed.members().iter().map(|member| &member.peer_addr);
-    let others: Vec<String> =
-        addresses.filter(|address| Some(*address) != listed_at.as_ref()).map(ToString::to_string).collect();
-    if !others.is_empty() {
-        (settings.join, settings.replaces) = (others.join(",").parse().ok(), settings.name.clone());
-    }
+    settings.advertise_peer_addr = moved_to.or(settings.advertise_peer_addr.take());
+    Ok(())
 }
 
 /// For `serve`: refuses etcd's directory, and migrated data that etcd has outdated.

@@ -24,6 +24,7 @@ mod encryption_key;
 mod environment;
 mod etcd;
 mod etcd_data;
+mod etcd_discovery;
 mod etcd_restore;
 mod events;
 mod export;

@@ -60,7 +60,8 @@ pub(super) struct EtcdMode<'a> {
     pub(super) forces_new_cluster: bool,
 }
 
-/// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings.
+/// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings. In etcd
+/// mode, call [`init_node_logs`] first.
 pub(super) fn run(
     config: ResolvedConfig,
     unknown: &[String],
@@ -68,7 +69,9 @@ pub(super) fn run(
     etcd: Option<(EtcdMode<'_>, Preparation<'_>)>,
 ) -> Result<(), Failure> {
     let (etcd_mode, preparation) = etcd.unzip();
-    init_logs(config.log_format, &log_filter(config.log_level), etcd_mode.map(|mode| mode.log_outputs))?;
+    if etcd_mode.is_none() {
+        init_node_logs(&config, None)?;
+    }
     if let Some(EtcdMode { ignored_flags, .. }) = etcd_mode.filter(|mode| !mode.ignored_flags.is_empty()) {
         tracing::warn!(settings = ignored_flags.join(" "), "ignoring settings of etcd that have no effect here");
     }
@@ -344,7 +347,7 @@ async fn run_server(
 const READY_PROBE: Duration = Duration::from_secs(1);
 const READY_PAUSE: Duration = Duration::from_millis(50);
 
-fn block_on<T>(threads: usize, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub(super) fn block_on<T>(threads: usize, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime: io::Result<Runtime> = match threads {
         0 | 1 => Builder::new_current_thread().global_queue_interval(GLOBAL_QUEUE_INTERVAL).enable_all().build(),
         _ => Builder::new_multi_thread()
@@ -394,6 +397,10 @@ impl Signals {
 fn log_filter(level: LogLevel) -> String {
     let filter = format!("quorate={},{LOG_LIBRARIES}", level.as_str());
     if level == LogLevel::Error { filter.replace("warn", "error") } else { filter }
+}
+
+pub(super) fn init_node_logs(config: &ResolvedConfig, etcd_outputs: Option<&[String]>) -> Result<(), Failure> {
+    init_logs(config.log_format, &log_filter(config.log_level), etcd_outputs)
 }
 
 pub(super) fn init_logs(

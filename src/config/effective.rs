@@ -101,6 +101,8 @@ impl ResolvedConfig {
             ("etcd_bcrypt_cost", etcd.password_cost().into()),
             ("etcd_ordering", etcd.ordering.into()),
             ("etcd_member_updates", etcd.member_updates.into()),
+            ("etcd_strict_reconfig_check", etcd.strict_reconfig_check.into()),
+            ("etcd_root_role", etcd.root_role.into()),
             ("etcd_stale_permissions", etcd.stale_permissions.into()),
             ("etcd_health_checks", etcd.health_checks.into()),
             ("etcd_metrics", etcd.metrics.into()),

@@ -491,6 +491,8 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
         bcrypt_cost: (cost != EtcdConfig::BCRYPT_COST).then_some(cost),
         ordering: settings.etcd_ordering.unwrap_or(false),
         member_updates: settings.etcd_member_updates.unwrap_or(false),
+        strict_reconfig_check: settings.etcd_strict_reconfig_check.unwrap_or(false),
+        root_role: settings.etcd_root_role.unwrap_or(false),
         stale_permissions: settings.etcd_stale_permissions.unwrap_or(false),
         health_checks: settings.etcd_health_checks.unwrap_or(false),
         metrics: settings.etcd_metrics.unwrap_or(false),

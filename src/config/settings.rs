@@ -572,6 +572,16 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_ETCD_MEMBER_UPDATES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_member_updates: Option<bool>,
+    /// Refuse 'etcdctl member add' unless the reachable voters would be a quorum with one more voter [default: false]
+    #[arg(long, env = "QUORATE_ETCD_STRICT_RECONFIG_CHECK", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_strict_reconfig_check: Option<bool>,
+    /// Let etcd's clients add the role root only once, and delete it while authentication is disabled [default: false]
+    ///
+    /// Needs format level 11
+    #[arg(long, env = "QUORATE_ETCD_ROOT_ROLE", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_root_role: Option<bool>,
     /// Serve serializable or stale reads, and snapshots, without a quorum while authentication is enabled [default: false]
     ///
     /// A node that is cut off then keeps serving users whose access was revoked, as etcd does

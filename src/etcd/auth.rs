@@ -229,7 +229,12 @@ async fn add_role(call: Arc<Call>, request: pb::AuthRoleAddRequest) -> Result<pb
     }
     let name = stored_role(&request.name);
     let conflict = (Denial::exists("role", &name), ROLE_EXISTS);
-    Ok(pb::AuthRoleAddResponse { header: edit(&call, UserEdit::AddRole { name }, Some(conflict)).await? })
+    let may_repeat = name == ADMIN_ROLE && !call.service.etcd_config().root_role;
+    let header = match edit(&call, UserEdit::AddRole { name }, Some(conflict)).await {
+        Err(error) if may_repeat && error == ROLE_EXISTS => call.current_header().await,
+        header => header?,
+    };
+    Ok(pb::AuthRoleAddResponse { header })
 }
 
 /// One permission for each scope, sorted by key. etcd has no counterpart of `watch` or `lock` alone.
@@ -264,9 +269,7 @@ async fn get_role(call: Arc<Call>, request: pb::AuthRoleGetRequest) -> Result<pb
 async fn list_roles(call: Arc<Call>, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Error> {
     call.service.read(call.request(Freshness::default()), None).await?;
     let mut roles = call.service.users.roles(call.request(())).await?;
-    // A new etcd cluster has no roles, so the built-in admin role is listed only while a user has it.
-    let users = call.service.users.list(call.request(())).await?;
-    if !users.iter().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE) {
+    if !call.service.users.lists_admin_role() {
         roles.remove(ADMIN_ROLE);
     }
     Ok(pb::AuthRoleListResponse { header: call.current_header().await, roles: etcd_roles(roles.keys()) })
@@ -274,9 +277,10 @@ async fn list_roles(call: Arc<Call>, _: pb::AuthRoleListRequest) -> Result<pb::A
 
 async fn delete_role(call: Arc<Call>, request: pb::AuthRoleDeleteRequest) -> Result<pb::AuthRoleDeleteResponse, Error> {
     let name = swap_root_role(&request.role);
-    if name == ADMIN_ROLE {
+    if name == ADMIN_ROLE && !call.service.etcd_config().root_role {
         return Err(INVALID_MANAGEMENT);
     }
+    protect_root(&call, name == ADMIN_ROLE).await?;
     call.service.users.remove_role(call.request(name)).await.map_err(auth_error)?;
     Ok(pb::AuthRoleDeleteResponse { header: call.current_header().await })
 }

@@ -52,10 +52,15 @@ fn encode_members(call: &Call, members: Vec<ListedMember>) -> Vec<pb::Member> {
 }
 
 /// The scheme and the `host:port` at which a member with these peer URLs is called. etcd mode advertises the same one.
-fn peer_url(urls: &[String]) -> Result<(&str, String), Error> {
+fn peer_url<'a>(call: &Call, urls: &'a [String]) -> Result<(&'a str, String), Error> {
+    // A cluster uses either TCP or Unix sockets.
+    let plaintext = call.service.members.peer_scheme().trim_end_matches('s');
     let mut parsed = Vec::new();
     for url in urls {
-        let Some((scheme @ ("http" | "https"), address)) = url.trim().split_once("://") else { return Err(BAD_URLS) };
+        let (scheme, address) = url.trim().split_once("://").ok_or(BAD_URLS)?;
+        if !matches!(scheme.strip_prefix(plaintext), Some("" | "s")) {
+            return Err(BAD_URLS);
+        }
         parsed.push((scheme, address.parse::<HostPort>().map_err(|_| BAD_URLS)?.to_string()));
     }
     parsed.into_iter().min_by_key(|(_, address)| HostPort::names_loopback(address)).ok_or(BAD_URLS)
@@ -71,6 +76,9 @@ async fn change(call: &Call, change: Change) -> Result<(Option<NodeId>, Vec<pb::
     let members = call.service.members.list(call.request(true)).await?;
     if id.is_some_and(|id| members.iter().all(|listed| listed.id != id)) {
         return Err(Error::MEMBER_NOT_FOUND);
+    }
+    if matches!(change, Change::Add(_)) && call.service.etcd_config().strict_reconfig_check {
+        check_health_for_addition(call).await?;
     }
     if members.iter().any(|listed| Some(listed.id) != id && Some(&listed.member.peer_addr) == address) {
         return Err(URL_EXISTS);
@@ -91,9 +99,20 @@ async fn list(call: Arc<Call>, request: pb::MemberListRequest) -> Result<pb::Mem
     Ok(pb::MemberListResponse { header: call.header(Revision::ZERO), members: encode_members(&call, members) })
 }
 
+/// etcd counts a new member as a voter that is down, even a learner. Only a single voter may always add one.
+async fn check_health_for_addition(call: &Call) -> Result<(), Error> {
+    let cluster = call.service.monitoring.cluster(&call.caller).await?;
+    let voters = || cluster.members.iter().filter(|member| member.voter);
+    let (count, reachable) = (voters().count(), voters().filter(|voter| voter.reachable).count());
+    if count > 1 && 2 * reachable <= count + 1 { Err(Error::UNHEALTHY) } else { Ok(()) }
+}
+
 async fn add(call: Arc<Call>, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Error> {
-    let new =
-        NewMember { peer_addr: peer_url(&request.peer_ur_ls)?.1, votes: !request.is_learner, ..NewMember::default() };
+    let new = NewMember {
+        peer_addr: peer_url(&call, &request.peer_ur_ls)?.1,
+        votes: !request.is_learner,
+        ..NewMember::default()
+    };
     let (id, members) = change(&call, Change::Add(new)).await?;
     let member = pb::Member {
         id: id.map_or(0, NodeId::get),
@@ -110,7 +129,7 @@ async fn remove(call: Arc<Call>, request: pb::MemberRemoveRequest) -> Result<pb:
 }
 
 async fn update(call: Arc<Call>, request: pb::MemberUpdateRequest) -> Result<pb::MemberUpdateResponse, Error> {
-    let (scheme, address) = peer_url(&request.peer_ur_ls)?;
+    let (scheme, address) = peer_url(&call, &request.peer_ur_ls)?;
     if call.service.etcd_config().member_updates && scheme != call.service.members.peer_scheme() {
         let members = call.service.members.list(call.request(true)).await?;
         if members.len() > 1

@@ -12,7 +12,7 @@ use super::VERSION;
 use super::call::Call;
 use super::error::Error;
 use super::methods::{Messages, Method, encode};
-use super::snapshot::{Measurement, NativeSnapshot, SnapshotStream};
+use super::snapshot::{Measurement, NativeSnapshot, STORAGE_VERSION, SnapshotStream};
 use crate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::etcd_proto::etcdserverpb::{self as pb, AlarmType};
 use crate::host;
@@ -154,7 +154,8 @@ async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<M
             let Some(blob) = blob else { return Ok(None) };
             call.service.backups.check_download(&call.caller)?;
             let remaining_bytes = download.file.remaining;
-            let response = pb::SnapshotResponse { header, remaining_bytes, blob, version: String::new() };
+            let version = if has_database { STORAGE_VERSION.to_owned() } else { String::new() };
+            let response = pb::SnapshotResponse { header, remaining_bytes, blob, version };
             Ok::<_, Error>(Some((encode(&response), download)))
         }
     };

@@ -16,7 +16,7 @@ const EOF: &str = "# EOF\n";
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 const HISTOGRAM: &str = "histogram";
-/// For etcd's gauges that end in `_total`: `promtool` rejects a gauge with such a name.
+/// For etcd's gauges that end in `_total`, and its counters that don't: `promtool` rejects both.
 const UNTYPED: &str = "unknown";
 
 /// The methods whose requests are a stream too. The descriptors know that, but take long to load.
@@ -32,7 +32,15 @@ enum Labels {
     Heartbeat,
     /// The type, service and name of the method, and the status code.
     Grpc,
+    /// None, for the samples that have all of these. Without such a sample, the value is 0.
+    Only(&'static [(&'static str, &'static str)]),
 }
+
+const RANGES: Labels = Labels::Only(&[("method", "etcdserverpb.KV/Range")]);
+const HASHES: Labels = Labels::Only(&[("method", "etcdserverpb.Maintenance/Hash")]);
+const KEY_HASHES: Labels = Labels::Only(&[("method", "etcdserverpb.Maintenance/HashKV")]);
+const PROMOTIONS: Labels = Labels::Only(&[("method", "etcdserverpb.Cluster/MemberPromote"), ("code", "OK")]);
+const HEARTBEATS: Labels = Labels::Only(&[("channel", "heartbeat")]);
 
 /// etcd's name, type and labels of a family, and the families that it is the sum of, without `quorate_`.
 const FAMILIES: &[(&str, &str, Labels, &[&str])] = &[
@@ -41,6 +49,13 @@ const FAMILIES: &[(&str, &str, Labels, &[&str])] = &[
     ("etcd_server_proposals_applied", COUNTER, Labels::None, &["raft_applied_index"]),
     ("etcd_server_proposals_pending", GAUGE, Labels::None, &["propose_pending_commands"]),
     ("etcd_server_proposals_failed", COUNTER, Labels::None, &["propose_failed_commands"]),
+    ("etcd_server_heartbeat_send_failures", COUNTER, HEARTBEATS, &["peer_call_errors"]),
+    ("etcd_server_learner_promote_successes", UNTYPED, PROMOTIONS, &["grpc_requests_total"]),
+    ("etcd_server_apply_duration_seconds", HISTOGRAM, Labels::None, &["apply_seconds"]),
+    ("etcd_server_range_duration_seconds", HISTOGRAM, RANGES, &["grpc_request_duration_seconds"]),
+    ("etcd_mvcc_range", COUNTER, RANGES, &["grpc_requests"]),
+    ("etcd_mvcc_hash_duration_seconds", HISTOGRAM, HASHES, &["grpc_request_duration_seconds"]),
+    ("etcd_mvcc_hash_rev_duration_seconds", HISTOGRAM, KEY_HASHES, &["grpc_request_duration_seconds"]),
     ("etcd_disk_wal_fsync_duration_seconds", HISTOGRAM, Labels::None, &["raft_log_flush_seconds"]),
     ("etcd_disk_backend_commit_duration_seconds", HISTOGRAM, Labels::None, &["checkpoint_seconds"]),
     ("etcd_debugging_mvcc_current_revision", GAUGE, Labels::None, &["store_revision"]),
@@ -104,7 +119,8 @@ impl<'a> Sample<'a> {
     fn relabel(&self, labels: Labels, members: &BTreeMap<String, u64>) -> Option<String> {
         let member = || self.label("peer").map_or(Some(0), |address| members.get(address).copied());
         let mut pairs = match labels {
-            Labels::None => Vec::new(),
+            Labels::Only(wanted) if wanted.iter().any(|(name, value)| self.label(name) != Some(value)) => return None,
+            Labels::None | Labels::Only(_) => Vec::new(),
             Labels::Peer(name) => vec![format!("{name}=\"{:x}\"", member()?)],
             Labels::Heartbeat if self.label("channel") != Some("heartbeat") => return None,
             Labels::Heartbeat => vec![format!("To=\"{:x}\"", member()?)],
@@ -142,6 +158,14 @@ fn derived_families(samples: &[Sample<'_>], members: &BTreeMap<String, u64>) -> 
                 Some((_, sum)) => *sum += sample.value,
                 None => sums.push((series, sample.value)),
             }
+        }
+        if sums.is_empty() && matches!(labels, Labels::Only(_)) {
+            let suffixes: &[&str] = match kind {
+                COUNTER => &["_total"],
+                HISTOGRAM => &["_sum", "_count", "_bucket{le=\"+Inf\"}"],
+                _ => &[""],
+            };
+            sums.extend(suffixes.iter().map(|suffix| ((*suffix).to_owned(), 0.0)));
         }
         write_family(&mut text, (name, kind), &format!("From quorate_{}", sources.join(" and quorate_")), &sums);
     }
@@ -186,7 +210,8 @@ pub(crate) fn with_etcd_names(text: String, service: &Service) -> String {
     let Some(own) = text.strip_suffix(EOF) else { return text };
     let samples: Vec<_> = own.lines().filter_map(Sample::parse).collect();
     let monitoring = &service.monitoring;
-    let members = monitoring.member_ids();
+    let listed = monitoring.members();
+    let members = listed.iter().map(|(id, member)| (member.peer_addr.clone(), id.get())).collect();
     let mut added = derived_families(&samples, &members);
     let mut gauge =
         |name, help, labels: String, value| write_family(&mut added, (name, GAUGE), help, &[(labels, value)]);
@@ -221,6 +246,13 @@ pub(crate) fn with_etcd_names(text: String, service: &Service) -> String {
     let peers: Vec<_> =
         members.values().map(|peer| (format!("{{Local=\"{id:x}\",Remote=\"{peer:x}\"}}"), 1.0)).collect();
     write_family(&mut added, ("etcd_network_known_peers", GAUGE), "The members of the cluster", &peers);
+    let active = listed.iter().filter(|(peer, _)| peer.get() != id).filter_map(|(peer, member)| {
+        let mut reachable = samples.iter().filter(|sample| sample.name == "member_reachable");
+        let value = reachable.find(|sample| sample.label("member") == Some(&member.name))?.value;
+        Some((format!("{{Local=\"{id:x}\",Remote=\"{:x}\"}}", peer.get()), value))
+    });
+    let active: Vec<_> = active.collect();
+    write_family(&mut added, ("etcd_network_active_peers", GAUGE), "Whether another member responds", &active);
     let streams = [(String::new(), watch_streams(&samples))];
     write_family(&mut added, ("etcd_debugging_mvcc_watch_stream_total", UNTYPED), "Open watch streams", &streams);
     [own, added.as_str(), EOF].concat()
@@ -248,7 +280,29 @@ quorate_peer_listener_received_bytes_total 70
             r#"etcd_network_peer_sent_failures_total{To="1a"} 5"#,
             r#"etcd_network_peer_round_trip_time_seconds_bucket{To="1a",le="0.5"} 4"#,
         ];
-        assert_eq!(text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(), expected);
+        assert_eq!(text.lines().filter(|line| line.starts_with("etcd_network")).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_family_for_one_method_or_channel_counts_only_that_one_and_starts_at_zero() {
+        let own = r#"
+quorate_peer_call_errors_total{peer="a:1",channel="append",error="unreachable"} 2
+quorate_peer_call_errors_total{peer="a:1",channel="heartbeat",error="no_answer"} 3
+quorate_grpc_requests_total{method="etcdserverpb.KV/Range",code="OK"} 4
+quorate_grpc_requests_total{method="etcdserverpb.KV/Range",code="OutOfRange"} 1
+quorate_grpc_requests_total{method="etcdserverpb.Cluster/MemberPromote",code="OK"} 1
+quorate_grpc_requests_total{method="etcdserverpb.Cluster/MemberPromote",code="FailedPrecondition"} 7
+"#;
+        let samples: Vec<_> = own.lines().filter_map(Sample::parse).collect();
+        let text = derived_families(&samples, &BTreeMap::new());
+        for line in [
+            "etcd_server_heartbeat_send_failures_total 3",
+            "etcd_mvcc_range_total 5",
+            "etcd_server_learner_promote_successes 1",
+            "etcd_mvcc_hash_duration_seconds_count 0",
+        ] {
+            assert!(text.lines().any(|found| found == line), "no {line} in\n{text}");
+        }
     }
 
     #[test]

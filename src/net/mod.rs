@@ -17,4 +17,5 @@ pub(crate) use listener::{
 };
 pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, GaugeGuard};
 pub(crate) use stalls::Unsent;
+pub(crate) use unix::connect as connect_to_socket_file;
 pub(crate) use when_woken::WhenWoken;

@@ -37,6 +37,10 @@ pub(super) async fn listen(path: &Path) -> io::Result<(SocketFile, UnixListener)
     Ok((SocketFile { path: path.to_owned(), inode: fs::symlink_metadata(path)?.ino() }, listener))
 }
 
+pub(crate) async fn connect(path: &Path) -> io::Result<TcpStream> {
+    into_tcp_stream(UnixStream::connect(path).await?)
+}
+
 /// The released type `tls::Stream` can hold only a `TcpStream`. Reading, writing, peeking and closing are the same
 /// system calls for every stream socket. Only addresses and TCP options return errors.
 pub(super) fn into_tcp_stream(stream: UnixStream) -> io::Result<TcpStream> {

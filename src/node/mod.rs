@@ -137,7 +137,8 @@ struct Inner {
     context: Arc<Context>,
     /// Where Raft runs, if it has a runtime of its own.
     raft_runtime: Option<Handle>,
-    peers_use_tls: bool,
+    peer_scheme: &'static str,
+    counts_keys: bool,
     watch_cache_bytes: usize,
     backup_buffer_bytes: Option<usize>,
     datadir: Arc<DataDir>,
@@ -175,13 +176,8 @@ impl Node {
         audit: Option<AuditLog>,
         options: NodeOptions,
     ) -> Self {
-        let context = Arc::new(Context::new(
-            config.member.clone(),
-            options.follows_settings,
-            config.raft.timers,
-            local,
-            transport,
-        ));
+        let (member, peer_scheme) = (config.member.clone(), options.peer_scheme());
+        let context = Arc::new(Context::new(member, options.follows_settings, config.raft.timers, local, transport));
         let datadir = Arc::new(DataDir::new(open_error));
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
@@ -217,7 +213,8 @@ impl Node {
             raft_runtime: options.raft_runtime,
             watch_cache_bytes: options.watch_cache_bytes.unwrap_or(changes::CACHE_BYTES_DEFAULT),
             backup_buffer_bytes: options.backup_buffer_bytes,
-            peers_use_tls: options.tls.as_ref().is_some_and(crate::tls::NodeTls::secures_peers),
+            peer_scheme,
+            counts_keys: options.counts_keys,
             datadir,
             prober,
             trends,
@@ -255,9 +252,9 @@ impl Node {
         self.0.context.tasks.spawn_until_stopped(task);
     }
 
-    /// Whether the members connect to each other with TLS.
-    pub(crate) fn peers_use_tls(&self) -> bool {
-        self.0.peers_use_tls
+    /// The scheme of the members' peer URLs.
+    pub(crate) fn peer_scheme(&self) -> &'static str {
+        self.0.peer_scheme
     }
 
     /// Whether the cluster was just bootstrapped, and is about to raise its format level.

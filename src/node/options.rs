@@ -16,6 +16,8 @@ pub(crate) struct NodeOptions {
     pub(crate) is_exposed: bool,
     /// Whether the member's name and client URL follow the node's settings at each start.
     pub(crate) follows_settings: bool,
+    /// Whether the members call each other on Unix sockets.
+    pub(crate) peers_use_socket_files: bool,
     /// The certificates for which the node raises alarms.
     pub(crate) tls: Option<NodeTls>,
     /// The size limit of the audit log, if there is one.
@@ -23,6 +25,8 @@ pub(crate) struct NodeOptions {
     pub(crate) verify: Option<VerifyConfig>,
     pub(crate) read_leases: bool,
     pub(crate) local_reads: bool,
+    /// Whether the metrics have the number of keys, which costs a scan after each restart.
+    pub(crate) counts_keys: bool,
     pub(crate) ignore_witness_floor: Option<LogPosition>,
     pub(crate) cluster_token: Option<String>,
     pub(crate) security: SecuritySettings,
@@ -30,6 +34,17 @@ pub(crate) struct NodeOptions {
     pub(crate) watch_cache_bytes: Option<usize>,
     /// The memory for each upload or download of a backup; `None` for the default.
     pub(crate) backup_buffer_bytes: Option<usize>,
+}
+
+impl NodeOptions {
+    pub(super) fn peer_scheme(&self) -> &'static str {
+        match (self.peers_use_socket_files, self.tls.as_ref().is_some_and(NodeTls::secures_peers)) {
+            (false, false) => "http",
+            (false, true) => "https",
+            (true, false) => "unix",
+            (true, true) => "unixs",
+        }
+    }
 }
 
 /// The features that can also be enabled after a node is opened, through the older API in `compat`.

@@ -62,6 +62,7 @@ use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
 use crate::transport::{PeerHandler, Transport};
+use crate::types::ListenAddress;
 use crate::types::{BaseUrl, ListenUrl, Name};
 use crate::wire::SyncDeclaration;
 
@@ -175,6 +176,34 @@ fn peer_transport(config: &MemberConfig, metrics: TransportMetrics) -> TcpTransp
         .with_tls(config.tls.clone())
         .with_rtt(config.node.raft.timers.rtt)
         .with_source_ip(config.peer_source_ip)
+        .with_socket_files(peers_use_socket_files(config))
+}
+
+/// The options that depend only on the configuration.
+fn node_options(config: &MemberConfig) -> NodeOptions {
+    NodeOptions {
+        peers_use_socket_files: peers_use_socket_files(config),
+        tls: config.tls.clone(),
+        audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
+        verify: config.verify,
+        read_leases: config.read_leases,
+        local_reads: config.local_reads,
+        ignore_witness_floor: config.ignore_witness_floor,
+        cluster_token: config.cluster_token.clone(),
+        counts_keys: config.etcd.metrics,
+        follows_settings: config.etcd.member_updates,
+        security: config.security(),
+        watch_cache_bytes: config.watch_cache_bytes,
+        backup_buffer_bytes: config.backup_buffer_bytes,
+        ..NodeOptions::default()
+    }
+}
+
+/// Whether this member has no TCP port for peers, and its address is the name of one of its Unix sockets.
+fn peers_use_socket_files(config: &MemberConfig) -> bool {
+    let own = ListenAddress::Unix(config.node.member.peer_addr.clone());
+    let urls = &config.peer_listen;
+    urls.iter().all(|url| url.host_port().is_none()) && urls.iter().any(|url| *url.address() == own)
 }
 
 /// Starts the thread for Raft, and moves the peer listener to it.
@@ -286,17 +315,7 @@ impl Server {
         let options = NodeOptions {
             raft_runtime: Some(raft_thread.handle().clone()),
             is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),
-            tls: tls.clone(),
-            audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
-            verify: config.verify,
-            read_leases: config.read_leases,
-            local_reads: config.local_reads,
-            ignore_witness_floor: config.ignore_witness_floor,
-            cluster_token: config.cluster_token.clone(),
-            follows_settings: config.etcd.member_updates,
-            security: config.security(),
-            watch_cache_bytes: config.watch_cache_bytes,
-            backup_buffer_bytes: config.backup_buffer_bytes,
+            ..node_options(&config)
         };
         let node = Node::open_with(options, &config.node, transport)?;
         let api = front_end(&node, &config, &metrics);

@@ -38,6 +38,10 @@ pub struct EtcdConfig {
     /// `--etcd-member-updates`: whether `MemberUpdate` may precede a move, and the member's name and client URL follow
     /// its settings.
     pub member_updates: bool,
+    /// `--etcd-strict-reconfig-check`: whether `MemberAdd` needs the reachable voters to be a quorum of one more voter.
+    pub(crate) strict_reconfig_check: bool,
+    /// `--etcd-root-role`: whether adding the role `root` again fails, and the role can be deleted.
+    pub(crate) root_role: bool,
     /// `--etcd-stale-permissions`: whether stale reads and snapshots are authorized without a quorum.
     pub stale_permissions: bool,
     /// `--etcd-gateway=false`: whether the JSON gateway under `/v3` is disabled.

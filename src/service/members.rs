@@ -57,7 +57,7 @@ impl MemberService {
 
     /// The scheme of the members' peer URLs.
     pub(crate) fn peer_scheme(&self) -> &'static str {
-        if self.context.node.peers_use_tls() { "https" } else { "http" }
+        self.context.node.peer_scheme()
     }
 
     fn local_members(&self, caller: &Caller) -> Result<Vec<ListedMember>, ServiceError> {

@@ -215,10 +215,9 @@ impl MonitoringService {
         self.context.node.status_without_sizes().role
     }
 
-    /// The member ids by peer address; empty while this member does not serve.
-    pub(crate) fn member_ids(&self) -> BTreeMap<String, u64> {
-        let members = self.context.node.roster().map(|roster| roster.members).unwrap_or_default();
-        members.into_iter().map(|(id, member)| (member.peer_addr, id.get())).collect()
+    /// The members; empty while this member does not serve.
+    pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
+        self.context.node.roster().map(|roster| roster.members).unwrap_or_default()
     }
 
     /// This node's status.

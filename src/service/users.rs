@@ -349,6 +349,14 @@ impl UserService {
         Ok(declared.chain([(ADMIN_ROLE.to_owned(), admin_grants())]).collect())
     }
 
+    /// Whether etcd's API lists the role `admin`. Call [`Self::roles`] first, which authorizes the caller.
+    pub(crate) fn lists_admin_role(&self) -> bool {
+        let node = &self.context.node;
+        // etcd lets users have that role without listing it.
+        let is_exact = self.context.etcd.root_role && node.require_level(Level::ADDED_ADMIN_ROLE).is_ok();
+        if is_exact { node.users().has_added_admin_role() } else { node.users().lists_admin_role() }
+    }
+
     /// The permissions of the role with this name.
     pub(crate) async fn role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
         self.context.authorize_admin_read(&request.caller, request.deadline).await?;
@@ -384,6 +392,10 @@ impl UserService {
     /// Removes a role, also from its users, and returns its permissions.
     pub(crate) async fn remove_role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
         let Request { caller, deadline, operation: name } = request;
+        if name == ADMIN_ROLE && !self.context.etcd.root_role {
+            self.context.authorize_admin_read(&caller, deadline).await?;
+            return Err(unknown("role", name));
+        }
         let before = self.change_users(&caller, UserChange::RemoveRole { name: name.to_owned() }, deadline).await?;
         Ok(role_in(&before, name).unwrap_or_default())
     }

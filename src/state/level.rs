@@ -87,6 +87,8 @@ impl Level {
     pub(crate) const ETCD_SNAPSHOTS: Self = Self(11);
     /// The first level whose transactions can keep the order of their writes.
     pub(crate) const ORDERED_TXNS: Self = Self(11);
+    /// The first level that records that etcd's API has added the role `admin`.
+    pub(crate) const ADDED_ADMIN_ROLE: Self = Self(11);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(11);
 

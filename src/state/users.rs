@@ -251,18 +251,29 @@ impl Users {
     /// All permissions of a role, on prefixes, keys and ranges; `None` if it does not exist.
     #[must_use]
     pub fn role_grants(&self, name: &str) -> Option<Vec<ScopedGrant>> {
-        self.0.roles.get(name).map(Role::all_grants)
+        self.0.roles.get(name).filter(|_| name != ADMIN_ROLE).map(Role::all_grants)
     }
 
     /// The permissions of a role on prefixes; `None` if it does not exist.
     #[must_use]
     pub fn role(&self, name: &str) -> Option<&[Grant]> {
-        self.0.roles.get(name).map(|role| &role.grants[..])
+        self.0.roles.get(name).filter(|_| name != ADMIN_ROLE).map(|role| &role.grants[..])
     }
 
     /// All roles but [`ADMIN_ROLE`], by name.
     pub fn roles(&self) -> impl Iterator<Item = (&str, &[Grant])> {
-        self.0.roles.iter().map(|(name, role)| (name.as_str(), &role.grants[..]))
+        let roles = self.0.roles.iter().filter(|(name, _)| *name != ADMIN_ROLE);
+        roles.map(|(name, role)| (name.as_str(), &role.grants[..]))
+    }
+
+    /// Whether etcd's API has added [`ADMIN_ROLE`], which is recorded from format level 11.
+    pub(crate) fn has_added_admin_role(&self) -> bool {
+        self.0.roles.contains_key(ADMIN_ROLE)
+    }
+
+    /// Whether [`ADMIN_ROLE`] was added or granted. A new etcd has no roles.
+    pub(crate) fn lists_admin_role(&self) -> bool {
+        self.has_added_admin_role() || self.users().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE)
     }
 
     /// The token with this id.

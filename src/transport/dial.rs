@@ -48,11 +48,16 @@ pub(super) struct Dialer {
     /// The time after which a TCP connect is repeated.
     pub(super) redial: Duration,
     pub(super) source_ip: Option<IpAddr>,
+    /// Whether `address` is the path of a Unix socket.
+    pub(super) is_socket_file: bool,
 }
 
 impl Dialer {
     pub(super) async fn open(self) -> Result<FramedConnection, String> {
         let opened = timeout(self.limit, async {
+            if self.is_socket_file {
+                return Box::pin(self.handshake(&[])).await;
+            }
             let addresses = lookup_host(&self.address).await.map_err(|error| error.to_string())?;
             let addresses: Vec<SocketAddr> = addresses.take(ADDRESSES_MAX).collect();
             first_to_end(self.redial * HANDSHAKE_REDIALS, || Box::pin(self.handshake(&addresses))).await
@@ -106,6 +111,9 @@ impl Dialer {
 
     /// Connects to the first address that responds. One that drops packets must not use up the time of the others.
     async fn dial(&self, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+        if self.is_socket_file {
+            return crate::net::connect_to_socket_file(self.address.as_ref()).await;
+        }
         let deadline = clock::now() + self.limit;
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for (tried, address) in addresses.iter().enumerate() {

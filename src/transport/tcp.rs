@@ -71,6 +71,7 @@ pub struct TcpTransport {
     /// The round-trip time that the operator has configured.
     configured_rtt: Duration,
     source_ip: Option<IpAddr>,
+    uses_socket_files: bool,
     reserved_thread: Option<ThreadId>,
     tls: Option<NodeTls>,
     /// The member name that is expected at each address.
@@ -142,6 +143,7 @@ impl TcpTransport {
             configured_rtt: Duration::ZERO,
             reserved_thread: None,
             source_ip: None,
+            uses_socket_files: false,
             tls: None,
             expected: RwLock::default(),
             metrics,
@@ -178,6 +180,13 @@ impl TcpTransport {
         self
     }
 
+    /// Takes each address as the path of a Unix socket.
+    #[must_use]
+    pub(crate) fn with_socket_files(mut self, uses_socket_files: bool) -> Self {
+        self.uses_socket_files = uses_socket_files;
+        self
+    }
+
     /// Gives the calls of one thread, Raft's, connections of their own. No other work can then hold them. They also
     /// stay registered with that thread's runtime, so they are served while another runtime is blocked.
     #[must_use]
@@ -201,6 +210,7 @@ impl TcpTransport {
             limit: self.connect_timeout(),
             redial,
             source_ip: self.source_ip,
+            is_socket_file: self.uses_socket_files,
         }
     }
 

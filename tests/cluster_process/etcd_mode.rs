@@ -1,6 +1,7 @@
 //! The program under the name `etcd`: its version, a start from etcd's variables, the flags that restrict access, and
 //! the hint of `serve`.
 
+mod bootstrap;
 mod members;
 
 use std::process::Command;
@@ -12,6 +13,7 @@ use crate::cluster_process::links::Links;
 use crate::cluster_process::process::{Cluster, Member, Settings, http, without_elections};
 use crate::cluster_process::returning::returned;
 use crate::cluster_process::setup::alone;
+use crate::etcd_api::cluster::eventually;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 
@@ -69,11 +71,15 @@ async fn help_has_gos_spelling_too() {
     assert!(output.status.success() && output.stdout.starts_with(b"Run one node"), "{output:?}");
 }
 
-fn start_as_etcd(node: &mut Member, flags: &str) {
+fn etcd_command(node: &Member, flags: &str) -> String {
     let (dir, clients, peers) = (node.dir.display(), &node.client_addr, &node.peer_addr);
-    node.settings.prelude = Some(format!(
+    format!(
         "exec \"$0\" etcd --data-dir '{dir}' --listen-client-urls http://{clients} --listen-peer-urls http://{peers} {flags}"
-    ));
+    )
+}
+
+fn start_as_etcd(node: &mut Member, flags: &str) {
+    node.settings.prelude = Some(etcd_command(node, flags));
     node.start();
 }
 
@@ -194,4 +200,52 @@ async fn with_etcds_ordering_a_serializable_read_sees_the_writes_through_its_mem
         Ok(())
     })
     .await;
+}
+
+#[apply(concurrent_test!)]
+async fn with_port_zero_each_start_listens_on_a_free_port_and_publishes_it() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    for (count, path) in [(1, "/v3/kv/put"), (2, "/v3/kv/range")] {
+        (node.client_addr, node.peer_addr) = ("127.0.0.1:0".into(), "127.0.0.1:0".into());
+        start_as_etcd(node, "");
+        let serving = |node: &Member| {
+            let lines = node.logs();
+            let lines = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            lines.filter(|line| line["message"] == "serving").nth(count - 1)
+        };
+        eventually(async || serving(node).is_some()).await;
+        node.client_addr = serving(node).unwrap()["clients"].as_str().unwrap().into();
+        assert_eq!(call(node, path, json!({"key": "YQ=="})).await.unwrap()["header"]["revision"], "2");
+        let url = json!([node.url("")]);
+        members::until(node, "/v3/cluster/member/list", json!({}), |list| {
+            list.as_ref().is_ok_and(|list| list["members"][0]["clientURLs"] == url)
+        })
+        .await;
+        node.kill();
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn the_role_root_is_added_once_and_deleted_only_with_etcds_setting() {
+    let exists = Some("etcdserver: role name already exists".to_owned());
+    let invalid = Some("etcdserver: invalid auth management".to_owned());
+    for (setting, repeated, deleted, left) in
+        [(true, exists, None, Value::Null), (false, None, invalid, json!(["root"]))]
+    {
+        let mut cluster = alone(&[]).await;
+        let node = &mut cluster.nodes[0];
+        start_as_etcd(node, &format!("--election-timeout 100 --quorate-set etcd_root_role={setting}"));
+        node.ready().await;
+        let role = async |verb: &str| {
+            call(node, &format!("/v3/auth/role/{verb}"), json!({"name": "root", "role": "root"})).await
+        };
+        call(node, "/v3/auth/user/add", json!({"name": "u", "options": {"no_password": true}})).await.unwrap();
+        call(node, "/v3/auth/user/grant", json!({"user": "u", "role": "root"})).await.unwrap();
+        assert_eq!(role("list").await.unwrap()["roles"], left);
+        role("add").await.unwrap();
+        assert_eq!(role("list").await.unwrap()["roles"], json!(["root"]));
+        assert_eq!((role("add").await.err(), role("delete").await.err()), (repeated, deleted));
+        assert_eq!(role("list").await.unwrap()["roles"], left);
+    }
 }

@@ -258,3 +258,11 @@ async fn etcds_metrics_count_writes_leases_watches_and_the_keys_after_a_restart(
     call_gateway(&client, "kv/put", r#"{"key":"Yw=="}"#).await;
     until_series(&client, &["debugging_mvcc_keys_total 3"]).await;
 }
+
+#[apply(concurrent_test!)]
+async fn without_etcds_metrics_the_keys_are_not_counted() {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    let text = until(&cluster.nodes[0].client_addr, "/metrics", 200, "\nquorate_lease_renewals_total ").await;
+    assert!(!text.contains("quorate_store_keys"), "{text}");
+}

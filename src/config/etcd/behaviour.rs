@@ -27,12 +27,14 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
         "etcd_snapshots",
         "etcd_ordering",
         "etcd_member_updates",
+        "etcd_root_role",
         "etcd_health_checks",
         "etcd_metrics",
         "exit_when_removed",
     ] {
         table.set(key, true);
     }
+    table.set("etcd_strict_reconfig_check", flags.take_or("strict-reconfig-check", "true").is_on()?);
     table.set("connections_max", CONNECTIONS);
     table.set("connections_per_ip_max", CONNECTIONS);
     let mut warnings = Vec::new();

@@ -149,6 +149,15 @@ impl Flags {
         self.values.remove(name)
     }
 
+    /// Replaces the items of a list for which `edit` returns a new text.
+    pub(super) fn edit_items(&mut self, name: &str, edit: impl Fn(&str) -> Option<String>) {
+        debug_assert_eq!(known(name), Some(name));
+        if let Some(flag) = self.values.get_mut(name) {
+            let items = flag.value.split(',').map(|item| edit(item).unwrap_or_else(|| item.to_owned()));
+            flag.value = items.collect::<Vec<_>>().join(",");
+        }
+    }
+
     pub(super) fn take_or(&mut self, name: &str, default: &str) -> Flag {
         self.take(name).unwrap_or_else(|| Flag { value: default.to_owned(), source: format!("--{name}") })
     }

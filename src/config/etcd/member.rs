@@ -3,10 +3,11 @@
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
+use super::discovery::Discovery;
 use super::flags::{Flag, Flags};
 use super::table::Table;
+use super::urls::{NEEDS_TCP, dial_address, initial_members, listed_urls, preferred, urls, valid_name};
 use crate::config::error::{ConfigError, invalid};
-use crate::config::values::{ListenUrls, NAME_CHARS_MAX};
 use crate::types::{HostPort, ListenUrl};
 
 /// Longer than the interval of the probes between members.
@@ -20,6 +21,7 @@ pub(super) struct Member {
     pub(super) data_dir: PathBuf,
     pub(super) has_client_tls: bool,
     pub(super) has_peer_tls: bool,
+    pub(super) discovery: Option<Discovery>,
 }
 
 pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Member, ConfigError> {
@@ -28,36 +30,9 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Member, 
     let (name, data_dir) = (valid_name(&name), PathBuf::from(&directory.value));
     table.set("name", name.as_str());
     table.copy("data_dir", Some(directory))?;
-    Ok(Member { data_dir, has_client_tls: clients(flags, table)?, has_peer_tls: peers(&name, flags, table)? })
-}
-
-/// etcd allows any name. A changed name ends with a checksum, so that two members do not become one.
-fn valid_name(name: &str) -> String {
-    let valid =
-        |character: char| if character.is_ascii_alphanumeric() || "._".contains(character) { character } else { '-' };
-    let name = name.trim();
-    let shortened = |len| name.chars().map(valid).take(len).collect::<String>();
-    if shortened(NAME_CHARS_MAX) == name {
-        return name.to_owned();
-    }
-    let suffix = format!("-{:08x}", crc32c::crc32c(name.as_bytes()));
-    shortened(NAME_CHARS_MAX - suffix.len()) + &suffix
-}
-
-fn urls(flag: &Flag) -> Result<Vec<ListenUrl>, ConfigError> {
-    Ok(flag.parse::<ListenUrls>(&flag.value)?.0)
-}
-
-/// The `host:port` at which a URL is reached. Go connects to this machine if it is given a wildcard address.
-fn dial_address(url: &ListenUrl) -> Option<String> {
-    let address = url.host_port()?;
-    Some(if address.is_unspecified() { format!("127.0.0.1:{}", address.port()) } else { address.to_string() })
-}
-
-/// A member advertises one address, so prefer one that other machines can reach.
-fn preferred(urls: &[ListenUrl]) -> Option<(String, bool)> {
-    let addresses = urls.iter().filter_map(|url| Some((dial_address(url)?, url.uses_tls())));
-    addresses.min_by_key(|(address, _)| HostPort::names_loopback(address))
+    let has_client_tls = clients(flags, table)?;
+    let (has_peer_tls, discovery) = peers(&name, flags, table)?;
+    Ok(Member { data_dir, has_client_tls, has_peer_tls, discovery })
 }
 
 /// Returns whether any URL for clients or metrics uses TLS.
@@ -83,8 +58,8 @@ fn clients(flags: &mut Flags, table: &mut Table) -> Result<bool, ConfigError> {
     Ok(listen.iter().chain(&metrics).any(ListenUrl::uses_tls))
 }
 
-/// Returns whether members use TLS between each other.
-fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, ConfigError> {
+/// Returns whether members use TLS between each other, and the discovery that replaces a list of members.
+fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<(bool, Option<Discovery>), ConfigError> {
     let listen = flags.take_or("listen-peer-urls", "http://localhost:2380");
     let advertised = flags.take("initial-advertise-peer-urls").unwrap_or_else(|| listen.clone());
     let (own, has_tls) = preferred(&urls(&advertised)?).ok_or_else(|| advertised.error(NEEDS_TCP))?;
@@ -111,12 +86,16 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
         "existing" => ("join", members.into_iter().map(|member| member.1).filter(|address| *address != own).collect()),
         other => return Err(state.error(format!("'{other}' is neither new nor existing"))),
     };
+    let may_discover = key == "initial_cluster" && list.value.is_empty();
+    let discovery = if may_discover { Discovery::take(flags, name, &advertised.value)? } else { None };
     // `etcdctl member add` prints no token, so a member that joins without one says nothing about its cluster's.
-    if key == "initial_cluster" || flags.get("initial-cluster-token").is_some() {
+    if let Some(discovery) = &discovery {
+        table.copy("initial_cluster_token", Some(discovery.token.clone()))?;
+    } else if key == "initial_cluster" || flags.get("initial-cluster-token").is_some() {
         table.copy("initial_cluster_token", Some(flags.take_or("initial-cluster-token", DEFAULT_TOKEN)))?;
     }
     // kubeadm's first member lists only itself forever. A cluster at etcd's default address has no other machines.
-    if key == "initial_cluster" && entries.len() == 1 && !own.starts_with("localhost:") {
+    if key == "initial_cluster" && (entries.len() == 1 || discovery.is_some()) && !own.starts_with("localhost:") {
         table.set("bootstrap_delay", BOOTSTRAP_DELAY);
     }
     table.set("advertise_peer_addr", own);
@@ -127,42 +106,56 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
             table.set("replaces", name);
         }
     }
-    Ok(has_tls)
+    Ok((has_tls, discovery))
 }
 
 /// With the feature gate `SetMemberLocalAddr`, the first advertised IP address that is not on loopback.
 fn source_ip(flags: &mut Flags, advertised: &[ListenUrl]) -> Result<Option<IpAddr>, ConfigError> {
     let Some(gates) = flags.get("feature-gates").cloned() else { return Ok(None) };
-    let mut pairs = gates.value.split(',').filter_map(|gate| gate.split_once('='));
-    let Some((_, value)) = pairs.rfind(|(name, _)| name.trim() == "SetMemberLocalAddr") else { return Ok(None) };
+    let pairs = gates.value.split(',').filter_map(|gate| gate.split_once('='));
+    let (own, others): (Vec<_>, Vec<_>) = pairs.partition(|(name, _)| name.trim() == "SetMemberLocalAddr");
+    let Some((_, value)) = own.last() else { return Ok(None) };
     flags.take("feature-gates");
+    flags.ignored.extend(others.iter().map(|(name, _)| format!("{}={}", gates.source, name.trim())));
     let is_on = Flag { value: value.trim().into(), source: gates.source }.is_on()?;
     let mut ips = advertised.iter().filter_map(|url| url.host_port()?.host().trim_matches(['[', ']']).parse().ok());
     Ok(ips.find(|ip: &IpAddr| is_on && !ip.is_loopback() && !ip.is_unspecified()))
 }
 
-const NEEDS_TCP: &str = "members can't call each other over a Unix socket; give an http or https URL";
-
-/// The names and URLs in `--initial-cluster`. A name is repeated for each URL of its member.
-fn listed_urls(list: &Flag) -> Result<Vec<(String, Vec<ListenUrl>)>, ConfigError> {
-    let mut members: Vec<(String, Vec<ListenUrl>)> = Vec::new();
-    for entry in list.value.split(',').filter(|entry| !entry.trim().is_empty()) {
-        let (name, url) = entry.split_once('=').ok_or_else(|| list.error(format!("'{entry}' is not NAME=URL")))?;
-        let (name, url) = (valid_name(name), list.parse(url)?);
-        match members.iter_mut().find(|member| member.0 == name) {
-            Some(member) => member.1.push(url),
-            None => members.push((name, vec![url])),
+/// If the member advertises only Unix sockets, writes their names as addresses. As in etcd, each is a file named
+/// `HOST:PORT` in the working directory. A node that listens only on such a file calls the others on theirs.
+pub(super) fn name_peer_sockets(flags: &mut Flags) -> Result<(), ConfigError> {
+    let listen = flags.get("listen-peer-urls").cloned();
+    let Some(advertised) = flags.get("initial-advertise-peer-urls").cloned().or(listen.clone()) else { return Ok(()) };
+    let (own, listeners) = (urls(&advertised)?, listen.as_ref().map_or(Ok(Vec::new()), urls)?);
+    let has_tcp = |urls: &[ListenUrl]| urls.iter().any(|url| url.host_port().is_some());
+    if has_tcp(&own) {
+        return Ok(());
+    }
+    let listed = flags.get("initial-cluster").map_or(Ok(Vec::new()), listed_urls)?;
+    if has_tcp(&listeners)
+        || listed.iter().any(|(_, urls)| has_tcp(urls))
+        || own.iter().any(|url| !listeners.contains(url))
+    {
+        return Err(advertised.error(
+            "with a Unix socket, --listen-peer-urls must have the same URL, and no peer URL can use TCP; use one kind \
+             for all members",
+        ));
+    }
+    for url in own.iter().chain(listed.iter().flat_map(|(_, urls)| urls)).map(ToString::to_string) {
+        let name = url.split_once("://").and_then(|(_, name)| name.parse::<HostPort>().ok());
+        if name.is_none_or(|name| name.is_unspecified()) {
+            return invalid(format!(
+                "members can't call the peer URL {url}; name the socket like unix://localhost:2380, which is a file in \
+                 the working directory"
+            ));
         }
     }
-    Ok(members)
-}
-
-/// The name and the address of each member in `--initial-cluster`.
-fn initial_members(list: &Flag) -> Result<Vec<(String, String)>, ConfigError> {
-    listed_urls(list)?
-        .into_iter()
-        .map(|(name, urls)| Ok((name, preferred(&urls).ok_or_else(|| list.error(NEEDS_TCP))?.0)))
-        .collect()
+    flags.insert("initial-advertise-peer-urls", &advertised.value, advertised.source);
+    for flag in ["initial-advertise-peer-urls", "initial-cluster"] {
+        flags.edit_items(flag, |item| Some(item.replace("unix://", "http://").replace("unixs://", "https://")));
+    }
+    Ok(())
 }
 
 /// This member's peer addresses, according to `--initial-cluster` and to `--initial-advertise-peer-urls`.
@@ -196,6 +189,16 @@ impl PeerUrls {
         }
         self.check().err()?;
         self.advertised.iter().min_by_key(|address| HostPort::names_loopback(address))?.parse().ok()
+    }
+
+    pub(super) fn disagreement(&self) -> Option<String> {
+        let Self { name, listed, advertised, .. } = self;
+        let other = listed.iter().find(|listed| !advertised.contains(listed))?;
+        Some(format!(
+            "--initial-cluster has {name} at {other}, but --initial-advertise-peer-urls has {}; each start may resolve \
+             their host names to compare them, so give the present URL in both flags",
+            advertised.join(",")
+        ))
     }
 
     fn listens_at(&self, addresses: &[String]) -> bool {

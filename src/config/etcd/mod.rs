@@ -4,20 +4,25 @@
 //! and the rest are listed as ignored.
 
 mod behaviour;
+mod discovery;
 mod flags;
 mod member;
+mod ports;
 mod table;
 mod tls;
+mod urls;
 mod yaml;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
+pub(crate) use discovery::{Discovery, Registration};
 pub(crate) use flags::{Arguments, is_only_for_etcd};
 
 use self::flags::Flags;
 use self::member::PeerUrls;
+use self::ports::ChosenPorts;
 use self::table::Table;
 use super::error::ConfigError;
 use super::file::read_text;
@@ -39,7 +44,11 @@ pub(crate) struct Translation {
     pub(crate) forces_new_cluster: bool,
     /// `serve` has no such setting.
     pub(crate) log_outputs: Vec<String>,
+    /// `serve` has no such setting either.
+    pub(crate) discovery: Option<Discovery>,
     peer_urls: PeerUrls,
+    /// Keeps the ports reserved until the node listens.
+    _ports: ChosenPorts,
 }
 
 impl Translation {
@@ -58,8 +67,14 @@ impl Translation {
         refuse_unsupported(&mut flags)?;
         let forces_new_cluster = flags.take_switch("force-new-cluster")?.is_some();
         let mut table = Table::default();
+        let ports = ports::choose(&mut flags)?;
+        member::name_peer_sockets(&mut flags)?;
         let peer_urls = PeerUrls::new(&flags)?;
         let member = member::translate(&mut flags, &mut table)?;
+        if ports.has_peer_port {
+            // No running cluster knows that port, so its calls can't arrive.
+            table.0.remove("bootstrap_delay");
+        }
         tls::translate(&member, &mut flags, &mut table)?;
         warnings.extend(behaviour::translate(&mut flags, &mut table)?);
         let log_outputs = behaviour::log_outputs(&mut flags);
@@ -82,7 +97,9 @@ impl Translation {
             wal_dir,
             forces_new_cluster,
             log_outputs,
+            discovery: member.discovery,
             peer_urls,
+            _ports: ports,
         })
     }
 
@@ -91,8 +108,10 @@ impl Translation {
         self.peer_urls.check()
     }
 
-    /// The peer address of a member that has moved since `--initial-cluster` was written.
-    pub(crate) fn moved_to(&self) -> Option<HostPort> {
+    /// The peer address of a member that has moved since `--initial-cluster` was written. Adds a warning if the flags
+    /// disagree, because host names are then resolved.
+    pub(crate) fn moved_to(&mut self) -> Option<HostPort> {
+        self.warnings.extend(self.peer_urls.disagreement());
         self.peer_urls.moved_to()
     }
 
@@ -120,7 +139,9 @@ impl Translation {
         let ignored: String = self.ignored.iter().map(|source| format!("# No effect: {source}\n")).collect();
         let outputs =
             if self.log_outputs.is_empty() { "" } else { "# 'serve' logs to standard error, not to --log-outputs\n" };
-        ignored + outputs + &self.table.to_toml() + &self.own
+        let discovery =
+            if self.discovery.is_some() { "# 'serve' has no discovery; it needs initial_cluster\n" } else { "" };
+        ignored + outputs + discovery + &self.table.to_toml() + &self.own
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::config::ResolvedConfig;
+use crate::etcd_proto::mvccpb::KeyValue;
 use crate::node::History;
 use crate::tls::PeerIdentity;
 
@@ -174,6 +175,16 @@ fn an_invalid_or_unsafe_flag_is_refused_by_its_name() {
         ("--listen-client-urls https://h:1 --auto-tls --client-cert-auth", "--client-cert-auth: this check needs"),
         ("--listen-peer-urls https://h:1 --peer-auto-tls --peer-cert-allowed-cn a", "--peer-cert-allowed-cn: this"),
         ("--listen-peer-urls http://h:1,https://h:2 --peer-auto-tls", "--listen-peer-urls: the URL is plaintext"),
+        ("--listen-peer-urls unix:///run/a.sock", "members can't call the peer URL unix:///run/a.sock"),
+        (
+            "--listen-peer-urls unix://a:1 --initial-cluster default=unix://a:1,b=http://b:1",
+            "--listen-peer-urls: with a",
+        ),
+        ("--initial-advertise-peer-urls unix://a:1", "--initial-advertise-peer-urls: with a Unix socket"),
+        ("--initial-cluster default=http://a:1,b=unix://b:1", "--initial-cluster: a member has only Unix sockets"),
+        ("--discovery-token t", "--discovery-token and --discovery-endpoints must be given together"),
+        ("--discovery-token t --discovery-endpoints a:1,", "--discovery-endpoints: each endpoint must be"),
+        ("--discovery-token t --discovery-endpoints a:1 --discovery-user u", "--discovery-user: give"),
         ("--initial-cluster-state old", "--initial-cluster-state: 'old'"),
     ] {
         let error = translate(line, &[]).unwrap_err().to_string();
@@ -244,8 +255,9 @@ fn etcds_log_level_is_kept() {
 #[test]
 fn the_feature_gate_for_the_local_address_selects_the_advertised_ip() {
     for (value, expected) in [("true", "10.0.0.2".parse().ok()), ("false", None)] {
-        let config = resolve(&format!("{KUBEADM} --feature-gates=LeaseCheckpoint=true,SetMemberLocalAddr={value}"));
-        assert_eq!(config.peer_source_ip, expected);
+        let line = format!("{KUBEADM} --feature-gates=LeaseCheckpoint=true,SetMemberLocalAddr={value}");
+        assert_eq!(resolve(&line).peer_source_ip, expected);
+        assert_eq!(translate(&line, &[]).unwrap().ignored[2..], ["--feature-gates=LeaseCheckpoint"]);
     }
 }
 
@@ -253,7 +265,73 @@ fn the_feature_gate_for_the_local_address_selects_the_advertised_ip() {
 fn a_member_has_moved_to_its_advertised_address_unless_it_listens_only_at_the_listed_one() {
     let flags = "--name a --initial-cluster a=http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.2:2380";
     for (host, has_moved) in [("10.0.0.1", false), ("10.0.0.2", true), ("0.0.0.0", true)] {
-        let translation = translate(&format!("{flags} --listen-peer-urls http://{host}:2380"), &[]).unwrap();
+        let mut translation = translate(&format!("{flags} --listen-peer-urls http://{host}:2380"), &[]).unwrap();
         assert_eq!(translation.moved_to(), has_moved.then(|| "10.0.0.2:2380".parse().unwrap()), "{host}");
     }
+}
+
+#[test]
+fn a_member_with_data_is_warned_only_if_its_peer_flags_disagree() {
+    for (host, warnings) in [("10.0.0.1", 0), ("10.0.0.2", 1)] {
+        let line =
+            format!("--name a --initial-cluster a=http://10.0.0.1:1 --initial-advertise-peer-urls http://{host}:1");
+        let mut translation = translate(&line, &[]).unwrap();
+        translation.moved_to();
+        assert_eq!(translation.warnings.len(), warnings, "{host}");
+    }
+}
+
+#[test]
+fn port_zero_is_replaced_only_in_this_members_tcp_urls() {
+    let own = "--name a --listen-peer-urls http://127.0.0.1:0 --listen-client-urls unix://a:0,http://0.0.0.0:0/";
+    let config = resolve(&format!("{own} --initial-cluster a=http://127.0.0.1:0 --advertise-client-urls http://h:0"));
+    assert_eq!(config.advertise_client_url.to_string(), format!("http://h:{}", config.client_addr.port()));
+    assert_eq!(config.initial_cluster.unwrap().to_string(), format!("a={}", config.peer_addr));
+    assert_eq!(config.listen.clients[0].to_string(), "unix://a:0");
+    let error = translate(&format!("{own} --initial-cluster a=http://127.0.0.1:0,b=http://b:0"), &[]).unwrap_err();
+    assert!(error.to_string().starts_with("--initial-cluster: 'http://b:0' needs"), "{error}");
+}
+
+#[test]
+fn discovery_takes_the_first_members_that_registered_and_refuses_a_late_or_duplicate_one() {
+    let line = "--name a --listen-peer-urls http://a:1 --discovery-token t --discovery-endpoints d:1";
+    let discovery = translate(line, &[]).unwrap().discovery.unwrap();
+    let registration = |size: &str, entries: &[&str]| {
+        let kv = |key: String, value: &str, create_revision| KeyValue {
+            key: format!("/_etcd/registry/t/{key}").into(),
+            value: value.to_owned().into(),
+            create_revision,
+            ..KeyValue::default()
+        };
+        let members = entries.iter().zip(1..).map(|(entry, at)| kv(format!("members/{}", 9 - at), entry, at));
+        let mut keys: Vec<_> = members.chain([kv("_config/size".into(), size, 0)]).collect();
+        keys.sort_by(|one, other| one.key.cmp(&other.key));
+        discovery.registration(keys).map_err(|error| error.to_string())
+    };
+    let [a, b, c] = ["a=http://a:1", "b=http://127.0.0.1:1,b=http://b:1", "c=http://c:1"];
+    assert_eq!(registration("2", &[b]), Ok(Registration::Missing));
+    assert_eq!(registration("2", &[a, "junk"]), Ok(Registration::Waiting { registered: 1, size: 2 }));
+    assert_eq!(registration("2", &[b, a, c]), Ok(Registration::Complete("b=b:1,a=a:1".parse().unwrap())));
+    for (size, entries, reason) in [
+        ("2", &[b, c, a][..], "a=a:1 is not one of them"),
+        ("2", &["a=http://other:1"], "'a' is listed twice"),
+        ("2", &[a, "b=http://a:1"], "the same address"),
+        ("0", &[], "no cluster size"),
+    ] {
+        let error = registration(size, entries).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn discovery_has_etcds_yaml_keys_and_its_token_is_the_clusters() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "discovery-config:\n  token: t\n  client:\n    endpoints: ['http://a:1', 'b:1']\n    secure:\n      \
+        insecure-transport: false\n      insecure-skip-tls-verify: true\n    auth:\n      username: u\n      password: p\n";
+    std::fs::write(&file, text).unwrap();
+    let translation = translate(&format!("--config-file {}", file.path().display()), &[]).unwrap();
+    assert_eq!(merged(&translation).initial_cluster_token.as_deref(), Some("t"));
+    let endpoints = translation.discovery.unwrap().endpoints().unwrap();
+    assert_eq!([&endpoints[0].url, &endpoints[1].url], ["http://a:1", "https://b:1"]);
+    assert_eq!(endpoints[0].user, Some(("u".into(), "p".into())));
 }

@@ -69,7 +69,9 @@ fn flag_of(key: &str) -> Option<&'static str> {
         Some(("peer-transport-security", name)) => {
             known(&format!("peer-{name}")).or_else(|| known(&format!("peer-cert-{name}")))
         }
-        Some(("discovery-config", name)) => known(&format!("discovery-{name}")),
+        Some(("discovery-config", "client.auth.username")) => known("discovery-user"),
+        // Such as `token`, `client.endpoints` and `client.secure.cacert`.
+        Some(("discovery-config", path)) => known(&format!("discovery-{}", path.rsplit('.').next()?)),
         Some(_) => None,
         None => known(key).filter(|flag| !is_tls_check(flag)),
     }

@@ -1,4 +1,4 @@
-//! Encodes a snapshot's records as the buckets of etcd's database, in the schema of etcd 3.5, which 3.6 upgrades.
+//! Encodes a snapshot's records as the buckets of etcd's database, in the schema of etcd 3.6, which 3.5 serves too.
 //!
 //! Memory holds one part of the keys, and all leases, users and roles. The same snapshot always gives the same pages.
 
@@ -18,6 +18,9 @@ use crate::service::is_supported_bcrypt;
 use crate::state::snapshot::{ContentDigest, EmbeddedSnapshot, InternalTables, SnapshotReader};
 use crate::state::{ADMIN_ROLE, Change, Users, VersionedRecord, swap_root_role};
 use crate::types::{Revision, UserName};
+
+/// The version of the database's schema.
+pub(in crate::etcd) const STORAGE_VERSION: &str = "3.6.0";
 
 /// Free pages for the commits of `etcdutl snapshot restore`, which would otherwise overwrite the embedded snapshot.
 const FREE_BYTES: u64 = 64 * PAGE_BYTES as u64;
@@ -130,6 +133,8 @@ impl DatabaseEncoder {
         if compacted > Revision::ZERO {
             self.pages.put("scheduledCompactRev".into(), revision_key(compacted, 0, false));
         }
+        // The only addition of etcd 3.6. etcd 3.5 does not read it.
+        self.pages.put("storageVersion".into(), STORAGE_VERSION.into());
         roots.insert("meta", self.pages.end_tree());
         roots.extend(EMPTY_BUCKETS.map(|bucket| (bucket, self.pages.end_tree())));
 
@@ -180,8 +185,7 @@ fn user_rows(users: &Users) -> Rows {
 }
 
 fn role_rows(users: &Users) -> Rows {
-    let has_admin = users.users().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE);
-    let rows = users.roles().map(|(name, _)| name).chain(has_admin.then_some(ADMIN_ROLE)).map(|name| {
+    let rows = users.roles().map(|(name, _)| name).chain(users.lists_admin_role().then_some(ADMIN_ROLE)).map(|name| {
         let key_permission = etcd_permissions(&users.role_grants(name).unwrap_or_default());
         let name = swap_root_role(name);
         (name.into(), Role { name: name.to_owned().into(), key_permission }.encode_to_vec())

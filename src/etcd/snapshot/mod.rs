@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+pub(super) use self::database::STORAGE_VERSION;
 use self::database::{DatabaseEncoder, DatabaseLayout};
 pub(crate) use self::differences::differences;
 use crate::codec::bbolt;

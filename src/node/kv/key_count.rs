@@ -1,4 +1,4 @@
-//! The metric of the number of keys.
+//! The metric of the number of keys, which exists only with etcd's metrics.
 //!
 //! The writer keeps the number up to date, but it is not stored. So the first scrape after a restart starts one count in
 //! the background, and the series is absent until that ends.

@@ -288,7 +288,9 @@ impl Node {
         metrics.register(|registry| {
             registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
             registry.register_collector(Box::new(MirrorCollector::new(&parts.mirrors)));
-            registry.register_collector(Box::new(KeyCountCollector::start(tasks, raft.clone())));
+            if parts.counts_keys {
+                registry.register_collector(Box::new(KeyCountCollector::start(tasks, raft.clone())));
+            }
             running.leases.register_metrics(registry);
         });
         running.archiving.spawn(

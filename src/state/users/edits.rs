@@ -76,7 +76,7 @@ pub enum UserEdit {
         /// The role.
         role: String,
     },
-    /// Creates a role that does not exist. Does nothing for [`ADMIN_ROLE`].
+    /// Creates a role that does not exist. For [`ADMIN_ROLE`], it only records the addition, from format level 11.
     AddRole {
         /// Its name.
         name: String,
@@ -248,8 +248,12 @@ impl UserTables {
                 roles.remove(index.ok_or_else(|| Denial::lacks_role(user, role))?);
                 self.set_user(user.clone(), Some(&roles), None, level, changes)
             }
-            UserEdit::AddRole { name } | UserEdit::Grant { role: name, .. } if name == ADMIN_ROLE => Ok(()),
             UserEdit::AddRole { name } if self.roles.contains_key(name) => Err(Denial::exists("role", name)),
+            UserEdit::AddRole { name } if name == ADMIN_ROLE && level >= Level::ADDED_ADMIN_ROLE => {
+                self.record_admin_role(changes);
+                Ok(())
+            }
+            UserEdit::AddRole { name } | UserEdit::Grant { role: name, .. } if name == ADMIN_ROLE => Ok(()),
             UserEdit::AddRole { name } if level >= Level::ETCD_AUTH => {
                 self.store_role(valid_etcd_name("role", name)?, &[], changes)
             }

@@ -75,6 +75,13 @@ impl UserTables {
         self.store_role(name, grants, changes)
     }
 
+    /// Stores [`ADMIN_ROLE`] without grants, even at the limit of roles. Its permissions do not depend on that record.
+    pub(super) fn record_admin_role(&mut self, changes: &mut InternalChanges) {
+        let role = Role::new(Vec::new(), Vec::new());
+        changes.put(InternalKey::Role(ADMIN_ROLE), &role.grants[..].to_vec());
+        self.roles.insert(ADMIN_ROLE.to_owned(), role);
+    }
+
     /// Stores a role whose name and size have been checked.
     pub(super) fn store_role(
         &mut self,

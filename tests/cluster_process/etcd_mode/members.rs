@@ -18,7 +18,7 @@ fn start(node: &mut Member) {
 }
 
 /// Repeats a call until its result is accepted, because a busy machine can cause an election.
-async fn until(node: &Member, path: &str, body: Value, accepts: impl Fn(&Result<Value, String>) -> bool) {
+pub(super) async fn until(node: &Member, path: &str, body: Value, accepts: impl Fn(&Result<Value, String>) -> bool) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let result = call(node, path, body.clone()).await;
@@ -134,4 +134,43 @@ async fn a_member_that_joins_reports_no_revision_from_before_it_was_added() {
         sleep(Duration::from_millis(2)).await;
     };
     assert!(status["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap() > 100, "{status}");
+}
+
+#[apply(concurrent_test!)]
+async fn members_call_each_other_on_unix_sockets_in_their_working_directory() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let url = |node: &Member| format!("unix://{}.invalid:1", node.name);
+    let listed: Vec<_> = cluster.nodes.iter().map(|node| format!("{}={}", node.name, url(node))).collect();
+    for node in &mut cluster.nodes {
+        let flags =
+            format!("--name {} --listen-peer-urls {} --initial-cluster {}", node.name, url(node), listed.join(","));
+        let prelude = format!("cd '{}' && {}", cluster.dir.path().display(), super::etcd_command(node, &flags));
+        node.settings.prelude = Some(prelude);
+        node.start();
+    }
+    cluster.ready().await;
+    let (node, add) = (&cluster.nodes[0], "/v3/cluster/member/add");
+    until(node, add, json!({"peerURLs": ["unix://new.invalid:1"], "isLearner": true}), Result::is_ok).await;
+    let list = call(node, "/v3/cluster/member/list", json!({})).await.unwrap();
+    assert_eq!(list["members"][0]["peerURLs"], json!([url(node)]));
+    let over_tcp = call(node, add, json!({"peerURLs": ["http://127.0.0.1:1"]})).await;
+    assert_eq!(over_tcp.unwrap_err(), "etcdserver: given member URLs are invalid");
+}
+
+#[apply(concurrent_test!)]
+async fn while_one_of_three_members_is_down_only_a_member_without_the_strict_check_adds_a_learner() {
+    const ADD: &str = "/v3/cluster/member/add";
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let listed = cluster.nodes[0].initial_cluster.as_ref().unwrap().replace('=', "=http://");
+    for (node, more) in cluster.nodes.iter_mut().zip(["", "--strict-reconfig-check=false", ""]) {
+        start_as_etcd(node, &format!("--name {} --initial-cluster {listed} --election-timeout 100 {more}", node.name));
+    }
+    cluster.ready().await;
+    let learner = || json!({"peerURLs": [format!("http://{}", address())], "isLearner": true});
+    let first = learner();
+    until(&cluster.nodes[0], ADD, first.clone(), Result::is_ok).await;
+    cluster.nodes[2].kill();
+    // Until the failure is noticed, the request fails because the URL exists.
+    until(&cluster.nodes[0], ADD, first, |reply| reply.as_ref().unwrap_err() == "etcdserver: unhealthy cluster").await;
+    until(&cluster.nodes[1], ADD, learner(), Result::is_ok).await;
 }

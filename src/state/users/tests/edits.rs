@@ -141,3 +141,23 @@ fn the_encoding_of_patches_and_undo_guards_stays_readable() {
     let stored = golden::check("commands-v5-patches", [("batch", Batch::new(&commands).as_bytes().to_vec())]);
     assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands.to_vec()));
 }
+
+#[test]
+fn adding_the_admin_role_is_recorded_from_level_eleven_and_never_removes_the_last_administrator() {
+    let mut machine = Machine::at_level_nine();
+    let add = || UserEdit::AddRole { name: ADMIN_ROLE.into() };
+    let remove = || UserChange::RemoveRole { name: ADMIN_ROLE.into() };
+    assert_eq!((machine.edit(add()), machine.edit(add())), (Ok(()), Ok(())));
+    assert!(!machine.reloaded().lists_admin_role());
+
+    machine.run(Principal::System, Operation::Raise(Level::ADDED_ADMIN_ROLE)).unwrap();
+    assert_eq!((machine.edit(add()), machine.edit(add())), (Ok(()), Err(Denial::exists("role", ADMIN_ROLE))));
+    let users = machine.reloaded();
+    assert!(users.lists_admin_role() && users.roles().next().is_none() && users.role_grants(ADMIN_ROLE).is_none());
+    machine.change(remove()).unwrap();
+    assert!(!machine.reloaded().lists_admin_role());
+
+    machine.edit(add()).unwrap();
+    machine.change(UserChange::TurnOn { id: "id".into(), token: token("root") }).unwrap();
+    assert!(matches!(machine.change(remove()), Err(Denial::Conflict(_))));
+}

@@ -129,6 +129,13 @@ async fn etcds_part_of_a_snapshot_has_the_keys_leases_users_and_passwords() {
 }
 
 #[apply(concurrent_test!)]
+async fn a_snapshot_in_etcds_format_has_its_storage_version() {
+    let (_node, _all, client) = serving(&populated()).await;
+    assert_eq!(crate::etcd_api::maintenance::snapshot(&client).await.unwrap()[0].version, "3.6.0");
+    find(&etcds_part(&save(&client).await), b"storageVersion3.6.0");
+}
+
+#[apply(concurrent_test!)]
 async fn readers_accept_a_snapshot_in_etcds_format_only_if_all_of_it_is_intact() {
     let (_node, [machine], client) = serving(&store_after(3)).await;
     let (file, path) = (save(&client).await, machine.path("saved.db"));

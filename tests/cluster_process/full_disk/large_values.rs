@@ -332,8 +332,8 @@ async fn a_member_without_space_for_its_state_votes_serves_nothing_and_loads_it_
     let elections = |node: &Member| node.logs().matches("this node is now the leader").count();
     let leader = until("a leader with a state", async || {
         let status = cluster.nodes[1].status().await?;
-        let other = cluster.nodes[2].status().await?.id;
-        [status.id, other].iter().position(|id| Some(*id) == status.leader).map(|at| at + 1)
+        let (other, leader) = (cluster.nodes[2].status().await?.id, status.leader.map(|leader| leader.id));
+        [status.id, other].iter().position(|id| Some(*id) == leader).map(|at| at + 1)
     })
     .await;
     let before = elections(&cluster.nodes[3 - leader]);

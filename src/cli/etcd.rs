@@ -95,20 +95,21 @@ impl Etcd {
         let encryption = EncryptionArg::of_node(&settings);
         let is_migrated = settings.data_dir != given_dir;
         let has_data = is_migrated || config.data_dir.join("identity").exists();
+        if !has_data && !has_own_peer_addr {
+            translation.check_first_start()?;
+        }
+        serve::require_secret_files(&config)?;
         run_server::init_node_logs(&config, Some(&translation.log_outputs))?;
         if !is_migrated && find_members(&mut settings, &config.data_dir, translation.discovery.as_ref())?.is_break() {
             return Ok(());
         }
         translation.warnings.extend(check_root_password(variables, &mut settings, has_data)?);
         let mut config = ResolvedConfig::resolve(settings)?;
-        if !has_data && !has_own_peer_addr {
-            translation.check_first_start()?;
-        }
+        config.peers_use_socket_files = translation.peers_use_socket_files;
         // etcd reads its peer URL from the flags only once, so they may be stale after `etcdctl member update`.
-        if !has_own_peer_addr {
+        if !has_own_peer_addr && !translation.has_chosen_peer_port() {
             config.advertised.peer_addr = None;
         }
-        serve::require_secret_files(&config)?;
         let (forces_new_cluster, data_dir) = (translation.forces_new_cluster, config.data_dir.clone());
         let mode = EtcdMode {
             ignored_flags: &translation.ignored,

@@ -492,6 +492,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         read_leases: config.read_leases,
         local_reads: config.local_reads,
         peer_source_ip: config.peer_source_ip,
+        peers_use_socket_files: config.peers_use_socket_files,
         ignore_witness_floor: config.ignore_witness_floor,
         history: Some(config.history),
         advertised: Some(config.advertised),

@@ -215,6 +215,8 @@ pub(crate) struct ResolvedConfig {
     pub(crate) ignore_witness_floor: Option<LogPosition>,
     /// The local address of connections to other members.
     pub(crate) peer_source_ip: Option<std::net::IpAddr>,
+    /// Whether the members' addresses are names of Unix sockets. Only etcd mode sets it.
+    pub(crate) peers_use_socket_files: bool,
     /// TLS on both ports.
     pub tls: TlsSettings,
     /// Where the node behaves as etcd does.
@@ -291,6 +293,7 @@ impl ResolvedConfig {
             read_leases: settings.read_leases.unwrap_or(false),
             local_reads: settings.local_reads.unwrap_or(false),
             peer_source_ip: settings.peer_source_ip,
+            peers_use_socket_files: false,
             ignore_witness_floor: settings.ignore_witness_floor.as_deref().map(witness_floor).transpose()?,
             tls,
             listen,

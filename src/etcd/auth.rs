@@ -281,7 +281,7 @@ async fn delete_role(call: Arc<Call>, request: pb::AuthRoleDeleteRequest) -> Res
         return Err(INVALID_MANAGEMENT);
     }
     protect_root(&call, name == ADMIN_ROLE).await?;
-    call.service.users.remove_role(call.request(name)).await.map_err(auth_error)?;
+    call.service.users.remove_etcd_role(call.request(name)).await.map_err(auth_error)?;
     Ok(pb::AuthRoleDeleteResponse { header: call.current_header().await })
 }
 

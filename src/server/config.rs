@@ -77,6 +77,8 @@ pub struct MemberConfig {
     pub(crate) ignore_witness_floor: Option<crate::types::LogPosition>,
     /// The local address of connections to other members.
     pub(crate) peer_source_ip: Option<std::net::IpAddr>,
+    /// Whether the members' addresses are names of Unix sockets.
+    pub(crate) peers_use_socket_files: bool,
     pub(crate) probes: Option<ProbeFrontEnd>,
     /// The response to `GET /v1/settings`. It must have no secrets.
     pub(crate) settings: SettingValues,
@@ -139,6 +141,7 @@ impl MemberConfig {
             cluster_token: None,
             ignore_witness_floor: None,
             peer_source_ip: None,
+            peers_use_socket_files: false,
             probes: None,
             settings: SettingValues::new(),
         }

@@ -62,7 +62,6 @@ use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
 use crate::transport::{PeerHandler, Transport};
-use crate::types::ListenAddress;
 use crate::types::{BaseUrl, ListenUrl, Name};
 use crate::wire::SyncDeclaration;
 
@@ -176,13 +175,13 @@ fn peer_transport(config: &MemberConfig, metrics: TransportMetrics) -> TcpTransp
         .with_tls(config.tls.clone())
         .with_rtt(config.node.raft.timers.rtt)
         .with_source_ip(config.peer_source_ip)
-        .with_socket_files(peers_use_socket_files(config))
+        .with_socket_files(config.peers_use_socket_files)
 }
 
 /// The options that depend only on the configuration.
 fn node_options(config: &MemberConfig) -> NodeOptions {
     NodeOptions {
-        peers_use_socket_files: peers_use_socket_files(config),
+        peers_use_socket_files: config.peers_use_socket_files,
         tls: config.tls.clone(),
         audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
         verify: config.verify,
@@ -197,13 +196,6 @@ fn node_options(config: &MemberConfig) -> NodeOptions {
         backup_buffer_bytes: config.backup_buffer_bytes,
         ..NodeOptions::default()
     }
-}
-
-/// Whether this member has no TCP port for peers, and its address is the name of one of its Unix sockets.
-fn peers_use_socket_files(config: &MemberConfig) -> bool {
-    let own = ListenAddress::Unix(config.node.member.peer_addr.clone());
-    let urls = &config.peer_listen;
-    urls.iter().all(|url| url.host_port().is_none()) && urls.iter().any(|url| *url.address() == own)
 }
 
 /// Starts the thread for Raft, and moves the peer listener to it.

@@ -351,10 +351,7 @@ impl UserService {
 
     /// Whether etcd's API lists the role `admin`. Call [`Self::roles`] first, which authorizes the caller.
     pub(crate) fn lists_admin_role(&self) -> bool {
-        let node = &self.context.node;
-        // etcd lets users have that role without listing it.
-        let is_exact = self.context.etcd.root_role && node.require_level(Level::ADDED_ADMIN_ROLE).is_ok();
-        if is_exact { node.users().has_added_admin_role() } else { node.users().lists_admin_role() }
+        self.context.node.users().lists_admin_role()
     }
 
     /// The permissions of the role with this name.
@@ -391,11 +388,16 @@ impl UserService {
 
     /// Removes a role, also from its users, and returns its permissions.
     pub(crate) async fn remove_role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
-        let Request { caller, deadline, operation: name } = request;
-        if name == ADMIN_ROLE && !self.context.etcd.root_role {
-            self.context.authorize_admin_read(&caller, deadline).await?;
-            return Err(unknown("role", name));
+        if request.operation == ADMIN_ROLE {
+            self.context.authorize_admin_read(&request.caller, request.deadline).await?;
+            return Err(unknown("role", ADMIN_ROLE));
         }
+        self.remove_etcd_role(request).await
+    }
+
+    /// Like [`Self::remove_role`], but also for the role `admin` if etcd's API has added it.
+    pub(crate) async fn remove_etcd_role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
+        let Request { caller, deadline, operation: name } = request;
         let before = self.change_users(&caller, UserChange::RemoveRole { name: name.to_owned() }, deadline).await?;
         Ok(role_in(&before, name).unwrap_or_default())
     }

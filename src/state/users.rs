@@ -266,14 +266,11 @@ impl Users {
         roles.map(|(name, role)| (name.as_str(), &role.grants[..]))
     }
 
-    /// Whether etcd's API has added [`ADMIN_ROLE`], which is recorded from format level 11.
-    pub(crate) fn has_added_admin_role(&self) -> bool {
-        self.0.roles.contains_key(ADMIN_ROLE)
-    }
-
-    /// Whether [`ADMIN_ROLE`] was added or granted. A new etcd has no roles.
+    /// Whether [`ADMIN_ROLE`] was added or granted. A new etcd has no roles. Before format level 11, an addition left no
+    /// record.
     pub(crate) fn lists_admin_role(&self) -> bool {
-        self.has_added_admin_role() || self.users().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE)
+        self.0.roles.contains_key(ADMIN_ROLE)
+            || self.users().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE)
     }
 
     /// The token with this id.

@@ -218,8 +218,15 @@ async fn with_port_zero_each_start_listens_on_a_free_port_and_publishes_it() {
         node.client_addr = serving(node).unwrap()["clients"].as_str().unwrap().into();
         assert_eq!(call(node, path, json!({"key": "YQ=="})).await.unwrap()["header"]["revision"], "2");
         let url = json!([node.url("")]);
+        let logs = node.logs();
+        let mut lines = logs.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let peers = lines.find(|line| line["message"] == "starting").unwrap()["peers"].clone();
+        let peer_url = json!([format!("http://{}", peers.as_str().unwrap())]);
         members::until(node, "/v3/cluster/member/list", json!({}), |list| {
-            list.as_ref().is_ok_and(|list| list["members"][0]["clientURLs"] == url)
+            list.as_ref().is_ok_and(|list| {
+                let member = &list["members"][0];
+                member["clientURLs"] == url && member["peerURLs"] == peer_url
+            })
         })
         .await;
         node.kill();
@@ -242,9 +249,10 @@ async fn the_role_root_is_added_once_and_deleted_only_with_etcds_setting() {
         };
         call(node, "/v3/auth/user/add", json!({"name": "u", "options": {"no_password": true}})).await.unwrap();
         call(node, "/v3/auth/user/grant", json!({"user": "u", "role": "root"})).await.unwrap();
-        assert_eq!(role("list").await.unwrap()["roles"], left);
-        role("add").await.unwrap();
+        // As in a cluster whose role was added before the addition was recorded.
         assert_eq!(role("list").await.unwrap()["roles"], json!(["root"]));
+        role("add").await.unwrap();
+        assert_eq!(http().delete(node.url("/v1/auth/roles/admin")).send().await.unwrap().status(), 404);
         assert_eq!((role("add").await.err(), role("delete").await.err()), (repeated, deleted));
         assert_eq!(role("list").await.unwrap()["roles"], left);
     }

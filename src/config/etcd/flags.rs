@@ -150,7 +150,7 @@ impl Flags {
     }
 
     /// Replaces the items of a list for which `edit` returns a new text.
-    pub(super) fn edit_items(&mut self, name: &str, edit: impl Fn(&str) -> Option<String>) {
+    pub(super) fn edit_items(&mut self, name: &str, mut edit: impl FnMut(&str) -> Option<String>) {
         debug_assert_eq!(known(name), Some(name));
         if let Some(flag) = self.values.get_mut(name) {
             let items = flag.value.split(',').map(|item| edit(item).unwrap_or_else(|| item.to_owned()));

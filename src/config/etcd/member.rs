@@ -123,14 +123,16 @@ fn source_ip(flags: &mut Flags, advertised: &[ListenUrl]) -> Result<Option<IpAdd
 }
 
 /// If the member advertises only Unix sockets, writes their names as addresses. As in etcd, each is a file named
-/// `HOST:PORT` in the working directory. A node that listens only on such a file calls the others on theirs.
-pub(super) fn name_peer_sockets(flags: &mut Flags) -> Result<(), ConfigError> {
+/// `HOST:PORT` in the working directory. Returns whether it does.
+pub(super) fn name_peer_sockets(flags: &mut Flags) -> Result<bool, ConfigError> {
     let listen = flags.get("listen-peer-urls").cloned();
-    let Some(advertised) = flags.get("initial-advertise-peer-urls").cloned().or(listen.clone()) else { return Ok(()) };
+    let Some(advertised) = flags.get("initial-advertise-peer-urls").cloned().or(listen.clone()) else {
+        return Ok(false);
+    };
     let (own, listeners) = (urls(&advertised)?, listen.as_ref().map_or(Ok(Vec::new()), urls)?);
     let has_tcp = |urls: &[ListenUrl]| urls.iter().any(|url| url.host_port().is_some());
     if has_tcp(&own) {
-        return Ok(());
+        return Ok(false);
     }
     let listed = flags.get("initial-cluster").map_or(Ok(Vec::new()), listed_urls)?;
     if has_tcp(&listeners)
@@ -155,7 +157,13 @@ pub(super) fn name_peer_sockets(flags: &mut Flags) -> Result<(), ConfigError> {
     for flag in ["initial-advertise-peer-urls", "initial-cluster"] {
         flags.edit_items(flag, |item| Some(item.replace("unix://", "http://").replace("unixs://", "https://")));
     }
-    Ok(())
+    Ok(true)
+}
+
+/// A flag for discovery that [`translate`] has left, if the node would bootstrap a cluster of one instead.
+pub(super) fn overridden_discovery(flags: &Flags, table: &Table) -> Option<Flag> {
+    table.0.get("initial_cluster")?.as_str().filter(|list| !list.contains(','))?;
+    ["discovery-token", "discovery", "discovery-srv"].into_iter().find_map(|name| flags.get(name)).cloned()
 }
 
 /// This member's peer addresses, according to `--initial-cluster` and to `--initial-advertise-peer-urls`.

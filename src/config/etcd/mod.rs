@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use discovery::{Discovery, Registration};
 pub(crate) use flags::{Arguments, is_only_for_etcd};
 
-use self::flags::Flags;
+use self::flags::{Flag, Flags};
 use self::member::PeerUrls;
 use self::ports::ChosenPorts;
 use self::table::Table;
@@ -46,9 +46,13 @@ pub(crate) struct Translation {
     pub(crate) log_outputs: Vec<String>,
     /// `serve` has no such setting either.
     pub(crate) discovery: Option<Discovery>,
+    /// Nor this one.
+    pub(crate) peers_use_socket_files: bool,
     peer_urls: PeerUrls,
+    /// A flag for discovery that is ignored, because `--initial-cluster` lists only this member.
+    overridden_discovery: Option<Flag>,
     /// Keeps the ports reserved until the node listens.
-    _ports: ChosenPorts,
+    ports: ChosenPorts,
 }
 
 impl Translation {
@@ -68,10 +72,16 @@ impl Translation {
         let forces_new_cluster = flags.take_switch("force-new-cluster")?.is_some();
         let mut table = Table::default();
         let ports = ports::choose(&mut flags)?;
-        member::name_peer_sockets(&mut flags)?;
+        let peers_use_socket_files = member::name_peer_sockets(&mut flags)?;
         let peer_urls = PeerUrls::new(&flags)?;
         let member = member::translate(&mut flags, &mut table)?;
+        let overridden_discovery = member::overridden_discovery(&flags, &table);
         if ports.has_peer_port {
+            if let Some(discovery) = &member.discovery {
+                return Err(discovery
+                    .token
+                    .error("each start would register another port; give --listen-peer-urls a port"));
+            }
             // No running cluster knows that port, so its calls can't arrive.
             table.0.remove("bootstrap_delay");
         }
@@ -98,14 +108,26 @@ impl Translation {
             forces_new_cluster,
             log_outputs,
             discovery: member.discovery,
+            peers_use_socket_files,
             peer_urls,
-            _ports: ports,
+            overridden_discovery,
+            ports,
         })
     }
 
     /// The checks for a node without data. Later, etcd ignores its `--initial-*` flags, so they may be stale.
     pub(crate) fn check_first_start(&self) -> Result<(), ConfigError> {
+        if let Some(flag) = &self.overridden_discovery {
+            return Err(flag.error(
+                "--initial-cluster lists only this member, which would bootstrap a cluster of its own; remove one of the two",
+            ));
+        }
         self.peer_urls.check()
+    }
+
+    /// Whether the peer URL had port 0, so that it changes with each start.
+    pub(crate) fn has_chosen_peer_port(&self) -> bool {
+        self.ports.has_peer_port
     }
 
     /// The peer address of a member that has moved since `--initial-cluster` was written. Adds a warning if the flags
@@ -141,7 +163,12 @@ impl Translation {
             if self.log_outputs.is_empty() { "" } else { "# 'serve' logs to standard error, not to --log-outputs\n" };
         let discovery =
             if self.discovery.is_some() { "# 'serve' has no discovery; it needs initial_cluster\n" } else { "" };
-        ignored + outputs + discovery + &self.table.to_toml() + &self.own
+        let sockets = if self.peers_use_socket_files {
+            "# 'serve' calls other members over TCP, not on Unix sockets\n"
+        } else {
+            ""
+        };
+        ignored + outputs + discovery + sockets + &self.table.to_toml() + &self.own
     }
 }
 

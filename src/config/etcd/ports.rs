@@ -28,17 +28,23 @@ pub(super) fn choose(flags: &mut Flags) -> Result<ChosenPorts, ConfigError> {
     let mut chosen = ChosenPorts::default();
     let name = flags.get("name").map_or("default", |flag| flag.value.trim()).to_owned();
     for (listener, advertisers) in LISTENERS {
-        let Some(flag) = flags.get(listener).filter(|flag| flag.value.split(',').any(has_port_zero)) else { continue };
-        let (socket, port) =
-            reserve().map_err(|error| flag.error(format!("can't find a free port: {error}; give a port")))?;
-        chosen.reservations.push(socket);
-        chosen.has_peer_port |= listener == "listen-peer-urls";
+        let Some(flag) = flags.get(listener).cloned() else { continue };
+        let mut ports = Vec::new();
+        for _ in flag.value.split(',').filter(|url| has_port_zero(url)) {
+            let (socket, port) =
+                reserve().map_err(|error| flag.error(format!("can't find a free port: {error}; give a port")))?;
+            chosen.reservations.push(socket);
+            ports.push(port);
+        }
+        chosen.has_peer_port |= listener == "listen-peer-urls" && !ports.is_empty();
         for flag in advertisers.iter().chain([&listener]) {
+            // The URLs of a flag get the ports in their order.
+            let mut ports = ports.iter().cycle();
             flags.edit_items(flag, |item| {
                 // The ports of the other members stay unknown, so they are refused later.
                 let (member, url) = item.split_once('=').unwrap_or((&name, item));
-                let (start, _) = item.rsplit_once(':')?;
-                (has_port_zero(url) && member.trim() == name).then(|| format!("{start}:{port}"))
+                let (start, _) = item.rsplit_once(':').filter(|_| has_port_zero(url) && member.trim() == name)?;
+                Some(format!("{start}:{}", ports.next()?))
             });
         }
     }

@@ -183,6 +183,10 @@ fn an_invalid_or_unsafe_flag_is_refused_by_its_name() {
         ("--initial-advertise-peer-urls unix://a:1", "--initial-advertise-peer-urls: with a Unix socket"),
         ("--initial-cluster default=http://a:1,b=unix://b:1", "--initial-cluster: a member has only Unix sockets"),
         ("--discovery-token t", "--discovery-token and --discovery-endpoints must be given together"),
+        (
+            "--discovery-token t --discovery-endpoints a:1 --listen-peer-urls http://a:0",
+            "--discovery-token: each start",
+        ),
         ("--discovery-token t --discovery-endpoints a:1,", "--discovery-endpoints: each endpoint must be"),
         ("--discovery-token t --discovery-endpoints a:1 --discovery-user u", "--discovery-user: give"),
         ("--initial-cluster-state old", "--initial-cluster-state: 'old'"),
@@ -290,6 +294,33 @@ fn port_zero_is_replaced_only_in_this_members_tcp_urls() {
     assert_eq!(config.listen.clients[0].to_string(), "unix://a:0");
     let error = translate(&format!("{own} --initial-cluster a=http://127.0.0.1:0,b=http://b:0"), &[]).unwrap_err();
     assert!(error.to_string().starts_with("--initial-cluster: 'http://b:0' needs"), "{error}");
+}
+
+#[test]
+fn each_url_with_port_zero_gets_a_port_of_its_own() {
+    let config = resolve("--listen-client-urls http://127.0.0.1:0,http://localhost:0");
+    let ports: Vec<_> = config.listen.clients.iter().map(|url| url.host_port().unwrap().port()).collect();
+    assert_ne!(ports[0], ports[1]);
+}
+
+#[test]
+fn only_a_member_that_advertises_a_unix_socket_calls_the_others_on_theirs() {
+    for (advertised, expected) in [("unix://localhost:1", true), ("http://localhost:1", false)] {
+        let line = format!("--listen-peer-urls unix://localhost:1 --initial-advertise-peer-urls {advertised}");
+        assert_eq!(translate(&line, &[]).unwrap().peers_use_socket_files, expected, "{advertised}");
+    }
+}
+
+#[test]
+fn a_new_member_with_flags_for_discovery_does_not_bootstrap_a_cluster_of_one() {
+    for flags in ["--discovery-token t --discovery-endpoints d:1", "--discovery-srv example.com"] {
+        let check = |list| {
+            let line = format!("--name a --listen-peer-urls http://a:1 --initial-cluster {list} {flags}");
+            translate(&line, &[]).unwrap().check_first_start().map_err(|error| error.to_string())
+        };
+        assert!(check("a=http://a:1").unwrap_err().contains("lists only this member"), "{flags}");
+        assert_eq!(check("a=http://a:1,b=http://b:1"), Ok(()));
+    }
 }
 
 #[test]

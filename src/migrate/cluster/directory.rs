@@ -437,7 +437,8 @@ impl StoredMember {
         });
         let Some(address) = peer_url.split_once("://").and_then(|(_, address)| address.parse::<HostPort>().ok()) else {
             return Err(Error::conflict(format!(
-                "etcd's member {name} has no peer URL with a host and a port; set one with 'etcdctl member update'"
+                "etcd's member {name} has no peer URL with a host and a port; set an http or https one with 'etcdctl \
+                 member update', or when you restore the snapshot"
             )));
         };
         Ok(Member { name, peer_addr: address.to_string(), client_url, ..Member::default() })

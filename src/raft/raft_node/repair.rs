@@ -129,7 +129,12 @@ impl RaftNode {
             tracing::warn!(%last, "the log has not reached the refill's snapshot; installing it as a catch-up");
             self.0.server.install_refill(sha256, vote, last.into()).await?;
             if self.integrity().awaits_refill() {
-                return Err(io::Error::other("the leader has changed during the installation"));
+                // Raft has ignored the snapshot, usually because the log has overtaken it. It is now this member's own.
+                let is_newest = self.0.state.snapshots.newest().is_some_and(|file| file.meta().position == Some(last));
+                if !is_newest || Box::pin(self.wait_for_log(source, last)).await?.is_some() {
+                    return Err(io::Error::other("the leader has changed during the installation"));
+                }
+                Box::pin(self.rebuild_state(quarantine)).await?;
             }
             return self.remove_older_snapshots().await;
         }
@@ -147,6 +152,11 @@ impl RaftNode {
     /// vote with which to install the snapshot.
     async fn wait_for_log(&self, source: NodeId, last: LogPosition) -> io::Result<Option<Vote>> {
         let (mut applied, began_at) = (self.applied(), clock::now());
+        if applied.borrow().position >= Some(last) {
+            return Ok(None);
+        }
+        // Asked at once, because the source may fail during the wait.
+        let committed_by = self.0.server.leader_known_to(source).await;
         while began_at.elapsed() < CATCH_UP_TIME {
             let caught_up = applied.wait_for(|applied: &AppliedTo| applied.position >= Some(last));
             match tokio::time::timeout(SKIP_POLL, caught_up).await.map(|result| result.is_ok()) {
@@ -155,7 +165,7 @@ impl RaftNode {
                 Err(_) => {}
             }
             if (self.rejects_data() || began_at.elapsed() >= SKIP_AFTER)
-                && let Some(vote) = self.0.server.vote_for_install(source, last.into()).await
+                && let Some(vote) = self.0.server.vote_for_install(last.into(), committed_by)
             {
                 return Ok(Some(vote));
             }

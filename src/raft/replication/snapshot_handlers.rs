@@ -15,7 +15,7 @@ use crate::host;
 use crate::host::background;
 use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
-use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
 use crate::replica::snapshot_store::{Fingerprint, SnapshotStore};
 use crate::transport::Channel;
 use crate::types::{LogPosition, NodeId};
@@ -100,22 +100,26 @@ impl PeerServer {
         .await
     }
 
-    /// The vote of this node's leader, if that leader could have sent the snapshot that `source` has sent, and this
-    /// node has not committed its `last` entry.
-    pub(in crate::raft) async fn vote_for_install(&self, source: NodeId, last: LogId) -> Option<Vote> {
-        let vote = self.leadership.vote();
-        let is_follower = vote.committed && vote.leader_id.node_id != self.me && self.forked_leader.get().is_none();
-        if !is_follower || last.leader_id > vote.leader_id || self.log.committed() >= Some(last.into()) {
-            return None;
-        }
-        // This leader has all that was committed before it. It may lack an old entry that a later leader has committed.
-        let (member, timeout) =
-            (self.leadership.roster().members.remove(&source)?, self.read_index.timers.election_max);
-        let peers = &self.read_index.peers;
-        match peers.call_located(source, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout).await {
-            Ok(Response::LeadershipStatus(status)) if status.vote.leader_id <= vote.leader_id => Some(vote),
+    /// The newest leader or candidate that another member knows, if it responds.
+    pub(in crate::raft) async fn leader_known_to(&self, id: NodeId) -> Option<LeaderId> {
+        let (member, timeout) = (self.leadership.roster().members.remove(&id)?, self.read_index.timers.election_max);
+        let call =
+            self.read_index.peers.call_located(id, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout);
+        match call.await {
+            Ok(Response::LeadershipStatus(status)) => Some(status.vote.leader_id),
             _ => None,
         }
+    }
+
+    /// The vote of this node's leader, if that leader could have sent a snapshot that ends at `last`, and this node has
+    /// not committed that entry. No leader after `committed_by` has committed the snapshot.
+    pub(in crate::raft) fn vote_for_install(&self, last: LogId, committed_by: Option<LeaderId>) -> Option<Vote> {
+        let vote = self.leadership.vote();
+        let is_follower = vote.committed && vote.leader_id.node_id != self.me && self.forked_leader.get().is_none();
+        // A leader has all that was committed before it. It may lack an old entry that a later leader has committed.
+        let is_older = last.leader_id < vote.leader_id && committed_by.is_some_and(|leader| leader <= vote.leader_id);
+        let has_entry = last.leader_id == vote.leader_id || is_older;
+        (is_follower && has_entry && self.log.committed() < Some(last.into())).then_some(vote)
     }
 
     /// Installs the file of a refill, as if the leader of `vote` had sent it. Raft ignores it if the vote is outdated.

@@ -114,7 +114,7 @@ impl Verifier {
     /// Replaces the state, and returns the report.
     async fn refill(&self, attempts: &mut Attempts) -> io::Result<DifferenceReport> {
         self.set_progress(VerifyPhase::Refilling, 0, 0);
-        while self.raft.is_catching_up().await {
+        while self.raft.is_catching_up().await? {
             tokio::time::sleep(FIRST_PAUSE).await;
         }
         let status = self.raft.integrity().status();
@@ -222,7 +222,7 @@ impl Verifier {
         let path = self.raft.refill_path();
         let mut file = host::blocking(move || DataFile::create(&path)).await??;
         // That file keeps new transfers from beginning. No reserve covers two downloads.
-        if self.raft.is_catching_up().await || !self.raft.integrity().awaits_refill() {
+        if self.raft.is_catching_up().await? || !self.raft.integrity().awaits_refill() {
             return Err(io::Error::other("this member is receiving the leader's snapshot instead"));
         }
         let (mut offset, mut tries) = (0, 0);

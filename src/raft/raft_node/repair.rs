@@ -105,9 +105,11 @@ impl RaftNode {
         self.0.state.snapshots.refill_path()
     }
 
-    /// Whether a snapshot from the leader is being received. Waits for an installation to end.
-    pub(crate) async fn is_catching_up(&self) -> bool {
-        self.0.server.receiver.lock().await.is_active()
+    /// Whether a snapshot from the leader is being received. Waits for an installation to end, and frees the disk
+    /// space of an interrupted transfer.
+    pub(crate) async fn is_catching_up(&self) -> io::Result<bool> {
+        let mut receiver = self.0.server.receiver.lock().await;
+        receiver.end_interrupted(self.0.leadership.vote().leader_id).await
     }
 
     /// Removes all snapshots before the newest, which has come from another member.

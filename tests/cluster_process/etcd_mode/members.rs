@@ -108,6 +108,8 @@ async fn the_last_member_of_an_unused_cluster_serves_a_serializable_read() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     cluster.nodes.iter_mut().for_each(start);
     cluster.ready().await;
+    // etcd's API needs a format level that a new cluster reaches just after it is ready. This call waits for it.
+    until(&cluster.nodes[0], "/v3/cluster/member/list", json!({}), Result::is_ok).await;
     cluster.nodes[1..].iter_mut().for_each(Member::kill);
     let read = call(&cluster.nodes[0], "/v3/kv/range", json!({"key": "YQ==", "serializable": true})).await.unwrap();
     assert_eq!(read.get("kvs"), None);

@@ -14,6 +14,7 @@ use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
+use crate::raft::types::LeaderId;
 use crate::replica::preload::{Preload, PreloadedState, Preloader};
 use crate::replica::snapshot_store::Fingerprint;
 use crate::types::LogPosition;
@@ -159,9 +160,16 @@ impl Receiver {
         self.current.as_ref().is_some_and(|current| current.offer.sha256 == offer.sha256)
     }
 
-    /// Whether a transfer has made progress recently.
-    pub(in crate::raft) fn is_active(&self) -> bool {
-        self.current.as_ref().is_some_and(|current| current.last_part_at.elapsed() <= STALL_MAX)
+    /// Ends a transfer that has stalled, or whose sender was followed by `leader`. Returns whether one goes on.
+    pub(in crate::raft) async fn end_interrupted(&mut self, leader: LeaderId) -> io::Result<bool> {
+        let is_over = |current: &mut Incoming| {
+            current.offer.vote.leader_id < leader || current.last_part_at.elapsed() > STALL_MAX
+        };
+        if self.current.take_if(is_over).is_some() {
+            let dir = self.dir.clone();
+            run_blocking(move || remove_others(&dir, "")).await?;
+        }
+        Ok(self.current.is_some())
     }
 
     /// The offer of the current transfer.
@@ -200,9 +208,10 @@ impl Receiver {
         file_bytes: Option<u64>,
         offer: SnapshotOffer,
     ) -> Result<u64, ReceiveError> {
-        if let Some(current) = &self.current
+        if let Some(current) = &mut self.current
             && current.offer.sha256 == offer.sha256
         {
+            current.offer.vote = offer.vote;
             return Ok(current.received);
         }
         (self.current, self.swept, self.began_at) = (None, true, clock::now());
@@ -434,7 +443,19 @@ mod tests {
         receiver.begin(offer(&[1; 10], 1)).await.unwrap();
         std::fs::write(&refill, [2; 10]).unwrap();
         receiver.load_file(refill, [2; 32]).await.unwrap();
-        assert_eq!((receiver.is_active(), names(dir.path())), (false, vec!["refill".to_owned()]));
+        assert_eq!((receiver.offer().is_some(), names(dir.path())), (false, vec!["refill".to_owned()]));
+    }
+
+    #[tokio::test]
+    async fn the_transfer_of_a_deposed_leader_gives_way_to_a_refill_unless_it_was_resumed() {
+        let dir = tempfile::tempdir().unwrap();
+        let vote = |term| Vote::new_committed(Term::new(term), NodeId::new(1));
+        let mut receiver = receiver(dir.path());
+        receiver.begin(offer(&[1; 10], 1)).await.unwrap();
+        receiver.begin(SnapshotOffer { vote: vote(2), ..offer(&[1; 10], 1) }).await.unwrap();
+        assert!(receiver.end_interrupted(vote(2).leader_id).await.unwrap());
+        assert!(!receiver.end_interrupted(vote(3).leader_id).await.unwrap());
+        assert_eq!(names(dir.path()), [""; 0]);
     }
 
     fn names(dir: &Path) -> Vec<String> {

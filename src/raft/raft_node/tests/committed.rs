@@ -94,6 +94,7 @@ async fn the_log_is_kept_until_it_is_archived() {
 async fn a_node_without_its_state_keeps_the_log_for_the_backup_targets_that_it_can_not_see() {
     let cluster = Cluster::start(1).await;
     let node = cluster.node(cluster.leader().await);
+    node.retain_log_after(Some(LogIndex::ZERO));
     let retained = [true, false].map(|is_unloaded| {
         node.integrity().set_unloaded(is_unloaded);
         node.retain_log_after(None);

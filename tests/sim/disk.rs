@@ -64,6 +64,10 @@ impl Disk {
         }
     }
 
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.log.size()
+    }
+
     pub(crate) fn was_damaged(&self) -> bool {
         self.was_damaged.load(Ordering::Relaxed)
     }

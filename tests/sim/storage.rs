@@ -224,10 +224,15 @@ fn lagging_quarantine(world: &mut World) -> Result<(), Violation> {
     std::fs::write(world.machines[away].folder.join("quarantined.json"), "").unwrap();
     world.corruption.quarantined = Some(away);
     let filler = compare(9_999, &vec![0; 10 * VALUE_BYTES].into());
-    for _ in 0..world.random.random_range(values.len() * 30..values.len() * 35) / 100 {
+    for _ in 0..world.random.random_range(values.len() * 15..values.len() * 19) / 100 {
         world.commit(leader, &filler)?;
     }
     world.boot(away)?;
+    world.until("a quarantined member is refilled", |world| {
+        let log_bytes = world.disk(away).log_bytes();
+        require(log_bytes < DISK_BYTES / 5, "the log leaves the space for a refill", log_bytes)?;
+        Ok(world.has_alarm(away, "replica_repaired"))
+    })?;
     world.all_serve(&values)
 }
 

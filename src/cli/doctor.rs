@@ -49,7 +49,12 @@ impl Doctor {
         let client = global.client()?;
         let overview = client.cluster_overview().await?.value;
         let reports = collect_reports(global, &overview.cluster).await?;
-        let unfinished = Box::pin(production::warnings(&client, &overview.cluster, &reports)).await;
+        // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
+        let is_admin = |report: &MemberReport| {
+            report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some()
+        };
+        let backups = if reports.values().any(is_admin) { Box::pin(client.backups()).await.ok() } else { None };
+        let unfinished = production::warnings(&overview.cluster, &reports, backups.as_ref().map(|reply| &reply.value));
         let mut diagnosis = diagnose_nodes(&overview.cluster, reports);
         diagnosis.warnings.extend(unfinished);
         diagnosis.witness = super::witness::describe(&overview);

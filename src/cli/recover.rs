@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 pub(super) use self::archives::ArchiveArgs;
 use self::archives::{Archives, NewestArchive};
-pub(super) use self::configured::{peer_addr_in, reachable_url, settings_of};
+pub(super) use self::configured::{reachable_url, settings_of};
 use self::preflight::Preflight;
 pub(super) use self::report::result;
 use self::report::{consequences, fields, needs_no_recovery, text};

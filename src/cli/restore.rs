@@ -288,7 +288,7 @@ impl Restore {
         self.client_url = self.client_url.take().map(|url| recover::reachable_url(url, &settings));
         // A copy in another directory must not take the addresses of a running node.
         if self.data_dir.is_none() || self.data_dir == settings.data_dir {
-            self.peer_addr = recover::peer_addr_in(&settings).cloned();
+            self.peer_addr = settings.configured_peer_addr().cloned();
             self.name.clone_from(&settings.name);
             self.data_dir.clone_from(&settings.data_dir);
             self.client_url = self.client_url.take().or_else(|| settings.advertise_client_url.clone());

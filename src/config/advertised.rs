@@ -9,6 +9,7 @@ use super::error::{ConfigError, invalid};
 use super::settings::NodeSettings;
 use super::values::{BaseUrl, HostPort, InvalidValue, Name};
 use crate::node::{AdvertisedAddress, AdvertisedLocation};
+use crate::types::ListenUrl;
 
 /// A node's advertised addresses, and its role when it joins.
 pub(super) struct Advertised {
@@ -52,6 +53,17 @@ impl Advertised {
             zone: settings.zone.as_ref().map(ToString::to_string),
         };
         Ok(Self { client_url, peer_addr, explicit, learner: joins_as_learner(settings, bootstraps)? })
+    }
+}
+
+impl NodeSettings {
+    /// The peer address that these settings alone would advertise. It is not checked, because the flags of `serve` may
+    /// complete the settings.
+    pub(crate) fn configured_peer_addr(&self) -> Option<&HostPort> {
+        let listed = self.initial_cluster.as_ref().zip(self.name.as_ref()).and_then(|(list, name)| list.find(name));
+        let from_url = self.peer_listen.iter().flat_map(|urls| &urls.0).find_map(ListenUrl::host_port);
+        let listener = from_url.or(self.peer_addr.as_ref()).filter(|address| !address.is_unspecified());
+        self.advertise_peer_addr.as_ref().or(listed.map(|member| &member.peer_addr)).or(listener)
     }
 }
 

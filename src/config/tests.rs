@@ -28,6 +28,22 @@ fn the_probe_listener_is_off_by_default_and_needs_a_port_of_its_own() {
 }
 
 #[test]
+fn a_restore_takes_the_peer_address_that_the_node_would_advertise() {
+    for (lines, expected) in [
+        ("peer_addr = '10.0.0.1:7481'", "10.0.0.1:7481"),
+        ("peer_listen = 'http://10.0.0.2:7481'", "10.0.0.2:7481"),
+        ("peer_addr = '0.0.0.0:7481'\ninitial_cluster = 'n1=10.0.0.3:7481'", "10.0.0.3:7481"),
+        ("peer_addr = '10.0.0.1:7481'\nadvertise_peer_addr = 'n1.example:1'", "n1.example:1"),
+    ] {
+        let settings = parse(&format!("name = 'n1'\n{lines}")).unwrap();
+        assert_eq!(settings.configured_peer_addr().unwrap().to_string(), expected);
+        assert_eq!(resolve(lines).unwrap().advertise_peer_addr.to_string(), expected);
+    }
+    assert_eq!(parse("peer_addr = '0.0.0.0:7481'").unwrap().configured_peer_addr(), None);
+    assert_eq!(parse("").unwrap().configured_peer_addr(), None);
+}
+
+#[test]
 fn read_leases_are_off_by_default() {
     assert_eq!(["", "read_leases = true"].map(|line| resolve(line).unwrap().read_leases), [false, true]);
 }

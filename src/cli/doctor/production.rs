@@ -5,27 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::diagnosis::{MemberReport, Warning};
-use crate::client::Client;
 use crate::config::HostPort;
-use crate::wire::{ClusterReply, MemberInfo};
+use crate::wire::{BackupsReply, ClusterReply, MemberInfo};
 
-/// `reports` are keyed by the URL at which the node responded.
-pub(super) async fn warnings(
-    client: &Client,
+/// `reports` are keyed by the URL at which the node responded. `backups` is absent if it could not be read.
+pub(super) fn warnings(
     cluster: &ClusterReply,
     reports: &BTreeMap<String, MemberReport>,
+    backups: Option<&BackupsReply>,
 ) -> Vec<Warning> {
     let own = || reports.iter().filter(|(_, report)| report.status.cluster_id == cluster.cluster_id);
     let has_tls = |id: u64| own().any(|(url, report)| report.status.id == id && serves_tls(url, report));
     let mut warnings: Vec<Warning> =
         cluster.members.iter().filter(|member| has_tls(member.id)).filter_map(plaintext_url).collect();
     let settings: Vec<_> = own().filter_map(|(_, report)| report.settings.as_ref()).collect();
-    // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
-    if settings.is_empty() {
-        return warnings;
-    }
-    let Ok(reply) = client.backups().await else { return warnings };
-    let targets = &reply.value.backups;
+    // Without the settings, a target in a configuration file could be missed.
+    let Some(BackupsReply { backups: targets }) = backups.filter(|_| !settings.is_empty()) else { return warnings };
     let configured = settings.iter().filter_map(|report| report.settings.get("backup")?.as_array()).flatten();
     let mut blocks: Vec<(&str, &Value)> =
         configured.filter_map(|block| Some((block["name"].as_str()?, block))).collect();

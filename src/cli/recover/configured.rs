@@ -12,14 +12,8 @@ pub(in crate::cli) fn settings_of(
 ) -> Option<Box<NodeSettings>> {
     arguments.settings().filter(|settings| {
         (name.is_none() || name == settings.name.as_ref())
-            && (peer_addr.is_none() || peer_addr == peer_addr_in(settings))
+            && (peer_addr.is_none() || peer_addr == settings.configured_peer_addr())
     })
-}
-
-pub(in crate::cli) fn peer_addr_in(settings: &NodeSettings) -> Option<&HostPort> {
-    let mut members = settings.initial_cluster.iter().flat_map(|list| list.members());
-    let listed = members.find(|member| Some(&member.name) == settings.name.as_ref());
-    settings.advertise_peer_addr.as_ref().or(listed.map(|member| &member.peer_addr))
 }
 
 /// Changes `http://` to `https://` if the node accepts only TLS. Redirects to the node would fail otherwise.

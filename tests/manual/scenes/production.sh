@@ -173,3 +173,5 @@ ready
 lacks 'no backup target' quorate doctor
 quorate member set n5 --client-url http://n5.invalid:7480
 says '"no_backup"' quorate doctor --output json
+quorate doctor --bundle support.tar.gz
+says '"no_backup"' gzip -dc support.tar.gz

@@ -11,6 +11,7 @@ use futures::future::{join, join_all};
 use serde::Serialize;
 
 use super::super::diagnosis::{MemberReport, diagnose_nodes};
+use super::super::production;
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::context::has_endpoint;
@@ -183,9 +184,12 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
         requests.extend(MEMBER_DOCUMENTS[2..].iter().map(|document| (at, folder(at), document)));
     }
     let results = join_all(requests.iter().map(|(at, _, document)| budget.fetch(&nodes[*at].client, document))).await;
+    let mut backups = None;
     for ((at, folder, document), result) in requests.iter().zip(results) {
-        if let ("/v1/settings", Ok(text)) = (document.target, &result) {
-            nodes[*at].report.settings = serde_json::from_str(text).ok();
+        match (document.target, &result) {
+            ("/v1/settings", Ok(text)) => nodes[*at].report.settings = serde_json::from_str(text).ok(),
+            ("/v1/backups", Ok(text)) if *at == best => backups = serde_json::from_str(text).ok(),
+            _ => {}
         }
         collection.add(&names[*at], folder, document, result);
     }
@@ -197,7 +201,12 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
         reports.insert(node.url, node.report);
     }
     match view.filter(|view| view.members.len() <= DISCOVERED_MAX) {
-        Some(view) => collection.files.push(("diagnosis.json".to_owned(), json_text(&diagnose_nodes(&view, reports))?)),
+        Some(view) => {
+            let unfinished = production::warnings(&view, &reports, backups.as_ref());
+            let mut diagnosis = diagnose_nodes(&view, reports);
+            diagnosis.warnings.extend(unfinished);
+            collection.files.push(("diagnosis.json".to_owned(), json_text(&diagnosis)?));
+        }
         None => collection.fail("the cluster", "diagnosis.json", &Failure::unavailable("no node listed the members")),
     }
     collection.files.sort();

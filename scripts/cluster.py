@@ -21,7 +21,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 NODES = ("n1", "n2", "n3")
-FIVE_NODES = ("n1", "n2", "n3", "n4", "n5")
 START_SECONDS_MAX = 30
 STOP_SECONDS_MAX = 10
 # What a load may take beyond what it measures: connecting, warming up, the last answers.
@@ -33,13 +32,6 @@ FILL_KEYS = 100
 FILL_BYTES = 512 << 10
 FILL_PAUSE_SECONDS = 0.1
 FILL_REQUEST_SECONDS_MAX = 60
-# What restarts are measured with: which nodes, how they are stopped, and whether the first of them loses its state store.
-RESTARTS = (
-    ("one node, SIGTERM", NODES[:1], signal.SIGTERM, False),
-    ("one node, SIGKILL", NODES[1:2], signal.SIGKILL, False),
-    ("one node, SIGKILL, state/ deleted", NODES[2:], signal.SIGKILL, True),
-    ("all nodes, SIGKILL", NODES, signal.SIGKILL, False),
-)
 
 
 class Failure(Exception):
@@ -218,7 +210,7 @@ def load(command, seconds, grace=LOAD_GRACE_SECONDS):
 
 
 def normalized(result, command, stderr):
-    """The figures under the names used here: etcd-load's own, or those of Quorate's longer report."""
+    """The figures of Quorate's report, under the names used here."""
     if "rate_per_second" in result:
         latency = result["latency_us"] or {}
         result |= {"ops": result["operations"], "rate": result["rate_per_second"], "report": result["errors"]}
@@ -234,13 +226,10 @@ def normalized(result, command, stderr):
 
 
 class Quorate:
-    """Quorate nodes, three unless more are named, and their load generator. `flags` are further ones of `serve`.
+    """Quorate nodes, three unless more are named, and their load generator. `flags` are further ones of `serve`."""
 
-    `client` is the program that makes the load, if it is another: two are compared under the same one.
-    """
-
-    def __init__(self, binary, nodes=NODES, flags=(), start_seconds_max=START_SECONDS_MAX, client=None):
-        self.binary, self.client = binary, client or binary
+    def __init__(self, binary, nodes=NODES, flags=(), start_seconds_max=START_SECONDS_MAX):
+        self.binary = binary
         self.start_seconds_max = start_seconds_max
         self.nodes = nodes
         self.flags = list(flags)
@@ -268,27 +257,9 @@ class Quorate:
     def wait_ready(self, processes, name):
         processes.wait_ready(f"{self.urls[name]}/readyz", lambda body: True, self.start_seconds_max)
 
-    def wait_ready_for_metrics(self, processes, name):
-        """Waits until a node that was started tells its figures, whether it can serve or not."""
-        processes.wait_ready(f"{self.urls[name]}/metrics", lambda body: b"quorate_catchup_active" in body, self.start_seconds_max)
-
-    def restart(self, processes, names, how, without_state=False):
-        """Stops nodes, starts them again, and waits until all are ready: seconds, and memory of the largest."""
-        for name in names:
-            processes.stop(name, how)
-            if without_state:
-                shutil.rmtree(processes.folder / name / "state")
-        started = time.monotonic()
-        for name in names:
-            self.start_node(processes, name)
-        for name in names:
-            self.wait_ready(processes, name)
-        seconds = time.monotonic() - started
-        return seconds, *processes.memory_mib(names)
-
     def load(self, kind, clients, seconds, keys, value_bytes, urls=None, grace=LOAD_GRACE_SECONDS, flags=()):
         """`seconds` may have a fraction, of milliseconds."""
-        command = [self.client, "bench", kind, "--clients", clients, "--duration", f"{round(seconds * 1000)}ms"]
+        command = [self.binary, "bench", kind, "--clients", clients, "--duration", f"{round(seconds * 1000)}ms"]
         command += ["--keys", keys, "--value-size", value_bytes, "--output", "json", *flags]
         return load(command + ["--endpoint", ",".join(urls or self.urls.values())], seconds, grace)
 

@@ -6,7 +6,7 @@
             launcher.add(name)
         launcher.bootstrap()
 
-A benchmark that needs only a default cluster and its load generator uses `cluster.Quorate` or `etcd.Etcd`.
+A benchmark that needs only a default cluster and its load generator uses `cluster.Quorate`.
 """
 
 import abc

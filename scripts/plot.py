@@ -4,7 +4,7 @@ Where it is not, it goes into an environment of its own below target/, fetched w
 with the figures as JSON on its standard input. Without either there are no plots, which is said and fails nothing.
 
 A figure is {"file", "title", "columns", "panels": [panel]}; a panel {"title", "x_label", "y_label", "x_log", "y_log", "x_ticks",
-"series": [series], "spans": [[from, to]], "span_label"}; a series {"label", "x", "y", "low", "high", "color", "dashed", "plain"}.
+"series": [series]}; a series {"label", "x", "y", "low", "high", "color"}.
 """
 
 import json
@@ -16,8 +16,8 @@ MATPLOTLIB = "matplotlib==3.11.2"
 INSTALL_SECONDS_MAX = 300
 DRAW_SECONDS_MAX = 120
 # Okabe and Ito's: told apart with every kind of colour vision.
-BLUE, ORANGE, RED, GREEN, GREY = "#0072B2", "#E69F00", "#D55E00", "#009E73", "#666666"
-PANEL_INCHES = (4.8, 3.8)
+BLUE, ORANGE = "#0072B2", "#E69F00"
+PANEL_INCHES = (4.4, 3.2)
 # With longer ones fewer labels stand side by side.
 LABEL_CHARACTERS_SHORT = 14
 
@@ -59,11 +59,8 @@ def interpreter(work):
 def paint_panel(axes, panel):
     from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter, NullLocator
 
-    for span in panel.get("spans", []):
-        axes.axvspan(*span, color="#f0e4c2", linewidth=0, label=panel.get("span_label") if span is panel["spans"][0] else None)
     for series in panel["series"]:
-        style = {"color": series["color"], "linestyle": "--" if series.get("dashed") else "-", "linewidth": 1.6}
-        style |= {} if series.get("plain") else {"marker": "o", "markersize": 3.5}
+        style = {"color": series["color"], "linewidth": 1.6, "marker": "o", "markersize": 3.5}
         axes.plot(series["x"], series["y"], label=series["label"], **style)
         if "low" in series:
             axes.fill_between(series["x"], series["low"], series["high"], color=series["color"], alpha=0.15, linewidth=0)
@@ -89,7 +86,7 @@ def paint_panel(axes, panel):
     else:
         axes.set_ylim(bottom=0)
     axes.yaxis.set_major_formatter(plain)
-    if len(panel["series"]) > 1 or panel.get("spans"):
+    if len(panel["series"]) > 1:
         # Below, so that it never covers a line.
         columns = 2 if any(len(series["label"] or "") > LABEL_CHARACTERS_SHORT for series in panel["series"]) else 4
         axes.legend(fontsize=8, frameon=False, loc="upper center", bbox_to_anchor=(0.5, -0.16), ncols=columns)

@@ -3,7 +3,6 @@
 import datetime
 import os
 import platform
-import re
 import shlex
 import shutil
 import statistics
@@ -15,12 +14,6 @@ from pathlib import Path
 
 from cluster import ROOT, Failure
 
-DOCS = ROOT / "docs" / "reference" / "performance.md"
-# The table in it that tells how the figures were made.
-METHOD = ["section", "how", "command", "made with", "plots"]
-# The table that several scripts share, of the same loads without something and with it: how many figures it has of which work.
-# Stale gets go as gets do.
-BESIDE = {"put": 3, "get": 3, "mixed": 2}
 # The raw disk: how much one append writes, for how long it is measured, and with how many writers at once (nodes).
 APPEND_BYTES = 4096
 APPEND_SECONDS = 2
@@ -102,19 +95,6 @@ def machine_lines(machine, versions):
     ]
 
 
-def write_method(document, what, how, machine, versions, figures):
-    """Notes in a document how the figures of a section were made. `figures` are names and files of plots beside it."""
-    appends = ", ".join(f"{ms:.2f}" for ms in machine["append_p50_ms"].values())
-    # The manual describes the present, so it names versions but no commits.
-    programs = re.sub(r" \(([0-9a-f]{10,}(-changed)?|commit [^)]*)\)", "", ", ".join(versions))
-    made_with = (
-        f"{programs}; {machine['cores']} cores ({machine['cpu']}), {machine['memory_gib']} GiB, {machine['kernel']}, "
-        f"{machine['filesystem']}; appends {appends} ms; load {machine['load_average']}"
-    )
-    plots = ", ".join(f"[{name}]({document.stem}/{file})" for name, file in figures) or "–"
-    write_rows(document, "method", METHOD, [[what, " ".join(how.split()), f"`{command_line()}`", made_with, plots]])
-
-
 def commit():
     """The commit of this tree, marked if its sources were changed since; None outside of git."""
     def git(*words):
@@ -161,14 +141,6 @@ def change(ratio):
     return "≈" if round(abs(ratio - 1), 2) < NOISE else f"{100 * (ratio - 1):+.0f} %"
 
 
-def rate_change(without, with_it):
-    """The change between two formatted rates. A median of per-round ratios, as in "9,651 (86 %)", takes precedence."""
-    if paired := re.search(r"\((\d+) %\)", str(with_it)):
-        return change(int(paired[1]) / 100)
-    before, after = (float(str(rate).split()[0].replace(",", "").replace("–", "0")) for rate in (without, with_it))
-    return change(after / before) if before and with_it != "–" else "–"
-
-
 def spread(values):
     """Least and greatest."""
     return f"{figure(min(values))}–{figure(max(values))}"
@@ -198,43 +170,6 @@ def write_section(document, name, text):
     partial.replace(document)
 
 
-def write_rows(document, name, head, rows):
-    """Puts rows into the table between markers, in the place of those that begin with the same cell; the others stay."""
-    whole = document.read_text() if document.exists() else ""
-    section = whole.partition(f"<!-- {name}: begin")[2].partition(f"<!-- {name}: end -->")[0]
-    there = [line for line in section.splitlines() if line.startswith("| ")][1:]
-    new = table(head, rows).splitlines()[2:]
-
-    def first(line):
-        return line.split(" | ")[0]
-
-    replaced = [at for at, line in enumerate(there) if first(line) in map(first, new)]
-    before = there[: replaced[0]] if replaced else there
-    behind = [line for at, line in enumerate(there) if at >= len(before) and at not in replaced]
-    write_section(document, name, "\n".join([table(head, []), *before, *new, *behind]))
-
-
-def beside(rows):
-    """Head and lines of the table of loads without something and with it: a line for each such thing.
-
-    A row has the thing, the work, rate and p99 without it, both with it, and the longest answer with it.
-    """
-    things = {}
-    for thing, work, rate, p99, rate_with, p99_with, longest in rows:
-        things.setdefault(thing, {})[work] = [rate_change(rate, rate_with), f"{p99} → {p99_with}", longest]
-    head, lines = ["without → with"], [[thing] for thing in things]
-    for work, count in BESIDE.items():
-        head += [f"{work}: throughput", "p99 ms", "longest ms"][:count]
-        for line, found in zip(lines, things.values()):
-            line += found.get(work, ["–"] * 3)[:count]
-    return head, lines
-
-
-def write_beside(document, rows):
-    """Puts such rows into the table that a document has of all of them."""
-    write_rows(document, "bench-growth beside", *beside(rows))
-
-
 def need_disk(folder, expected_bytes, factor):
     """Refuses to begin without so many times the room that is expected to be taken."""
     folder.mkdir(parents=True, exist_ok=True)
@@ -242,5 +177,5 @@ def need_disk(folder, expected_bytes, factor):
     if free < expected_bytes * factor:
         raise Failure(
             f"about {expected_bytes / 1e9:.1f} GB will be written below {folder} and {factor:g} times that must be free, "
-            f"but {free / 1e9:.1f} GB are; make room, measure less, or set --disk-factor"
+            f"but {free / 1e9:.1f} GB are; free some space, or measure less"
         )

@@ -21,7 +21,7 @@ from waiting import Waiter
 from wanlib import failover
 from wanlib.calibration import calibrate
 from wanlib.clients import ERRORS, Client, Http
-from wanlib.compare import PROTOCOLS, REST_SECONDS, Zones, layout, request_times
+from wanlib.request_times import PROTOCOLS, REST_SECONDS, request_times
 from wanlib.stores import SETTLE_SECONDS_MAX, Cluster, Member, QuorateStore, proxied
 
 READS_PER_SECOND, WRITES_PER_SECOND = 50, 10
@@ -181,8 +181,8 @@ def measure_fault(cluster: Cluster, reader: Member, fault: signal.Signals) -> It
     yield Measurement(f"{FAULTS[fault]}: gaps over {threshold:g} ms", sum(gap > threshold for gap in gaps_ms), 0 if graceful else 1)
 
 
-def measure(store: QuorateStore, zones: Zones, rtt_ms: float, folder: Path) -> list[Measurement]:
-    say(f"{store.title}: {layout(zones)}, {rtt_ms:g} ms")
+def measure(store: QuorateStore, zones: tuple[int, ...], rtt_ms: float, folder: Path) -> list[Measurement]:
+    say(f"{store.title}: {'+'.join(map(str, zones))}, {rtt_ms:g} ms")
     try:
         with proxied(store, zones, rtt_ms, folder) as (cluster, _):
             settle(cluster, store.local_reads)
@@ -205,7 +205,7 @@ def measure(store: QuorateStore, zones: Zones, rtt_ms: float, folder: Path) -> l
         raise Failure(f"{store.title}: {error}; logs in {folder}") from error
 
 
-def run(binary: Path, zones: Zones, rtt_ms: float, folder: Path) -> bool:
+def run(binary: Path, zones: tuple[int, ...], rtt_ms: float, folder: Path) -> bool:
     """Prints the table and how it was measured. Returns whether every goal is met."""
     stores = [QuorateStore(binary, read_leases=True, local_reads=enabled) for enabled in (False, True)]
     started, machine = time.monotonic(), report.machine(folder)
@@ -223,7 +223,7 @@ def run(binary: Path, zones: Zones, rtt_ms: float, folder: Path) -> bool:
         cells = [str(value) if isinstance(value, int) else report.figure(value) for value in (baseline.value, local.value)]
         goal = f"≤ {local.limit:,g}" + (" × without local reads" if local.relative else "")
         rows.append([local.title, *cells, goal, "yes" if verdicts[-1] else "**no**"])
-    table = report.table([f"{layout(zones)}, {rtt_ms:g} ms", *(store.title for store in stores), "goal", "met"], rows)
+    table = report.table([f"{'+'.join(map(str, zones))}, {rtt_ms:g} ms", *(store.title for store in stores), "goal", "met"], rows)
     lines = report.machine_lines(machine, [stores[0].version]) + [f"- {note}" for note in notes]
     print(table, "\n".join(lines), f"{sum(verdicts)} of {len(verdicts)} goals are met.", sep="\n\n", flush=True)
     say(f"took {time.monotonic() - started:.0f} s")

@@ -1,4 +1,4 @@
-"""The options of scripts/wan --compare, --stress, --elections and --local-reads."""
+"""The options of scripts/wan --stress, --elections and --local-reads."""
 
 import argparse
 import sys
@@ -6,26 +6,23 @@ import sys
 from cluster import ROOT, Failure, build_quorate, names_of
 from etcd import find_etcd
 
-from wanlib import compare, elections, local_reads, stress
-from wanlib.stores import EtcdStore, QuorateStore, Store
+from wanlib import elections, local_reads, stress
+from wanlib.stores import EtcdStore, QuorateStore
 
-THREE, FIVE = (1, 1, 1), (2, 2, 1)
-FAR_MS, NEAR_MS, RTT_MS_MAX = 50.0, 2.0, 2000
-REPEAT, SAMPLES = 5, 11
+THREE = (1, 1, 1)
+FAR_MS, RTT_MS_MAX = 50.0, 2000
+SAMPLES = 11
 MINUTES, MINUTES_MAX, LOSS_PERCENT = 10.0, 24 * 60, 5.0
 CUT_SECONDS_MAX = 600
-KINDS = compare.OPERATIONS + compare.FAULTS
 STRESS_KINDS = tuple(stress.MEASUREMENTS)
 READ_LEASES = {"off": [False], "on": [True], "both": [False, True]}
 # The options that only some modes take. None is the default mode, a demo cluster, with or without --check.
 MODES_OF: dict[str, tuple[str | None, ...]] = {
-    **dict.fromkeys(("only", "samples", "etcd"), ("compare", "stress")),
+    **dict.fromkeys(("only", "samples", "etcd", "cuts"), ("stress",)),
     **dict.fromkeys(("check", "jitter", "namespaces"), (None,)),
-    "require": ("compare", "stress", "local-reads"),
-    "repeat": ("compare",),
-    "cuts": ("stress",),
-    "zones": (None, "compare", "elections", "local-reads"),
-    "read_leases": ("compare", "stress", "elections"),
+    "require": ("stress", "local-reads"),
+    "zones": (None, "elections", "local-reads"),
+    "read_leases": ("stress", "elections"),
     "loss": (None, "elections"),
 }
 
@@ -45,26 +42,23 @@ def cut_lengths(text: str) -> list[float]:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--compare", action="store_true", help="measure latency and failover beside etcd, and exit")
     mode.add_argument("--stress", action="store_true", help="measure leases, watches, a large put and cuts beside etcd, and exit")
     mode.add_argument("--elections", type=float, nargs="?", const=MINUTES, metavar="MINUTES",
                       help=f"count elections under full load and packet loss (default {MINUTES:g} minutes); exit code 1 if there is any")
     mode.add_argument("--local-reads", action="store_true", help="measure latency and reader failures without and with local reads, and exit")
-    parser.add_argument("--require", action="store_true", help="exit with 1 if a goal of --compare, --stress or --local-reads is not met")
-    parser.add_argument("--read-leases", choices=list(READ_LEASES), help="default: both for --compare, off otherwise")
-    group = parser.add_argument_group("options of --compare and --stress")
-    group.add_argument("--only", type=names_of(KINDS + STRESS_KINDS), metavar="KIND[,KIND]",
-                       help=f"some of {','.join(KINDS)} with --compare, or of {','.join(STRESS_KINDS)} with --stress")
+    parser.add_argument("--require", action="store_true", help="exit with 1 if a goal of --stress or --local-reads is not met")
+    parser.add_argument("--read-leases", choices=list(READ_LEASES), help="default: off")
+    group = parser.add_argument_group("options of --stress")
+    group.add_argument("--only", type=names_of(STRESS_KINDS), metavar="KIND[,KIND]", help=f"some of {','.join(STRESS_KINDS)}")
     group.add_argument("--cuts", type=cut_lengths, metavar="SECONDS[,SECONDS]",
                        help=f"lengths of the cuts of --stress (default {','.join(f'{seconds:g}' for seconds in stress.CUT_SECONDS)})")
-    group.add_argument("--repeat", type=count, metavar="N", help=f"failovers for each figure of --compare (default {REPEAT})")
     group.add_argument("--samples", type=count, metavar="N", help=f"requests for each figure (default {SAMPLES})")
     group.add_argument("--etcd", help="the etcd binary; found in the PATH otherwise")
 
 
 def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Runs --compare, --stress, --elections or --local-reads and exits. Returns if none was given."""
-    given = {"compare": options.compare, "stress": options.stress, "elections": options.elections is not None, "local-reads": options.local_reads}
+    """Runs --stress, --elections or --local-reads and exits. Returns if none was given."""
+    given = {"stress": options.stress, "elections": options.elections is not None, "local-reads": options.local_reads}
     mode = next((name for name, chosen in given.items() if chosen), None)
     for name, modes in MODES_OF.items():
         if mode not in modes and getattr(options, name) != parser.get_default(name):
@@ -78,14 +72,9 @@ def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) 
         parser.error(f"--{mode} needs at least three members in at least two zones, like --zones 1+1+1")
     if mode == "elections" and not 0.01 <= options.elections <= MINUTES_MAX:
         parser.error(f"--elections must be 0.01 to {MINUTES_MAX} minutes")
-    kinds = STRESS_KINDS if mode == "stress" else KINDS
-    if not set(options.only or ()) <= set(kinds):
-        parser.error(f"--only with --{mode} takes some of {','.join(kinds)}")
     if mode in ("stress", "local-reads") and options.rtt and not options.rtt[None]:
         parser.error(f"--{mode} needs an --rtt above 0")
-    if mode == "compare":
-        run_compare(options)
-    elif mode == "stress":
+    if mode == "stress":
         run_stress(options)
     elif mode == "local-reads":
         run_local_reads(options)
@@ -94,29 +83,14 @@ def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) 
     sys.exit(0)
 
 
-def quorate_stores(options: argparse.Namespace, default: str) -> list[QuorateStore]:
+def quorate_stores(options: argparse.Namespace) -> list[QuorateStore]:
     binary = build_quorate(options.quorate).resolve()
-    return [QuorateStore(binary, read_leases) for read_leases in READ_LEASES[options.read_leases or default]]
-
-
-def run_compare(options: argparse.Namespace) -> None:
-    stores: list[Store] = [EtcdStore(find_etcd(options.etcd).resolve()), *quorate_stores(options, "both")]
-    kinds = options.only or list(KINDS)
-    layouts = [tuple(options.zones)] if options.zones else [THREE, FIVE]
-    round_trips = [options.rtt[None]] if options.rtt else [FAR_MS, NEAR_MS]
-    plan = compare.Plan(
-        stores, kinds,
-        latency_setups=[(zones, round_trips[0]) for zones in layouts if set(kinds) & set(compare.OPERATIONS)],
-        failover_setups=[(layouts[0], rtt_ms) for rtt_ms in round_trips if set(kinds) & set(compare.FAULTS)],
-        samples=options.samples or SAMPLES, repeat=options.repeat or REPEAT, folder=ROOT / "target" / "wan-compare",
-    )
-    if not compare.run(plan) and options.require:
-        raise Failure("not every goal is met")
+    return [QuorateStore(binary, read_leases) for read_leases in READ_LEASES[options.read_leases or "off"]]
 
 
 def run_stress(options: argparse.Namespace) -> None:
     plan = stress.Plan(
-        stores=[EtcdStore(find_etcd(options.etcd).resolve()), *quorate_stores(options, "off")], kinds=options.only or list(STRESS_KINDS),
+        stores=[EtcdStore(find_etcd(options.etcd).resolve()), *quorate_stores(options)], kinds=options.only or list(STRESS_KINDS),
         rtt_ms=options.rtt[None] if options.rtt else FAR_MS, samples=options.samples or SAMPLES,
         cut_seconds=options.cuts or list(stress.CUT_SECONDS), folder=ROOT / "target" / "wan-stress",
     )
@@ -136,5 +110,5 @@ def run_elections(options: argparse.Namespace) -> None:
         loss_percent=LOSS_PERCENT if options.loss is None else options.loss,
         seconds=options.elections * 60, folder=ROOT / "target" / "wan-elections",
     )
-    if found := sum(elections.run(store, plan) for store in quorate_stores(options, "off")):
+    if found := sum(elections.run(store, plan) for store in quorate_stores(options)):
         raise Failure(f"{found} elections; logs in {plan.folder}")

@@ -19,7 +19,7 @@ from links import Links
 
 from wanlib import bursts, cuts, packages
 from wanlib.clients import ERRORS, Grpc
-from wanlib.compare import REST_SECONDS
+from wanlib.request_times import REST_SECONDS
 from wanlib.stores import (
     PEER_PORT,
     PROXY_PORT,

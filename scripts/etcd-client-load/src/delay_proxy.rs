@@ -1,4 +1,4 @@
-//! A TCP proxy that adds a precise delay, for `scripts/bench-distance`. Linux only.
+//! A TCP proxy that adds a precise delay, for `scripts/bench`. Linux only.
 //!
 //! Usage: `delay-proxy LISTEN=TARGET...`, with addresses as `host:port`. Prints "started" once it listens. For each new
 //! connection it prints the line `CALLER LISTEN`, and reads the one-way delay in microseconds from standard input.

@@ -188,7 +188,7 @@ class Bench:
     def load(self, lab, names=None, **options):
         """Clients at work on some nodes; what they saw is judged when it ends, unless something failed before."""
         options.setdefault("protocol", getattr(self.options, "protocol", "http"))
-        load = Load(self.binary, lab.folder, lab.urls(names), self.random.randrange(1 << 32), **options)
+        load = Load(self.binary, lab.folder, lab.urls(names), self.random.randrange(1 << 32), flags=lab.client_flags, **options)
         with load:
             yield load
             told = load.stop()

@@ -33,7 +33,7 @@ class Load:
     """A running `quorate workload` with its history. A history that was found right is removed, others stay."""
 
     def __init__(self, binary, folder, urls, seed, clients=8, rate=300, keys=50, mix="default", deadline_ms=1000,
-                 seconds=LOAD_SECONDS_MAX, value_bytes=0, protocol="http"):
+                 seconds=LOAD_SECONDS_MAX, value_bytes=0, protocol="http", flags=()):
         self.binary = binary
         self.history = folder / f"history-{next(NUMBERS)}.jsonl"
         self.command = [
@@ -42,6 +42,7 @@ class Load:
             "--deadline", f"{deadline_ms}ms", "--final-timeout", f"{FINAL_SECONDS_MAX}s", "--output", "json",
             *(["--value-size", value_bytes] if value_bytes else []),
             *(["--protocol", protocol] if protocol != "http" else []),
+            *flags,
         ]
         self.child = None
 

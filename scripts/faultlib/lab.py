@@ -93,6 +93,8 @@ class Lab:
         self.addresses = addresses
         self.nodes = {f"n{at + 1}": Node(f"n{at + 1}", folder, addresses[at]) for at in range(nodes)}
         self.first = list(self.nodes)
+        # For a secured cluster: the TLS context and the token of requests, and the same as flags of commands.
+        self.tls, self.token, self.client_flags = None, None, []
 
     def __enter__(self):
         return self
@@ -184,9 +186,12 @@ class Lab:
 
     def request(self, name, method, path, body=None, timeout=LOOK_SECONDS_MAX, headers=None):
         """Status and body of one request on a connection of its own."""
-        connection = http.client.HTTPConnection(self.nodes[name].address, CLIENT_PORT, timeout=timeout)
+        if self.tls:
+            connection = http.client.HTTPSConnection(self.nodes[name].address, CLIENT_PORT, timeout=timeout, context=self.tls)
+        else:
+            connection = http.client.HTTPConnection(self.nodes[name].address, CLIENT_PORT, timeout=timeout)
         with contextlib.closing(connection):
-            connection.request(method, path, body, headers or {})
+            connection.request(method, path, body, ({"Authorization": f"Bearer {self.token}"} if self.token else {}) | (headers or {}))
             answer = connection.getresponse()
             return answer.status, answer.read()
 

@@ -17,6 +17,7 @@ PAGE, README = ROOT / "docs" / "reference" / "performance.md", ROOT / "README.md
 LEASES, LOCAL = "Quorate, read leases", "Quorate, local reads"
 COLOURS = {QUORATE: plot.BLUE, ETCD: plot.ORANGE}
 OPERATION_TITLES = {"put": "put", "get": "linearizable get"}
+FAULT_TITLES = {"kill": "the leader is killed", "freeze": "the leader freezes"}
 # A figure for plot.py.
 Plot = dict[str, Any]
 
@@ -62,7 +63,6 @@ def plots(results: Results, objects: Sequence[int]) -> list[Plot]:
         return [panel | {f"{axis}_log": True for axis in axes} for panel in panels]
 
     round_trip, rate = "round trip between members, ms", "requests per second"
-    faults = {"kill": "the leader is killed", "freeze": "the leader freezes"}
     by_objects = {"cas_rate": "update", "get_rate": "linearizable get"}
     panels = {
         ("distance", "Median latency by distance"): pair(OPERATION_TITLES, (round_trip, "ms"), distance.ROUND_TRIPS_MS, distance.case, "p50_ms"),
@@ -71,7 +71,7 @@ def plots(results: Results, objects: Sequence[int]) -> list[Plot]:
             *logarithmic(pair(OPERATION_TITLES, ("KiB per value", rate), load.VALUE_KIB, load.value_case, "rate"), "x", "y"),
             *logarithmic((results.panel(title, ("objects of 2 KiB", rate), objects, stores.case, field) for field, title in by_objects.items()), "x"),
         ],
-        ("failover", "Time without a successful write"): pair(faults, (round_trip, "ms"), failover.ROUND_TRIPS_MS, failover.case, "ms"),
+        ("failover", "Time without a successful write"): pair(FAULT_TITLES, (round_trip, "ms"), failover.ROUND_TRIPS_MS, failover.case, "ms"),
     }
     return [{"file": f"{name}.svg", "title": title, "columns": 2, "panels": found} for (name, title), found in panels.items()]
 
@@ -105,8 +105,8 @@ def objects_table(results: Results, objects: Sequence[int], titles: Mapping[str,
 
 def failover_table(results: Results) -> str:
     systems = (ETCD, QUORATE, LEASES)
-    rows = [[fault, *results.cells(failover.case(fault, distance.TYPICAL_MS), "ms", systems)] for fault in failover.FAULTS]
-    return str(table([f"median at {distance.TYPICAL_MS} ms, in ms", *systems], rows))
+    rows = [[title, *results.cells(failover.case(fault, distance.TYPICAL_MS), "ms", systems)] for fault, title in FAULT_TITLES.items()]
+    return str(table([f"median in ms, at a round trip of {distance.TYPICAL_MS} ms", *systems], rows))
 
 
 def features_table(results: Results) -> str:
@@ -135,7 +135,7 @@ def method_text(run: Mapping[str, Any], versions: Sequence[str]) -> str:
     setup = run["setup"]
     rounds = f"- A figure is the median of {setup['rounds']} rounds of at least {setup['seconds']:g} s, in alternating order"
     once = f"- Each store of objects is measured once, with {stores.LENGTH_FACTOR * setup['seconds']:g} s per load"
-    more = f"- Failovers and features have {2 * setup['rounds'] - 1} rounds"
+    more = f"- Each failover is repeated {2 * setup['rounds'] - 1} times, and each feature has as many rounds of {setup['seconds'] / 2:g} s"
     return "\n".join([*report.machine_lines(run["machine"], versions), rounds, more, once])
 
 

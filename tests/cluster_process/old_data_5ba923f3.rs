@@ -14,7 +14,7 @@ fn has_shared_snapshot(node: &Member) -> bool {
 }
 
 /// Starts the members, and checks that the first one uses its pages. A rebuild would hide that they are unreadable.
-async fn check_state_opens(fixture: &mut Fixture) {
+pub(crate) async fn check_state_opens(fixture: &mut Fixture) {
     fixture.cluster.start_all().await;
     let node = &fixture.cluster.nodes[0];
     assert!(node.dir.join("state/1").exists() && !node.dir.join("state/2").exists(), "{}", node.logs());
@@ -41,9 +41,9 @@ async fn a_sole_voters_shared_snapshot_rebuilds_the_same_state() {
     fixture.check(&answers).await;
 }
 
-#[apply(concurrent_test!)]
-async fn an_encrypted_cluster_with_pages_and_shared_snapshots_opens_intact() {
-    let (mut fixture, answers) = Fixture::encrypted(CLUSTER).await;
+/// Opens and upgrades a `cluster-*` fixture with pages and shared snapshots.
+pub(crate) async fn check_encrypted_cluster(file: &str) {
+    let (mut fixture, answers) = Fixture::encrypted(file).await;
     assert!(fixture.cluster.nodes.iter().all(has_shared_snapshot));
     check_state_opens(&mut fixture).await;
     fixture.check_upgrade(answers).await;
@@ -52,6 +52,11 @@ async fn an_encrypted_cluster_with_pages_and_shared_snapshots_opens_intact() {
         let logs = node.logs();
         assert!(!logs.contains("corrupt") && !logs.contains("skipping a snapshot"), "{logs}");
     }
+}
+
+#[apply(concurrent_test!)]
+async fn an_encrypted_cluster_with_pages_and_shared_snapshots_opens_intact() {
+    check_encrypted_cluster(CLUSTER).await;
 }
 
 #[apply(concurrent_test!)]

@@ -256,15 +256,11 @@ async fn a_membership_change_is_refused_only_if_it_would_lose_the_quorum() {
     let others: Vec<String> = group.nodes.keys().filter(|name| **name != leader).cloned().collect();
     let (down, up) = (group.id(&others[0]).await, group.id(&others[1]).await);
     group.stop(&others[0]).await;
-    let refusal = || async {
-        match group.change(&leader, Change::Remove(up), DRY).await {
-            Err(MemberError::WouldLoseQuorum(why)) => Some(why),
-            _ => None,
-        }
-    };
-    // The refusal comes only once the leader has noticed the stopped member.
-    until("a refusal", || async { refusal().await.is_some() }).await;
-    let why = refusal().await.unwrap();
+    // At once, before the leader has noticed the stopped member.
+    let refused = group.change(&leader, Change::Remove(up), PLAIN).await;
+    let Err(MemberError::WouldLoseQuorum(why)) = refused else { panic!("{refused:?}") };
+    let dry = group.change(&leader, Change::Remove(up), DRY).await;
+    assert!(matches!(dry, Err(MemberError::WouldLoseQuorum(_))), "{dry:?}");
     assert!(why.contains("2 voters would be left, of which 2 must agree, but only 1 of them can be reached"), "{why}");
     let refused = group.change(&others[1], Change::Update(up, votes(false)), PLAIN).await.unwrap_err();
     assert!(matches!(refused, MemberError::WouldLoseQuorum(_)), "{refused}");

@@ -325,6 +325,9 @@ impl Membership {
             }
             Change::Remove(id) => (Some(*id), Plan::of(change, &roster)?),
         };
+        if !options.force && !options.dry_run && !roster.voters.is_subset(&plan.voters) {
+            self.await_fresh_responses(&roster, &plan, deadline).await?;
+        }
         let reachable = self.check_quorum(&roster, &plan, options)?;
         let mut changed = outcome_of(&roster, &plan, id, &reachable);
         let loses_own_vote = roster.voters.contains(&me) && !plan.voters.contains(&me);
@@ -356,10 +359,14 @@ impl Membership {
     /// The members that responded recently, including a node being added, which has just answered a probe. Also the
     /// witness, if they can use it.
     fn reachable(&self, roster: &Roster, plan: &Plan) -> BTreeSet<NodeId> {
+        self.reachable_within(roster, plan, self.peers.timers.leader_silence())
+    }
+
+    fn reachable_within(&self, roster: &Roster, plan: &Plan, age_max: Duration) -> BTreeSet<NodeId> {
         let (me, status) = (self.raft().id(), self.raft().status());
         let silence = self.peers.timers.leader_silence();
         let heard = |id: &NodeId| {
-            *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < silence)
+            *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < age_max)
         };
         let mut reachable: BTreeSet<NodeId> = plan.members.keys().copied().filter(heard).collect();
         self.cut_off.lock().retain(|_, at| at.elapsed() < silence);
@@ -372,6 +379,21 @@ impl Membership {
             reachable.extend(report.supports(&reachable).then_some(witness));
         }
         reachable
+    }
+
+    /// Waits until a quorum of the plan's voters has responded after this call, or no longer counts as reachable. A
+    /// member that has just stopped would otherwise pass [`Self::check_quorum`].
+    async fn await_fresh_responses(&self, roster: &Roster, plan: &Plan, deadline: Instant) -> Result<(), MemberError> {
+        let started = clock::now();
+        while plan.check_quorum(roster, &self.reachable(roster, plan)).is_ok()
+            && let Err(refusal) = plan.check_quorum(roster, &self.reachable_within(roster, plan, started.elapsed()))
+        {
+            if clock::now() + RETRY_PAUSE >= deadline {
+                return Err(refusal.into());
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        if self.raft().leader() == Leader::Me { Ok(()) } else { Err(MemberError::NotLeader) }
     }
 
     /// Refuses a plan after which no quorum would be reachable, unless it is forced. Returns the reachable members.

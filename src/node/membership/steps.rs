@@ -148,6 +148,10 @@ fn promote(roster: &Roster, view: &LeaderView) -> Option<Step> {
         if replaces == Some(view.me) || member.is_unstarted() {
             continue;
         }
+        // A learner that stopped just before its promotion was requested still counts as reachable.
+        if view.progress(*id).matched < roster.position {
+            continue;
+        }
         let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
         voters.insert(*id);
         members.insert(*id, Member { wish: DesiredRole::Stay, ..member.clone() });

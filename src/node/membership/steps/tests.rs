@@ -92,6 +92,14 @@ fn a_learner_votes_once_it_has_caught_up() {
 }
 
 #[test]
+fn a_learner_votes_only_after_it_has_replicated_the_request_for_its_promotion() {
+    let roster = Roster { position: Some(at(1_000)), ..with_role(4, VOTE) };
+    let stopped = MemberProgress { matched: Some(at(999)), ..view().others[&id(4)] };
+    assert_eq!(next_step(&roster, &with(4, stopped), &never()), None);
+    assert_eq!(next_step(&roster, &view(), &never()).unwrap().voters, ids(&[1, 2, 3, 4]));
+}
+
+#[test]
 fn replacing_a_voter_swaps_the_old_and_new_member_in_one_membership_change() {
     let roster = with_role(4, DesiredRole::Vote { replaces: Some(id(3)) });
     let step = next_step(&roster, &view(), &never()).unwrap();

@@ -131,7 +131,7 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
             timers.heartbeat_ms,
             timers.election_min_ms,
             timers.election_max_ms,
-            timers.election_min_ms / diagnosis::ELECTION_PER_RTT
+            diagnosis::suitable_rtt(timers).as_millis()
         ))?;
     }
     if let Some(witness) = &diagnosis.witness {

@@ -134,11 +134,16 @@ impl Timers {
         self.election_max * SILENCE_ELECTIONS
     }
 
+    /// The longest round-trip time that these timers are meant for.
+    pub(crate) fn suitable_rtt(&self) -> Duration {
+        (self.election_min / ELECTION_PER_RTT).max(TOLERATED_RTT)
+    }
+
     /// The longest measured round-trip time that these timers tolerate. It has a margin of 25 %, because measurements
     /// include the members' processing time.
     #[must_use]
     pub fn rtt_max(&self) -> Duration {
-        (self.election_min / ELECTION_PER_RTT).max(TOLERATED_RTT) * 5 / 4
+        self.suitable_rtt() * 5 / 4
     }
 
     /// Whether the timers were derived from a round-trip time above 10 ms. The protocol does not depend on that.

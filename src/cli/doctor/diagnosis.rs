@@ -17,7 +17,7 @@ use crate::types::redact_url;
 use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
-pub(super) const ELECTION_PER_RTT: u64 = 10;
+const ELECTION_PER_RTT: u64 = 10;
 
 /// Larger clock differences cause a warning: timestamps shown to clients, and leases after a failover, are off by as
 /// much. No guarantee depends on the clocks agreeing.
@@ -130,8 +130,9 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Di
     warnings.extend(local_reads::warning(cluster, reports));
     let is_open = |report: &MemberReport| report.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
     if reports.values().any(is_open) {
-        let text = "authentication is disabled: anyone who reaches the client ports can do everything; see 'quorate auth enable \
-         --help'".to_owned();
+        let text = "authentication is disabled: anyone who reaches the client ports can do everything, or with \
+                    --require-auth no keys are served; see 'quorate alarms'"
+            .to_owned();
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
     warn_of_alarms(&mut warnings, reports);
@@ -336,6 +337,21 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     }
 }
 
+/// The timers of a node that reports this minimum election timeout.
+fn timers_with(election_min_ms: u64) -> crate::raft::Timers {
+    crate::raft::Timers::for_rtt(Duration::from_millis(election_min_ms / ELECTION_PER_RTT))
+}
+
+/// The longest round trip that a node's timers are meant for.
+pub(super) fn suitable_rtt(timers: &Timers) -> Duration {
+    let (reported, current) = (Duration::from_millis(timers.election_min_ms), timers_with(timers.election_min_ms));
+    // Only an older release has shorter timers, and its timeouts do not follow the measured round trip.
+    if reported < current.election_min {
+        return Duration::from_millis(timers.election_min_ms / ELECTION_PER_RTT);
+    }
+    current.suitable_rtt()
+}
+
 fn warn_of_timers(
     warnings: &mut Vec<Warning>,
     cluster: &ClusterReply,
@@ -351,7 +367,7 @@ fn warn_of_timers(
     let times = pairs.filter_map(|(from, to)| Some((measured_rtt(reports, from.id, to.id)?, from, to)));
     let Some((rtt, from, to)) = times.max_by(|(one, ..), (other, ..)| one.total_cmp(other)) else { return };
     let Some(shortest) = timers.iter().map(|timers| timers.election_min_ms).min() else { return };
-    let tolerated = crate::raft::Timers::for_rtt(Duration::from_millis(shortest / ELECTION_PER_RTT)).rtt_max();
+    let tolerated = timers_with(shortest).rtt_max();
     if rtt > tolerated.as_secs_f64() * 1e3 {
         let advised = humantime::format_duration(advised_rtt(Duration::from_secs_f64(rtt / 1e3)));
         let text = format!(

@@ -150,6 +150,16 @@ fn differing_clocks_and_versions_cause_warnings() {
 }
 
 #[test]
+fn the_default_timers_suit_100_ms_and_others_a_tenth_of_their_election_timeout() {
+    let suitable = |election_min_ms: u64| {
+        let timers =
+            json!({"heartbeat_ms": 50, "election_min_ms": election_min_ms, "election_max_ms": 2 * election_min_ms});
+        suitable_rtt(&serde_json::from_value(timers).unwrap()).as_millis()
+    };
+    assert_eq!([150, 500, 3_000].map(suitable), [15, 100, 300]);
+}
+
+#[test]
 fn an_open_access_alarm_on_one_member_causes_a_warning() {
     let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
     let (cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);

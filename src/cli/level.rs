@@ -67,7 +67,8 @@ pub(super) fn describe(FormatInfo { level, newest, held_back_by }: &FormatInfo) 
     let more = match &held_back_by[..] {
         _ if level >= newest => "the newest".to_owned(),
         [] => format!(
-            "all members support {newest}, which is enabled automatically after a day, or with 'quorate level raise'"
+            "all members support {newest}; a new cluster enables it at once, and an upgraded one after a day or with \
+             'quorate level raise'"
         ),
         reasons => format!("{newest} is held back: {}", reasons.join(", ")),
     };

@@ -62,12 +62,12 @@ pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String])
             "\n{name} is the only member of a new cluster. Give 'quorate' your usual --context, or --cacert and token.\n"
         ),
         format!("1. Start it as before. It needs --name {name} --data-dir {dir} --advertise-peer-addr {address}{key}."),
-        format!("     systemctl start quorate && quorate status --wait 10m{endpoint}"),
+        format!("     systemctl enable --now quorate && quorate status --wait 10m{endpoint}"),
         format!(
             "2. Join {others} with an empty directory. Never start one with its old data. Its --initial-cluster or"
         ),
         format!("   --join must contain {address}. On each of those machines, with that node's directory:"),
-        format!("     mv -T {dir} {dir}.old; test ! -e {dir} && systemctl start quorate"),
+        format!("     mv -T {dir} {dir}.old; test ! -e {dir} && systemctl enable --now quorate"),
         "   If the directory is a mount point, move its contents away instead.".to_owned(),
     ];
     if is_migrated(&absolute) {

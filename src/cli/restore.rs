@@ -448,7 +448,7 @@ fn text(fields: &[Field]) -> String {
 /// Explains a plan in sentences.
 fn explanation(plan: &Plan) -> String {
     let mut lines = vec![format!(
-        "Read: {} objects, {}, which are {} unpacked.",
+        "Objects to read: {}, with {}, or {} unpacked.",
         plan.objects().count(),
         size(plan.bytes()),
         size(plan.plain_bytes())

@@ -129,11 +129,11 @@ pub(super) struct SinkArgs {
     /// SASL mechanism for Kafka: plain, scram-sha-256 or scram-sha-512 [default: scram-sha-512]
     #[arg(long, value_name = "MECHANISM", requires = "to", value_parser = sasl)]
     sasl: Option<SaslMechanism>,
-    /// Send deletes to Kafka as tombstones, so that a compacted topic drops deleted keys; needs format level 9
+    /// Send deletes to Kafka as tombstones, so that a compacted topic drops deleted keys
     #[arg(long, requires = "to")]
     tombstones: bool,
     /// For a value that is too large for the sink, omit 'data' and serve all of it at 'dataref', as CloudEvents
-    /// requires; needs format level 9
+    /// requires
     #[arg(long, requires = "to")]
     strict_dataref: bool,
 }

@@ -307,7 +307,7 @@ fn failed() -> Class {
 fn of_service(error: &ServiceError) -> Class {
     match error {
         ServiceError::Busy(_) => Class::retry_later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, RETRY_AFTER),
-        ServiceError::DeadlinePassed => {
+        ServiceError::DeadlinePassed | ServiceError::AuthRequired => {
             Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER)
         }
         ServiceError::Internal(_) => failed(),

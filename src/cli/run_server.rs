@@ -485,6 +485,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         cluster_token: config.initial_cluster_token,
         encryption_key: config.encryption_key,
         audit: Some(config.audit),
+        require_auth: config.require_auth,
         client_rate_max: config.client_rate_max,
         sync_files: config.sync_files,
         syncs: config.syncs.into_iter().map(|sync| (sync.name, sync.declaration)).collect(),

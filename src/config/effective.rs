@@ -127,6 +127,7 @@ impl ResolvedConfig {
             ("jwt_audience", jwt.map(|jwt| redact_urls(&jwt.audience)).into()),
             ("jwt_claim", jwt.map(|jwt| text(&jwt.claim)).into()),
             ("setup_secret_file", self.setup_secret_file.as_deref().map(path).into()),
+            ("require_auth", self.require_auth.into()),
             ("console_origin", self.console_origins.iter().map(text).collect()),
             ("encryption_key_from", key.into()),
             ("audit", rules.collect()),

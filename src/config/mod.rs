@@ -225,6 +225,8 @@ pub(crate) struct ResolvedConfig {
     pub jwt: Option<JwtSettings>,
     /// The file with the secret that admin requests need while authentication is disabled.
     pub setup_secret_file: Option<PathBuf>,
+    /// Whether keys are served only while authentication is enabled.
+    pub require_auth: bool,
     /// The source of the encryption key, if the data directory is encrypted.
     pub encryption_key: Option<KeySource>,
     /// The origins of the console, other than the node's own.
@@ -300,6 +302,7 @@ impl ResolvedConfig {
             etcd: etcd_behaviour(&settings)?,
             jwt: jwt(&settings)?,
             setup_secret_file: settings.setup_secret_file.clone(),
+            require_auth: requires_auth(&settings)?,
             encryption_key: settings.encryption_key_from.clone().map(|from| from.0),
             console_origins: settings.console_origin.clone().unwrap_or_default().0,
             etcd_cors_origins: settings.etcd_cors_origin.clone().unwrap_or_default().0,
@@ -391,6 +394,14 @@ impl ResolvedConfig {
             })
             .collect()
     }
+}
+
+fn requires_auth(settings: &NodeSettings) -> Result<bool, ConfigError> {
+    let is_required = settings.require_auth.unwrap_or(false);
+    if is_required && settings.setup_secret_file.is_none() {
+        return invalid("--require-auth needs --setup-secret-file; without it, anyone could become the administrator");
+    }
+    Ok(is_required)
 }
 
 /// Issuer and audience are required; otherwise a JWT for another service would be accepted.

@@ -165,7 +165,7 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_READ_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub read_leases: Option<bool>,
     /// Serve linearizable reads at this member without a round trip, also as a follower. Every write then waits for
-    /// this member. Needs format level 10, and --read-leases on every voter [default: false]
+    /// this member. Needs --read-leases on every voter [default: false]
     #[arg(long, env = "QUORATE_LOCAL_READS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub local_reads: Option<bool>,
     /// Elect a leader without this log entry, which the witness requires and the alarm member_forgot names. The writes
@@ -183,7 +183,7 @@ pub(crate) struct NodeSettings {
     /// [default: a tenth of the disk's size]
     ///
     /// The leader's value applies, so use the same on every node. The last ten minutes are always kept; 'quorate
-    /// compact' can remove more. Needs format level 2: see 'quorate level'
+    /// compact' can remove more.
     #[arg(long, env = "QUORATE_HISTORY", hide_env_values = true, value_name = "AGE|SIZE|COUNT|all")]
     pub history: Option<HistoryRetention>,
     /// Certificate of this node, in PEM; enables TLS for clients and mTLS between members
@@ -319,6 +319,13 @@ pub(crate) struct NodeSettings {
     #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub setup_secret_file: Option<PathBuf>,
+    /// Serve keys, leases and locks only while authentication is enabled [default: false]
+    ///
+    /// A new cluster is then never open to anonymous clients. Neither is the empty cluster that members bootstrap after
+    /// all of them have lost their data. Use it on every node. It needs --setup-secret-file
+    #[arg(long, env = "QUORATE_REQUIRE_AUTH", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
+    pub require_auth: Option<bool>,
     /// Other URLs at which browsers open the console, such as a load balancer's, separated by commas
     ///
     /// Not needed for the advertised client URL, an IP address, localhost, or a name in this node's TLS certificate.
@@ -577,8 +584,6 @@ pub(crate) struct NodeSettings {
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_strict_reconfig_check: Option<bool>,
     /// Let etcd's clients add the role root only once, and delete it while authentication is disabled [default: false]
-    ///
-    /// Needs format level 11
     #[arg(long, env = "QUORATE_ETCD_ROOT_ROLE", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_root_role: Option<bool>,

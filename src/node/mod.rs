@@ -197,7 +197,7 @@ impl Node {
             writer: Writer::new(context.clone(), level.clone()),
             compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
             quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
-            auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed)),
+            auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed, options.requires_auth)),
             mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),
             sync_checker: OnceLock::new(),
             alarms: alarms::Board::new(events.clone()),
@@ -255,6 +255,11 @@ impl Node {
     /// The scheme of the members' peer URLs.
     pub(crate) fn peer_scheme(&self) -> &'static str {
         self.0.peer_scheme
+    }
+
+    /// Whether keys are served only while authentication is enabled.
+    pub(crate) fn requires_auth(&self) -> bool {
+        self.0.auth.is_required()
     }
 
     /// Whether the cluster was just bootstrapped, and is about to raise its format level.

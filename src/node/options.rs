@@ -14,6 +14,8 @@ pub(crate) struct NodeOptions {
     pub(crate) raft_runtime: Option<Handle>,
     /// Whether clients are served on an address other than loopback.
     pub(crate) is_exposed: bool,
+    /// Whether keys are served only while authentication is enabled.
+    pub(crate) requires_auth: bool,
     /// Whether the member's name and client URL follow the node's settings at each start.
     pub(crate) follows_settings: bool,
     /// Whether the members call each other on Unix sockets.

@@ -44,6 +44,8 @@ pub struct MemberConfig {
     pub jwt: Option<JwtKeys>,
     /// The secret that admin requests require until authentication is enabled.
     pub setup_secret: Option<SetupSecret>,
+    /// Whether keys are served only while authentication is enabled.
+    pub(crate) require_auth: bool,
     /// The rate limit of each client, in requests per second.
     pub client_rate_max: Option<u32>,
     /// The directory of the files that syncs refer to; by default inside the data directory.
@@ -125,6 +127,7 @@ impl MemberConfig {
             audit: None,
             jwt: None,
             setup_secret: None,
+            require_auth: false,
             client_rate_max: None,
             sync_files: None,
             syncs: Vec::new(),

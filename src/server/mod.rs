@@ -307,6 +307,7 @@ impl Server {
         let options = NodeOptions {
             raft_runtime: Some(raft_thread.handle().clone()),
             is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),
+            requires_auth: config.require_auth,
             ..node_options(&config)
         };
         let node = Node::open_with(options, &config.node, transport)?;

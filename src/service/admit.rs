@@ -164,6 +164,7 @@ impl Admitter {
             // administrator.
             Box::pin(self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
         }
+        caller.requires_auth = kind == RequestKind::Data && self.context.node.requires_auth();
         if self.context.node.auth_enabled(deadline).await? {
             self.authenticator.authenticate(caller, credentials, deadline).await?;
             return if kind.requires_admin() {
@@ -171,6 +172,9 @@ impl Admitter {
             } else {
                 self.context.check_known(caller)
             };
+        }
+        if caller.requires_auth {
+            return Err(ServiceError::AuthRequired);
         }
         if kind.requires_setup_secret() {
             if self.context.is_setup_secret(&credentials) {

@@ -17,6 +17,12 @@ pub(crate) enum ServiceError {
         "this request requires the setup secret (--setup-secret-file) as its token until authentication is enabled"
     )]
     SetupSecretRequired,
+    /// Retryable, because this node may only lag behind the change that enabled authentication.
+    #[error(
+        "authentication is disabled, so this node serves no keys (--require-auth); run 'quorate auth enable' on a new \
+         cluster, or restore a cluster that has lost its data"
+    )]
+    AuthRequired,
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]

@@ -8,7 +8,6 @@ use std::time::Duration;
 use super::runner::{Interrupt, SyncRunner};
 use super::source::Source;
 use crate::client::Error;
-use crate::clock;
 use crate::state::{ComparisonProgress, Mirror, MirrorProgress};
 use crate::types::{ClusterId, Revision, WallTime};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
@@ -63,7 +62,9 @@ impl SyncRunner {
         self.finish_copy(source, parts, &progress, newest).await?;
         let compared_at = mirror.compared.map_or(WallTime::ZERO, |compared| compared.at);
         let verify_at = WallTime::new(compared_at.get().saturating_add(declaration.verify_ms.unwrap_or(VERIFY_MS)));
-        if clock::wall() >= verify_at {
+        // `compared_at` is the timestamp of a command. By a clock that is ahead, the next comparison could always
+        // be due.
+        if self.node.command_time() >= verify_at {
             // Compare at the mirror's own revision, so that newer changes at the source don't count as differences. The
             // watch replicates them afterwards.
             return self.begin_comparing(&progress, progress.revision).await.map(drop);

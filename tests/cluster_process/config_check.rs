@@ -52,6 +52,7 @@ async fn config_check_and_serve_reject_the_same_invalid_configurations() {
         ("tls_cert = 'junk'\ntls_key = 'junk'\ntls_ca = 'junk'", "junk"),
         ("jwt_keys = 'junk'\njwt_issuer = 'a'\njwt_audience = 'b'", "JWKS"),
         ("setup_secret_file = 'junk'", "32 to 256 characters"),
+        ("require_auth = true", "needs --setup-secret-file"),
         ("setup_secret_file = 'hunter2'", "not the secret itself"),
         ("encryption_key_from = 'junk'", "not a valid key"),
         ("encryption_key_from = 'env:ABSENT'", "it is not set"),

@@ -134,6 +134,7 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("a development cluster is called by a foreign name", HttpError::ForeignHost { host: "x".into() }.into()),
         ("the request is not HTTP/1.1", HttpError::NotHttp.into()),
         ("the setup secret is missing", ServiceError::SetupSecretRequired.into()),
+        ("the node has --require-auth, and authentication is disabled", ServiceError::AuthRequired.into()),
         ("the caller is not authenticated", ServiceError::from(Denial::NotSignedIn).into()),
         ("a plaintext request reaches a TLS port", HttpError::NotEncrypted.into()),
         ("the path and query are too long", HttpError::UriTooLong { bytes: 1 }.into()),

@@ -23,7 +23,7 @@ use crate::config::{Name, Span};
 /// Writes a folder for each node, with its configuration, certificate, encryption key and an installation script. The
 /// folder 'operator' gets the CA, the backup's private key and the administrator's token. A context is saved under the
 /// cluster's name. The cluster has TLS, encryption at rest, and an encrypted archive with a retention. Only the holder
-/// of its setup secret can enable authentication.
+/// of its setup secret can enable authentication, and the cluster serves no keys until then.
 ///
 /// With --add or --replaces, the command writes folders for nodes that join that cluster. It never overwrites a file,
 /// and it prints the next steps.
@@ -136,8 +136,8 @@ impl Init {
             None => String::new(),
         };
         format!(
-            "{}{rtt}\n[[backup]]\nname = \"main\"\nurl = {}\nrecipients = [\"{recipient}\"]\n{credentials}\
-             keep = {{ window = \"{}\" }}\n",
+            "{}require_auth = true\n{rtt}\n[[backup]]\nname = \"main\"\nurl = {}\nrecipients = [\"{recipient}\"]\n\
+             {credentials}keep = {{ window = \"{}\" }}\n",
             folders::INSTALLED_PATHS,
             json!(url),
             self.retention
@@ -204,7 +204,7 @@ impl Init {
         // The nodes could not read a report that another user stores in their directory.
         let proof = if url.starts_with("file:") { " --no-proof" } else { "" };
         lines.extend([
-            "3. Here, enable authentication. Until then, any client can read and write keys.".to_owned(),
+            "3. Here, enable authentication. Until then, the nodes serve no keys.".to_owned(),
             format!("     quorate context use {cluster}"),
             format!("     quorate auth enable --setup-secret-file {} --timeout 5m", file(folders::SETUP_SECRET)),
             "4. Test the backup, and check the cluster:".to_owned(),

@@ -175,24 +175,28 @@ impl AlarmChecks {
     }
 }
 
-/// The alarm for a client port that other machines can reach while authentication is disabled.
+/// The alarm for disabled authentication, on a node that requires it or that other machines can reach.
 fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
-    let cause = || Cause {
-        name: "open_access",
-        since: None,
-        detail:
+    let (detail, action) = if auth.is_required() {
+        (
+            "authentication is disabled, so this node serves no keys (--require-auth)",
+            "on a new cluster, run 'quorate auth enable'; if the cluster has lost its data, restore it instead; see \
+             docs/runbooks.md#authentication-is-disabled",
+        )
+    } else {
+        (
             "authentication is disabled: any client that reaches the client port (with a client certificate, if one \
-             is required) can read and change everything"
-                .into(),
-        action: "give the clients tokens, then enable authentication ('quorate auth enable'); \
-                 see docs/operate/security.md",
+             is required) can read and change everything",
+            "give the clients tokens, then enable authentication ('quorate auth enable'); see docs/operate/security.md",
+        )
     };
+    let cause = || Cause { name: "open_access", since: None, detail: detail.into(), action };
     let url = context.member.client_url.as_str();
-    let is_exposed = auth.is_exposed() || !(url.is_empty() || is_local(url));
+    let matters = auth.is_required() || auth.is_exposed() || !(url.is_empty() || is_local(url));
     // A node that waits for its first snapshot does not know yet whether authentication is enabled.
     let loaded = context.started().filter(|raft| !raft.integrity().is_unloaded());
     let has_state = loaded.is_some_and(|raft| !raft.committed_roster().members.is_empty());
-    (is_exposed && has_state && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
+    (matters && has_state && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
 }
 
 /// The alarm for an audit log that can't be written.

@@ -24,7 +24,7 @@ const SETUP_SECRET: &str = "setup_secret_file";
 const PLAINTEXT_URL: &str = "a plaintext URL in client_listen";
 
 /// Members exchange the settings by position, so new ones go last.
-const SETTINGS: [(&str, Comparison); 24] = [
+const SETTINGS: [(&str, Comparison); 27] = [
     ("encryption_key_from", Comparison::Presence),
     ("tls_cert", Comparison::Presence),
     ("tls_auto", Comparison::Presence),
@@ -49,6 +49,9 @@ const SETTINGS: [(&str, Comparison); 24] = [
     (PLAINTEXT_URL, Comparison::Presence),
     ("etcd_gateway", Comparison::Presence),
     ("etcd_cors_origin", Comparison::Value),
+    ("require_auth", Comparison::Presence),
+    ("etcd_stale_permissions", Comparison::Presence),
+    ("etcd_metrics", Comparison::Presence),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use crate::clock::Instant;
 use crate::latest_value;
 use crate::node::{Node, SourceStatus, SyncCheck, SyncChecker, WriteError};
 use crate::state::{Level, Mirror, MirrorChange, Mirrors};
-use crate::types::Revision;
+use crate::types::{Revision, WallTime};
 
 /// Mirrors and feeds.
 impl Node {
@@ -20,6 +20,11 @@ impl Node {
     #[must_use]
     pub fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
         self.0.mirrors.subscribe_mirrors()
+    }
+
+    /// The timestamp that a command would get now. It follows the other members' clocks if this node's is wrong.
+    pub(crate) fn command_time(&self) -> WallTime {
+        self.0.mirrors.command_time()
     }
 
     /// Whether this node leads, and reaches a quorum. Cheap.

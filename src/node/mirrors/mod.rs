@@ -18,7 +18,7 @@ use super::cluster::format_level::FormatLevel;
 use super::context::Context;
 use super::kv::submit::Submitter;
 use super::request::WriteError;
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::state::command::Operation;
 use crate::state::{Level, Mirror, MirrorChange, MirrorRejection, Mirrors, Rejection};
@@ -124,6 +124,10 @@ impl MirrorManager {
 
     pub(in crate::node) fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
         self.context.started().map(crate::raft::RaftNode::mirrors)
+    }
+
+    pub(in crate::node) fn command_time(&self) -> WallTime {
+        self.context.started().map_or_else(clock::wall, |raft| raft.clocks().stamp())
     }
 
     pub(in crate::node) fn leads(&self) -> bool {

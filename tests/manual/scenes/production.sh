@@ -81,6 +81,7 @@ cp /etc/quorate/data.key ~/quorate-node/
 [[ $(</etc/quorate/data.key) == "$(<prod/n3/data.key)" ]]
 
 anonymous() { quorate --endpoint https://n1.example:7480 --cacert prod/operator/ca.crt "$@"; }
+says 'require-auth' exits_with 3 anonymous put a b --timeout 1s
 says 'setup secret' exits_with 1 anonymous auth enable
 says 'setup secret' exits_with 1 anonymous auth user set eve --role admin
 operator

@@ -175,4 +175,4 @@ lacks 'no backup target' quorate doctor
 quorate member set n5 --client-url http://n5.invalid:7480
 says '"no_backup"' quorate doctor --output json
 quorate doctor --bundle support.tar.gz
-says '"no_backup"' gzip -dc support.tar.gz
+says '"no_backup"' tar -xzOf support.tar.gz quorate-bundle/diagnosis.json

@@ -1,8 +1,8 @@
-//! Writes through a node with a wrong wall clock can still be restored by their true time.
+//! A leader with a wrong wall clock: its writes can still be restored by their true time, and its mirrors replicate.
 
 use std::process::{Command as Process, Stdio};
 
-use quorate::api::model::{AlarmsReply, BackupInfo};
+use quorate::api::model::{AlarmsReply, BackupInfo, SyncInfo};
 use quorate::backup::plan::rfc3339;
 use quorate::clock;
 use quorate::types::WallTime;
@@ -36,6 +36,31 @@ async fn until<T: serde::de::DeserializeOwned + std::fmt::Debug>(
     }
 }
 
+/// A node detects that its clock is wrong only after comparing it with both other members' clocks.
+fn is_outvoted(reply: &AlarmsReply) -> bool {
+    reply.alarms.iter().any(|alarm| alarm.detail.contains("writes with their time"))
+}
+
+#[apply(concurrent_test!)]
+async fn a_mirror_replicates_although_the_leaders_clock_is_ahead_by_more_than_the_comparison_interval() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let disks = Disk::under(&mut cluster);
+    cluster.start_all().await;
+    let source = Cluster::start(&Settings::default()).await;
+    let leader = cluster.leader().await;
+    let node = &cluster.nodes[leader];
+    disks[leader].set(Fault::ClockAhead(AHEAD));
+    until(node, "/v1/alarms", is_outvoted).await;
+
+    let mirror = json!({"source": source.endpoints(), "data": [{"from": "", "into": ""}], "verify_ms": AHEAD * 500});
+    let declared = http().put(node.url("/v1/syncs/copy")).json(&mirror).timeout(PATIENCE).send().await.unwrap();
+    assert!(declared.status().is_success(), "{:?}", declared.text().await);
+    until(node, "/v1/syncs/copy", |sync: &SyncInfo| sync.compared.is_some()).await;
+    let put = http().put(source.nodes[0].url("/v1/kv/k")).body("v").timeout(PATIENCE).send().await.unwrap();
+    assert_eq!(put.status(), 201);
+    until(node, "/v1/kv", |listed: &Value| listed.to_string().contains(r#""key":"k""#)).await;
+}
+
 #[apply(concurrent_test!)]
 async fn a_leader_whose_clock_runs_ahead_raises_an_alarm_and_uses_the_time_of_the_others() {
     let mut cluster = Cluster::prepare(&Settings::flags(&[])).await;
@@ -54,9 +79,6 @@ async fn a_leader_whose_clock_runs_ahead_raises_an_alarm_and_uses_the_time_of_th
     let has_alarm = |reply: &AlarmsReply| {
         reply.alarms.iter().any(|alarm| alarm.name == "clock_differs" && alarm.subject == node.name)
     };
-    // A node detects that its clock is wrong only after comparing it with both other members' clocks.
-    let is_outvoted =
-        |reply: &AlarmsReply| reply.alarms.iter().any(|alarm| alarm.detail.contains("writes with their time"));
     until(other, "/v1/alarms", |reply| has_alarm(reply) && is_outvoted(reply)).await;
     let put = http().put(node.url("/v1/kv/k")).body("v").timeout(PATIENCE).send().await.unwrap();
     assert_eq!(put.status(), 201);

@@ -311,6 +311,7 @@ fn of_service(error: &ServiceError) -> Class {
             Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER)
         }
         ServiceError::Internal(_) => failed(),
+        ServiceError::AuthCannotBeDisabled => Class::refused(StatusCode::CONFLICT, Code::Conflict),
         ServiceError::SetupSecretRequired | ServiceError::Jwt(_) => of_denial(&Denial::NotSignedIn),
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),

@@ -319,7 +319,7 @@ pub(crate) struct NodeSettings {
     #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
     pub setup_secret_file: Option<PathBuf>,
-    /// Serve keys, leases and locks only while authentication is enabled [default: false]
+    /// Serve no keys, leases or locks until authentication is enabled, and refuse to disable it [default: false]
     ///
     /// A new cluster is then never open to anonymous clients. Neither is the empty cluster that members bootstrap after
     /// all of them have lost their data. Use it on every node. It needs --setup-secret-file

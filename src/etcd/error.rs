@@ -119,6 +119,7 @@ fn of_service(error: &ServiceError) -> Error {
         // Not INVALID_TOKEN: the client would authenticate again, and never show this text.
         ServiceError::SetupSecretRequired => own(Code::PermissionDenied, error),
         ServiceError::AuthRequired => own(Code::Unavailable, error),
+        ServiceError::AuthCannotBeDisabled => own(Code::FailedPrecondition, error),
         ServiceError::Jwt(_) => Error::INVALID_TOKEN,
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),

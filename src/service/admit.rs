@@ -164,7 +164,6 @@ impl Admitter {
             // administrator.
             Box::pin(self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
         }
-        caller.requires_auth = kind == RequestKind::Data && self.context.node.requires_auth();
         if self.context.node.auth_enabled(deadline).await? {
             self.authenticator.authenticate(caller, credentials, deadline).await?;
             return if kind.requires_admin() {
@@ -173,7 +172,7 @@ impl Admitter {
                 self.context.check_known(caller)
             };
         }
-        if caller.requires_auth {
+        if kind == RequestKind::Data && self.context.node.requires_auth() {
             return Err(ServiceError::AuthRequired);
         }
         if kind.requires_setup_secret() {

@@ -37,8 +37,6 @@ pub(crate) struct Caller {
     pub(super) session: Option<SessionUse>,
     /// Whether a verified certificate is enough, even if its user does not exist. It gives no permission.
     pub(super) needs_no_account: bool,
-    /// Whether its request, or its open stream, ends when authentication is disabled.
-    pub(super) requires_auth: bool,
 }
 
 impl Caller {
@@ -50,7 +48,6 @@ impl Caller {
         queues_writes: false,
         session: None,
         needs_no_account: false,
-        requires_auth: false,
     };
 
     /// A caller that is not authenticated yet.
@@ -62,7 +59,6 @@ impl Caller {
             queues_writes: false,
             session: None,
             needs_no_account: false,
-            requires_auth: false,
         }
     }
 
@@ -91,10 +87,7 @@ impl Caller {
         if self.needs_no_account && self.principal.certificate_user().is_some() {
             return Ok(());
         }
-        if users.auth_enabled() {
-            return users.check_credential(&self.principal, clock::wall());
-        }
-        if self.requires_auth { Err(Denial::NotSignedIn) } else { Ok(()) }
+        if users.auth_enabled() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
     }
 
     /// An idempotency key qualified with the user, so that the keys of two users never collide. A client cannot forge

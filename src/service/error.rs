@@ -23,6 +23,8 @@ pub(crate) enum ServiceError {
          cluster, or restore a cluster that has lost its data"
     )]
     AuthRequired,
+    #[error("this node has --require-auth; restart all nodes without it before you disable authentication")]
+    AuthCannotBeDisabled,
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]

@@ -209,6 +209,11 @@ impl UserService {
 
     /// Disables authentication. Users, roles and tokens are kept.
     pub(crate) async fn disable_auth(&self, request: Request<()>) -> Result<Account, ServiceError> {
+        // Requests and streams that are already admitted would gain all permissions.
+        if self.context.node.requires_auth() {
+            self.context.check_admin(&request.caller)?;
+            return Err(ServiceError::AuthCannotBeDisabled);
+        }
         self.change_users(&request.caller, UserChange::TurnOff, request.deadline).await?;
         Ok(account_in(&self.context.node.users(), &request.caller))
     }

@@ -10,7 +10,7 @@ use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
 
-use crate::cluster_process::process::{Cluster, PATIENCE, Settings, http};
+use crate::cluster_process::process::{Cluster, Settings, http};
 use crate::cluster_process::registers::Registers;
 use crate::cluster_process::second_cluster::await_alarm;
 
@@ -36,26 +36,23 @@ fn quorate(endpoint: &str, token: &str, arguments: &[&str]) -> Output {
 }
 
 #[apply(concurrent_test!)]
-async fn a_node_that_requires_authentication_serves_keys_only_while_it_is_enabled() {
+async fn a_node_that_requires_authentication_serves_no_keys_without_it_and_keeps_it_enabled() {
     let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
     std::fs::write(&file, &secret).unwrap();
     let flags = ["--require-auth", "--setup-secret-file", file.path().to_str().unwrap()];
     let cluster = Cluster::start(&Settings::flags(&flags)).await;
     let url = cluster.nodes[0].url("");
-    let assert_closed = async || {
-        for request in [
-            http().put(format!("{url}/v1/kv/a")).body("x"),
-            http().get(format!("{url}/v1/kv/a?consistency=stale")),
-            http().post(format!("{url}/v1/leases")).body(r#"{"ttl_seconds":60}"#),
-            http().post(format!("{url}/v3/kv/put")).body(r#"{"key":"YQ=="}"#),
-            http().post(format!("{url}/v3/kv/range")).body(r#"{"key":"YQ=="}"#),
-        ] {
-            let response = request.send().await.unwrap();
-            let (status, text) = (response.status(), response.text().await.unwrap());
-            assert!(status == 503 && text.contains("--require-auth"), "{status} {text}");
-        }
-    };
-    assert_closed().await;
+    for request in [
+        http().put(format!("{url}/v1/kv/a")).body("x"),
+        http().get(format!("{url}/v1/kv/a?consistency=stale")),
+        http().post(format!("{url}/v1/leases")).body(r#"{"ttl_seconds":60}"#),
+        http().post(format!("{url}/v3/kv/put")).body(r#"{"key":"YQ=="}"#),
+        http().post(format!("{url}/v3/kv/range")).body(r#"{"key":"YQ=="}"#),
+    ] {
+        let response = request.send().await.unwrap();
+        let (status, text) = (response.status(), response.text().await.unwrap());
+        assert!(status == 503 && text.contains("--require-auth"), "{status} {text}");
+    }
     let detail = "authentication is disabled, so this node serves no keys (--require-auth)";
     await_alarm(&cluster.nodes[0], "open_access", Some(detail)).await;
 
@@ -70,23 +67,10 @@ async fn a_node_that_requires_authentication_serves_keys_only_while_it_is_enable
     let put = quorate(&url, &root, &["put", "a", "x"]);
     assert!(String::from_utf8_lossy(&put.stdout).ends_with("revision 1\n"), "{put:?}");
 
-    // Open streams end, because their callers would otherwise gain all permissions.
-    let native = http().get(format!("{url}/v1/watch?prefix=a"));
-    let etcd = http().post(format!("{url}/v3/watch")).body(r#"{"create_request":{"key":"YQ=="}}"#);
-    let mut watches = Vec::new();
-    for request in [native, etcd] {
-        watches.push(request.bearer_auth(&root).timeout(PATIENCE).send().await.unwrap().error_for_status().unwrap());
-    }
     let disabled = quorate(&url, &root, &["auth", "disable"]);
-    assert!(disabled.status.success(), "{disabled:?}");
-    for (mut watch, end) in watches.into_iter().zip(["authentication required", "invalid auth token"]) {
-        let mut text = String::new();
-        while !text.contains(end) {
-            let chunk = watch.chunk().await.unwrap().unwrap_or_else(|| panic!("{text}"));
-            text += &String::from_utf8_lossy(&chunk);
-        }
-    }
-    assert_closed().await;
+    let error = String::from_utf8_lossy(&disabled.stderr);
+    assert!(disabled.status.code() == Some(1) && error.contains("--require-auth"), "{disabled:?}");
+    assert_eq!(http().get(format!("{url}/v1/kv/a")).send().await.unwrap().status(), 401);
 }
 
 #[apply(concurrent_test!)]

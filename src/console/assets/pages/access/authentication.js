@@ -59,8 +59,7 @@ async function enable() {
 async function disable() {
   const isConfirmed = await confirm({
     title: "Disable authentication?",
-    body: "Anyone who reaches a client port can then read and change everything. Nodes with --require-auth stop " +
-      "serving keys instead. Users, roles and tokens are kept.",
+    body: "Anyone who reaches a client port can then read and change everything. Users, roles and tokens are kept.",
     confirmLabel: "Disable",
     danger: true,
     typeToConfirm: "disable",

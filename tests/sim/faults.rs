@@ -76,7 +76,11 @@ impl World {
             Fault::Damage { .. } => {}
             Fault::Corrupt { place } => self.corrupt(*place)?,
             Fault::Clock { place, by_ms } => self.machines[*place].skew = *by_ms,
-            Fault::Transfer { .. } | Fault::Snapshot { .. } | Fault::Remove { .. } | Fault::Vote { .. } => {
+            Fault::Transfer { .. }
+            | Fault::Snapshot { .. }
+            | Fault::Remove { .. }
+            | Fault::Vote { .. }
+            | Fault::ForceDemotion { .. } => {
                 self.send_admin_request(fault);
             }
             Fault::Compact { place, kept } => self.request_compaction(*place, *kept),
@@ -323,8 +327,9 @@ impl World {
             }
             Fault::Transfer { to } => (*to, None),
             Fault::Remove { place } => (*place, id_of(*place).map(Change::Remove)),
-            Fault::Vote { place, votes } => {
-                let patch = MemberPatch { votes: Some(*votes), ..MemberPatch::default() };
+            Fault::Vote { place, .. } | Fault::ForceDemotion { place } => {
+                let votes = matches!(fault, Fault::Vote { votes: true, .. });
+                let patch = MemberPatch { votes: Some(votes), ..MemberPatch::default() };
                 (*place, id_of(*place).map(|id| Change::Update(id, patch)))
             }
             _ => return,
@@ -332,13 +337,14 @@ impl World {
         let Some(id) = id_of(place) else { return };
         let from = (0..MACHINES).map(|offset| (place + 1 + offset) % MACHINES).find(|at| self.machines[*at].runs());
         let Some(from) = from else { return };
+        let options = ChangeOptions { force: matches!(fault, Fault::ForceDemotion { .. }), ..ChangeOptions::default() };
         self.machines[from].within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
                 let deadline = Node::deadline_in(ADMIN_TIMEOUT);
                 // The invariants see the outcome in the log.
                 match change {
-                    Some(change) => drop(node.change_members(&change, ChangeOptions::default(), deadline).await),
+                    Some(change) => drop(node.change_members(&change, options, deadline).await),
                     None => drop(node.transfer_leadership(id, deadline).await),
                 }
             });

@@ -116,6 +116,8 @@ pub(crate) enum Fault {
     Remove { place: MachineIndex },
     /// A member is demoted to a learner, or promoted.
     Vote { place: MachineIndex, votes: bool },
+    /// A member is demoted at once: the leader does not wait for responses from the remaining voters.
+    ForceDemotion { place: MachineIndex },
 }
 
 impl Fault {
@@ -142,6 +144,7 @@ impl Fault {
             | Self::LateWrites { place, .. }
             | Self::Join { place }
             | Self::Remove { place }
+            | Self::ForceDemotion { place }
             | Self::Vote { place, .. } => vec![place],
             Self::OneWay { from, to, .. }
             | Self::Reset { from, to, .. }

@@ -11,7 +11,7 @@ fn a_follower_commits_nothing_early_once_a_membership_change_follows_the_entry()
     for has_change in [false, true] {
         let mut faults = [hold(FlushNotice, 0, &[1], READY..notified), hold(Append, 0, &[2], READY..end)].concat();
         faults.push((READY + 10, Fault::SlowLink { from: 1, to: 0, delay: end - READY, steps: end - READY }));
-        faults.extend(has_change.then_some((READY + 40, Fault::Vote { place: 2, votes: false })));
+        faults.extend(has_change.then_some((READY + 40, Fault::ForceDemotion { place: 2 })));
         let scenario = Scenario::far(3, &[1], &[]).without_leases();
         let measures = scenario.run_with_starts(&[READY], end, faults).measures;
         assert!(measures.holds.have_delayed(FlushNotice, 0, 1));

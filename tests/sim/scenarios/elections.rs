@@ -142,7 +142,7 @@ fn a_leader_that_has_completed_its_own_demotion_holds_no_read_lease() {
         no_campaigns(&[0], promised),
         hold(Append, 0, &[1], READY..joint),
         vec![
-            (READY + 5, Fault::Vote { place: 1, votes: false }),
+            (READY + 5, Fault::ForceDemotion { place: 1 }),
             (joint - 1, Fault::SlowLink { from: 1, to: 0, delay: 30, steps: 20 }),
             (joint + 15, Fault::Kill { place: 0, back_after: 10 }),
         ],

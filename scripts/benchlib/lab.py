@@ -147,4 +147,7 @@ class Lab:
             load.stop()
         if not figures["items"]:
             raise Failure(f"{cluster.store.title} completed no request of the load '{kind}'; use more --seconds")
-        return {field: figures[field] for field in ("rate", "p50_ms", "p99_ms", "cpu", "retries")}
+        # The members are the endpoints, and the leader is the first.
+        by_role = {"leader_p50_ms": figures.get("endpoint_0_p50_ms"), "follower_p50_ms": figures.get("endpoint_1_p50_ms")}
+        kept = {field: figures[field] for field in ("rate", "p50_ms", "p99_ms", "cpu", "retries")}
+        return kept | {field: ms for field, ms in by_role.items() if ms is not None}

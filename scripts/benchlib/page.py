@@ -78,15 +78,16 @@ def plots(results: Results, objects: Sequence[int]) -> list[Plot]:
 
 def distance_table(results: Results) -> str:
     typical, slow = distance.TYPICAL_MS, (distance.SLOW_DISK_RTT_MS, distance.SLOW_FSYNC_MS)
-    rows = []
+    rows, fields = [], ("leader_p50_ms", "follower_p50_ms", "p99_ms")
     for title, setup, systems in (
         (f"{typical} ms", (typical, 0), (ETCD, QUORATE, LEASES, LOCAL)),
         (f"{slow[0]} ms, and {slow[1]} ms more per fsync", slow, (ETCD, QUORATE)),
     ):
         for system in systems:
             cases = [distance.case(operation, *setup) for operation in OPERATION_TITLES]
-            rows.append([title, system, *(figure(results.median(case, system, field)) for case in cases for field in ("p50_ms", "p99_ms"))])
-    return str(table(["round trip", "system", "put: p50, ms", "p99", "get: p50, ms", "p99"], rows))
+            rows.append([title, system, *(figure(results.median(case, system, field)) for case in cases for field in fields)])
+    columns = [head for operation in OPERATION_TITLES for head in (f"{operation}, ms: p50 at the leader", "at a follower", "p99 of all")]
+    return str(table(["round trip", "system", *columns], rows))
 
 
 def load_rows(results: Results) -> list[list[str]]:

@@ -13,10 +13,19 @@ async fn put(node: &Member, key: &str) {
     until(node, &format!("put {key} yes --output json"), "\"mod_revision\"").await;
 }
 
+/// Which log ids of the lost entries the other history uses again.
+#[derive(Clone, Copy, PartialEq)]
+enum ReusedIds {
+    None,
+    All,
+    /// The first lost entry is of an earlier term.
+    AllButFirst,
+}
+
 /// Leaves `kept` only on n1 and on the returned directory of n3. n2 and n3 then serve without it.
-async fn fork(reuses_log_ids: bool, other_writes: usize) -> (Cluster, PathBuf) {
+async fn fork(reused: ReusedIds, other_writes: usize) -> (Cluster, PathBuf) {
     for _ in 0..5 {
-        if let Some(forked) = try_fork(reuses_log_ids, other_writes).await {
+        if let Some(forked) = try_fork(reused, other_writes).await {
             return forked;
         }
     }
@@ -24,7 +33,7 @@ async fn fork(reuses_log_ids: bool, other_writes: usize) -> (Cluster, PathBuf) {
 }
 
 /// `None` if an unexpected election has given the two histories other terms than the test needs.
-async fn try_fork(reuses_log_ids: bool, other_writes: usize) -> Option<(Cluster, PathBuf)> {
+async fn try_fork(reused: ReusedIds, other_writes: usize) -> Option<(Cluster, PathBuf)> {
     let mut cluster = Cluster::start(&Settings::default()).await;
     transfer(&cluster.nodes[0], "n1").await;
     cluster.converged().await;
@@ -33,6 +42,10 @@ async fn try_fork(reuses_log_ids: bool, other_writes: usize) -> Option<(Cluster,
     // With the longer log, n3 wins the election after the rollback.
     put(n1, "shared").await;
     let copy = snapshot_disk(n3);
+    if reused == ReusedIds::AllButFirst {
+        put(n1, "first").await;
+    }
+    let reuses_log_ids = reused != ReusedIds::None;
     if reuses_log_ids {
         transfer(n1, "n3").await;
     }
@@ -64,10 +77,19 @@ async fn try_fork(reuses_log_ids: bool, other_writes: usize) -> Option<(Cluster,
     Some((cluster, newer))
 }
 
-/// n1 has the longest log. As the leader, it would be outvoted by the state hashes of the others, and refilled.
 #[apply(concurrent_test!)]
 async fn a_member_whose_log_ids_the_majority_has_reused_is_not_elected() {
-    let (mut cluster, _) = fork(true, 1).await;
+    assert_not_elected(ReusedIds::All).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_is_not_elected_if_the_majority_has_reused_only_its_later_log_ids() {
+    assert_not_elected(ReusedIds::AllButFirst).await;
+}
+
+/// n1 has the longest log. As the leader, it would be outvoted by the state hashes of the others, and refilled.
+async fn assert_not_elected(reused: ReusedIds) {
+    let (mut cluster, _) = fork(reused, 1).await;
     let [n1, n2, n3] = &mut cluster.nodes[..] else { unreachable!() };
     n3.kill();
     n1.kill();
@@ -84,7 +106,7 @@ async fn a_member_whose_log_ids_the_majority_has_reused_is_not_elected() {
 
 #[apply(concurrent_test!)]
 async fn a_member_keeps_its_writes_across_a_restart_although_the_majority_has_reused_their_log_ids() {
-    let (mut cluster, _) = fork(true, 8).await;
+    let (mut cluster, _) = fork(ReusedIds::All, 8).await;
     cluster.nodes.iter_mut().for_each(Member::kill);
     cluster.nodes[0].start();
     await_alarm_output(&cluster.nodes[0], &["lacks committed entry"]).await;
@@ -102,7 +124,7 @@ async fn a_member_keeps_its_writes_across_a_restart_although_the_majority_has_re
 
 #[apply(concurrent_test!)]
 async fn a_member_that_rejects_a_leader_serves_again_once_the_newer_disk_is_back() {
-    let (mut cluster, newer) = fork(false, 8).await;
+    let (mut cluster, newer) = fork(ReusedIds::None, 8).await;
     let [n1, n2, n3] = &mut cluster.nodes[..] else { unreachable!() };
     await_alarm_output(n1, &["this member keeps its data"]).await;
     n2.kill();

@@ -19,7 +19,7 @@ pub(super) struct Fork {
     pub(super) leader: LeaderId,
     /// An entry of this node that the leader lacks.
     pub(super) entry: LogPosition,
-    /// Whether a leader had other content under that entry's id.
+    /// Whether the other history uses the id of that entry, or of a later one, for other content.
     pub(super) is_id_reused: bool,
 }
 

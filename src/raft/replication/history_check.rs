@@ -29,6 +29,14 @@ fn has_same_content(own: &Entry, sent: &Entry) -> bool {
         || own.payload == sent.payload
 }
 
+/// The leaders that write the sender's log from this index on, as far as its request shows.
+///
+/// A leader that writes to two logs after they have parted has led twice in its term, and uses its log ids twice.
+fn writers_from(index: LogIndex, sender: LeaderId, entries: &[Entry]) -> impl Iterator<Item = LeaderId> {
+    let later = entries.iter().filter(move |sent| sent.log_id.index >= index.get());
+    later.map(|sent| sent.log_id.leader_id).chain([sender])
+}
+
 /// Whether a commit may reach openraft, which does not check that its log has the entry.
 ///
 /// A new leader repeats the last commit that it heard of, even from a leader that it then rejected. And openraft takes
@@ -74,14 +82,19 @@ impl PeerServer {
         }
         let missing = self.find_missing(prev, entries).await.map(LogPosition::from);
         let Some(entry) = missing.into_iter().chain(known.map(|fork| fork.entry)).min() else { return Ok(None) };
+        let own = self.raft.with_raft_state(|state| (state.vote_ref().leader_id, state.log_ids.last().copied()));
+        let (own_vote, own_last) = own.await.map_err(io::Error::other)?;
         // A deposed leader may lack an entry that its successor has committed. Raft rejects it.
-        if leader < self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(io::Error::other)? {
+        if leader < own_vote {
             return Ok(None);
         }
         let sent = entries.iter().find(|sent| sent.log_id.index == entry.index.get());
         let is_id_reused = known.is_some_and(|fork| fork.is_id_reused);
-        if missing.is_some() {
-            let is_id_reused = is_id_reused || sent.is_some_and(|sent| sent.log_id == entry.into());
+        if let Some(missing) = missing {
+            let is_id_reused = is_id_reused
+                || sent.is_some_and(|sent| sent.log_id == entry.into())
+                || own_last
+                    .is_some_and(|own| writers_from(missing.index, leader, entries).any(|id| id == own.leader_id));
             tracing::error!(leader = leader.node_id.get(), %entry, "rejecting a leader that lacks a committed entry");
             self.set_fork(Some(Fork { leader, entry, is_id_reused })).await;
             return Err(rejection(entry));

@@ -270,7 +270,7 @@ fn copy_store(from: &Path, to: &Path) {
 }
 
 #[apply(concurrent_test!)]
-fn a_corrupt_store_is_refused_or_opens_at_an_older_state_but_returns_no_wrong_data() {
+fn a_corrupt_store_is_refused_or_returns_all_its_data() {
     let pristine = Directory::new();
     let engine = pristine.open().expect("open");
     for number in 0..1_000_u32 {
@@ -299,11 +299,10 @@ fn a_corrupt_store_is_refused_or_opens_at_an_older_state_but_returns_no_wrong_da
                 Err(Error::Damaged(_)) => continue,
                 Err(other) => panic!("{} is damaged: {other}", file.display()),
             };
-            // Corruption that truncates sled's own log yields an older state, whose data must be correct.
             for number in 0..1_000_u32 {
                 let key = Bytes::from(format!("key-{number:05}"));
                 let value = engine.get(&key).expect("a verified store can be read");
-                assert!(value.is_none_or(|value| value == key), "wrong data from {}", file.display());
+                assert_eq!(value, Some(key), "wrong data from {}", file.display());
             }
         }
     }
@@ -370,6 +369,24 @@ fn earlier_and_now() -> (Directory, Directory) {
     overwrite(&engine, 20..40);
     drop(engine);
     (earlier, now)
+}
+
+#[apply(concurrent_test!)]
+fn a_flipped_bit_anywhere_in_the_metadata_log_is_rejected_as_corrupt_on_open() {
+    let (killed, closed) = earlier_and_now();
+    for directory in [killed, closed] {
+        let log = metadata_files(&directory, "log_").pop().expect("a log");
+        let (original, time) = (std::fs::read(&log).expect("read"), modified(&log));
+        for at in (0..8).chain((0..original.len()).rev().step_by(37)) {
+            let mut flipped = original.clone();
+            flipped[at] ^= 1 << (at % 8);
+            replace(&log, &flipped, time);
+            let refused = directory.open();
+            assert!(matches!(refused, Err(Error::Damaged(_))), "byte {at}: {refused:?}");
+        }
+        replace(&log, &original, time);
+        directory.open().expect("the intact store opens");
+    }
 }
 
 #[apply(concurrent_test!)]

@@ -26,6 +26,8 @@
 //! - A kill during opening can leave a metadata snapshot without a later log. The next opening writes a new snapshot
 //!   under the same number and then deletes it as the old one. Most leaves are then missing, and reading them spins
 //!   forever. So we create an empty log first, and treat a log without a snapshot as corruption.
+//! - sled takes any corrupt frame of a metadata log for a torn write, and ignores the rest of that log. Leaves then
+//!   point to slots that were reused since. So `metadata` checks all frames of completed flushes before opening.
 //! - A leaf that compresses to exactly 65,529 bytes becomes unreadable. sled reserves two bytes for its length, but
 //!   65,536-byte slots use four, which overwrites the leaf's last byte. So a flush checks for such a leaf, and callers
 //!   keep leaves smaller.
@@ -37,6 +39,7 @@
 //!   that, and syncs only the store's files.
 
 mod direct;
+mod metadata;
 mod opening;
 mod rows;
 mod scan;
@@ -337,25 +340,11 @@ impl<const FANOUT: usize> Drop for SledStore<FANOUT> {
     }
 }
 
-/// Puts the metadata of a store into a state that sled can open without losing it (see the top of the file).
-fn repair_metadata(path: &Path) -> io::Result<()> {
-    let directory = path.join("metadata");
-    let newest = |prefix| Ok::<_, io::Error>(stamps::numbers(path, prefix)?.last().copied());
-    match (newest("snapshot_")?, newest("log_")?) {
-        (None, Some(_)) => Err(io::Error::new(io::ErrorKind::InvalidData, "a metadata log without its snapshot")),
-        (Some(snapshot), log) if log.is_none_or(|log| log <= snapshot) => {
-            File::create(directory.join(format!("log_{:016x}", snapshot + 1)))?.sync_all()?;
-            File::open(&directory)?.sync_all()
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Makes the files of a store durable before it is opened.
 type SyncFiles = fn(&Path) -> io::Result<()>;
 
-/// Checks the file stamps, syncs the files and repairs the metadata, under the store's lock. Does nothing if another
-/// process holds the lock.
+/// Checks the file stamps and the metadata logs, syncs the files and repairs the metadata, under the store's lock. Does
+/// nothing if another process holds the lock.
 fn prepare(path: &Path, sync: SyncFiles) -> Result<(), Error> {
     let directory = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -363,7 +352,8 @@ fn prepare(path: &Path, sync: SyncFiles) -> Result<(), Error> {
     };
     match directory.try_lock() {
         Ok(()) => {
-            let prepared = stamps::check(path).and_then(|()| sync(path)).and_then(|()| repair_metadata(path));
+            let checked = stamps::check(path).and_then(|end| end.map_or(Ok(()), |end| metadata::check_logs(path, end)));
+            let prepared = checked.and_then(|()| sync(path)).and_then(|()| metadata::repair(path));
             prepared.map_err(|source| classify(path, "prepare", source))
         }
         Err(TryLockError::WouldBlock) => Err(Error::InUse(path.display().to_string())),

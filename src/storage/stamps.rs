@@ -23,7 +23,7 @@
 //! This check does not detect:
 //!
 //! - a copy put back as a new file within a minute of a crash during a flush;
-//! - bit rot (sled's checksums do), or a disk that loses writes but keeps the times;
+//! - bit rot (sled's checksums and `sled::metadata` do), or a disk that loses writes but keeps the times;
 //! - an earlier copy of the whole directory (the applied marker is compared with the log);
 //! - anything in a store that has no stamps yet.
 
@@ -116,19 +116,26 @@ impl Stamps {
     }
 }
 
-/// Checks that the store's files match their stamps.
+/// Where sled's metadata logs ended after the last completed flush.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LogEnd {
+    pub(super) number: u64,
+    pub(super) bytes: u64,
+}
+
+/// Checks that the store's files match their stamps. Returns the stamped end of the metadata logs, if there is one.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`], naming the file that differs; or an I/O error.
-pub(super) fn check(store: &Path) -> io::Result<()> {
-    let Some(mut stamps) = read(store)? else { return Ok(()) };
+pub(super) fn check(store: &Path) -> io::Result<Option<LogEnd>> {
+    let Some(mut stamps) = read(store)? else { return Ok(None) };
     accept_exact_copies(store, &mut stamps)?;
     let found = files(store)?;
     let folded = numbers(store, "snapshot_")?.last().copied();
     let different = different_slab(&stamps, &found).map(|name| format!("slabs/{name}"));
     let different = different.or_else(|| different_log(&stamps, found.log, folded).map(log_name));
     match different {
-        None => Ok(()),
+        None => Ok(stamps.files.log.map(|(number, stamp)| LogEnd { number, bytes: stamp.bytes })),
         Some(name) => Err(invalid(format!(
             "{name} is not the file that was flushed last: it is an earlier copy, is truncated, or was copied without its exact modification time"
         ))),
@@ -259,7 +266,7 @@ fn files(store: &Path) -> io::Result<StampedFiles> {
     Ok(StampedFiles { slabs, log: None })
 }
 
-fn log_name(number: u64) -> String {
+pub(super) fn log_name(number: u64) -> String {
     format!("metadata/log_{number:016x}")
 }
 

@@ -1,15 +1,14 @@
 //! Reads entries from the files of a flushed store without sled, so that reads continue while sled is reopened.
 //!
 //! ```text
-//! metadata/snapshot_<n>, and each metadata/log_<m> after it: frames
-//! frame: length (6) | checksum (2) | zstd of records | checksum (4)
+//! payload of a frame (see `metadata`): zstd of records
 //! record: leaf id (8) | tree (8) | location, or 0 if the leaf is gone (8) | the leaf's lowest key
 //! location: 1 + the rank of a slab by size (high byte) | slot
 //! slabs/<slot size>: slots, each beginning with zstd of a leaf
 //! leaf: lowest key | 0, or 1 and the next leaf's lowest key | unused (8) | count (8) | keys and values
 //! ```
 //!
-//! Numbers are little-endian, and each key or value follows its length (8). sled's checksums are not verified, and sled
+//! Numbers are little-endian, and each key or value follows its length (8). A slot's checksum is not verified, and sled
 //! may move a leaf as it closes. So the caller must verify each result, and ask sled if it is wrong or missing.
 
 use std::collections::HashMap;
@@ -21,6 +20,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
 
+use super::metadata::take_frame;
 use crate::storage::stamps;
 
 /// sled's id of the tree that holds our entries.
@@ -50,7 +50,7 @@ impl DirectReader {
             (1..LISTING_ATTEMPTS).fold(read_metadata(store), |read, _| read.or_else(|_| read_metadata(store)))?;
         let mut by_id = HashMap::new();
         for file in files {
-            replay(file, &mut by_id).ok_or(io::ErrorKind::InvalidData)?;
+            replay(&file, &mut by_id).ok_or(io::ErrorKind::InvalidData)?;
         }
         let mut leaves: Vec<_> = by_id.into_values().filter(|(_, location)| *location != 0).collect();
         leaves.sort_unstable();
@@ -89,20 +89,18 @@ impl DirectReader {
 }
 
 /// The contents of the newest metadata snapshot, and of the logs after it.
-fn read_metadata(store: &Path) -> io::Result<Vec<Bytes>> {
+fn read_metadata(store: &Path) -> io::Result<Vec<Vec<u8>>> {
     let newest = |prefix| stamps::numbers(store, prefix)?.pop_last().ok_or(io::Error::from(io::ErrorKind::NotFound));
-    let read = |prefix, number: u64| fs::read(store.join(format!("metadata/{prefix}{number:016x}"))).map(Bytes::from);
+    let read = |prefix, number: u64| fs::read(store.join(format!("metadata/{prefix}{number:016x}")));
     let (snapshot, log) = (newest("snapshot_")?, newest("log_")?);
     let logs = (snapshot..=log).skip(1).map(|number| read("log_", number));
     std::iter::once(read("snapshot_", snapshot)).chain(logs).collect()
 }
 
 /// Applies a metadata file to the lowest keys and the locations of the leaves by id.
-fn replay(mut file: Bytes, leaves: &mut HashMap<u64, (Bytes, u64)>) -> Option<()> {
+fn replay(mut file: &[u8], leaves: &mut HashMap<u64, (Bytes, u64)>) -> Option<()> {
     while !file.is_empty() {
-        let len = file.try_get_u64_le().ok()? & (u64::MAX >> 16);
-        let mut records = Bytes::from(zstd::decode_all(&take(&mut file, len)?[..]).ok()?);
-        take(&mut file, 4)?;
+        let mut records = Bytes::from(zstd::decode_all(take_frame(&mut file)?).ok()?);
         while !records.is_empty() {
             let [id, tree, location] = [(); 3].map(|()| records.try_get_u64_le().ok());
             let lowest = take_bytes(&mut records)?;

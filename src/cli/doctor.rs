@@ -6,6 +6,7 @@
 mod bundle;
 mod diagnosis;
 mod production;
+mod report;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use self::diagnosis::{Diagnosis, MemberReport, diagnose_nodes};
+use self::diagnosis::{Diagnosis, MemberReport};
 use super::Failure;
 use super::connect::Global;
 use super::output::{Format, Output};
@@ -54,10 +55,7 @@ impl Doctor {
             report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some()
         };
         let backups = if reports.values().any(is_admin) { Box::pin(client.backups()).await.ok() } else { None };
-        let unfinished = production::warnings(&overview.cluster, &reports, backups.as_ref().map(|reply| &reply.value));
-        let mut diagnosis = diagnose_nodes(&overview.cluster, reports);
-        diagnosis.warnings.extend(unfinished);
-        diagnosis.witness = super::witness::describe(&overview);
+        let diagnosis = report::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&diagnosis)?,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use serde::Serialize;
 
-use super::super::diagnosis::{MemberReport, diagnose_nodes};
-use super::super::production;
+use super::super::diagnosis::MemberReport;
+use super::super::report;
 use crate::cli::Failure;
 use crate::cli::connect::Global;
 use crate::cli::context::has_endpoint;
@@ -19,7 +19,7 @@ use crate::cli::output::json_text;
 use crate::client::{Client, Error};
 use crate::clock;
 use crate::types::Name;
-use crate::wire::{ClusterReply, Code, StatusReply, ViewSource};
+use crate::wire::{ClusterOverview, Code, StatusReply, ViewSource};
 
 /// The size limits of one response and of all responses together, in bytes.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -83,7 +83,7 @@ struct Node {
     report: MemberReport,
     status: String,
     cluster: Result<String, Failure>,
-    view: Option<ClusterReply>,
+    view: Option<ClusterOverview>,
 }
 
 /// The bytes left of the total size limit for responses.
@@ -138,7 +138,7 @@ impl Node {
 
     /// Ranks the node as a source of cluster-wide documents. A higher rank is preferred.
     fn rank(&self) -> Option<(bool, u64, bool)> {
-        let view = self.view.as_ref()?;
+        let view = &self.view.as_ref()?.cluster;
         Some((view.view == ViewSource::Leader, view.term, view.leader == Some(self.report.status.id)))
     }
 }
@@ -200,11 +200,9 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
         collection.add(&names[at], &folder(at), &MEMBER_DOCUMENTS[1], node.cluster);
         reports.insert(node.url, node.report);
     }
-    match view.filter(|view| view.members.len() <= DISCOVERED_MAX) {
+    match view.filter(|view| view.cluster.members.len() <= DISCOVERED_MAX) {
         Some(view) => {
-            let unfinished = production::warnings(&view, &reports, backups.as_ref());
-            let mut diagnosis = diagnose_nodes(&view, reports);
-            diagnosis.warnings.extend(unfinished);
+            let diagnosis = report::assemble(&view, reports, backups.as_ref());
             collection.files.push(("diagnosis.json".to_owned(), json_text(&diagnosis)?));
         }
         None => collection.fail("the cluster", "diagnosis.json", &Failure::unavailable("no node listed the members")),
@@ -222,7 +220,7 @@ async fn discover(global: &Global, budget: &Budget, collection: &mut Collection)
 
     // The name and URL of each member that some node lists, and that has not responded yet.
     let mut missing = BTreeMap::new();
-    for view in results.iter().flatten().filter_map(|node| node.view.as_ref()) {
+    for view in results.iter().flatten().filter_map(|node| Some(&node.view.as_ref()?.cluster)) {
         let members = view.members.iter().take(DISCOVERED_MAX);
         missing.extend(
             members.map(|member| ((view.cluster_id, member.id), (member.name.clone(), member.client_url.clone()))),

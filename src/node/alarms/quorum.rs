@@ -180,8 +180,8 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
         name: "quorum_lost",
         since: Some(since),
         detail: format!(
-            "this node accepts no writes, and serves stale reads only if authentication is disabled: {}. It gets no \
-             response from {}",
+            "this node accepts no writes, and serves stale reads only if authentication is disabled or \
+             --etcd-stale-permissions is set: {}. It gets no response from {}",
             view.votes(),
             if missing.is_empty() { "the witness" } else { &missing }
         ),

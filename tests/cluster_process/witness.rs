@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use tokio::time::{Instant, sleep};
 
+use crate::bundle::Bundle;
 use crate::cluster_process::alarms::{await_alarm_output, reaches};
 use crate::cluster_process::load::Load;
 use crate::cluster_process::membership::{await_members, votes};
@@ -312,4 +313,27 @@ async fn a_witness_is_checked_replaced_after_its_loss_and_removed() {
     reaches(node, "quorate_witness_configured", 0.0).await;
     until(node, "member remove n2", "n2 (id 2) is").await;
     until(node, &second, "needs 2 or 4 voters").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_removal_that_needs_the_witness_is_refused_just_after_its_store_has_failed() {
+    let cluster = with_witness().await;
+    let (node, store, moved) = (&cluster.nodes[0], folder(&cluster, "witness"), cluster.dir.path().join("moved"));
+    transfer(node, "n1").await;
+    redundant(node).await;
+    fs::rename(&store, &moved).unwrap();
+    until(node, "member remove n2", "only 1 of them can be reached (not the witness)").await;
+    until(node, "put kept yes --output json", "\"mod_revision\"").await;
+    fs::rename(moved, store).unwrap();
+    until(node, "member remove n2", "n2 (id 2) is").await;
+    until(node, "put later yes --output json", "\"mod_revision\"").await;
+}
+
+#[apply(concurrent_test!)]
+async fn the_diagnosis_in_a_support_bundle_describes_the_witness() {
+    let cluster = with_witness().await;
+    let path = cluster.dir.path().join("support.tar.gz");
+    quorate(&cluster.nodes[0], "", &format!("doctor --bundle {}", path.display())).unwrap();
+    let diagnosis = Bundle::unpack(&fs::read(path).unwrap()).json("diagnosis.json");
+    assert!(diagnosis["witness"].as_str().is_some_and(|line| line.starts_with("witness (id ")), "{diagnosis}");
 }

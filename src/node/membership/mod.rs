@@ -18,6 +18,7 @@ mod joining;
 mod own_entry;
 mod plan;
 mod quorums;
+mod reachability;
 mod reconciler;
 mod removal;
 mod steps;
@@ -354,63 +355,6 @@ impl Membership {
     fn settled(&self) -> Result<Roster, MemberError> {
         let roster = self.raft().roster();
         if roster.is_settled() { Ok(roster) } else { Err(MemberError::Busy) }
-    }
-
-    /// The members that responded recently, including a node being added, which has just answered a probe. Also the
-    /// witness, if they can use it.
-    fn reachable(&self, roster: &Roster, plan: &Plan) -> BTreeSet<NodeId> {
-        self.reachable_within(roster, plan, self.peers.timers.leader_silence())
-    }
-
-    fn reachable_within(&self, roster: &Roster, plan: &Plan, age_max: Duration) -> BTreeSet<NodeId> {
-        let (me, status) = (self.raft().id(), self.raft().status());
-        let silence = self.peers.timers.leader_silence();
-        let heard = |id: &NodeId| {
-            *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < age_max)
-        };
-        let mut reachable: BTreeSet<NodeId> = plan.members.keys().copied().filter(heard).collect();
-        self.cut_off.lock().retain(|_, at| at.elapsed() < silence);
-        reachable.retain(|id| !self.cut_off.lock().contains_key(id));
-        if let Some((witness, report)) = self.raft().witness_report() {
-            // Without the witness, all writes would wait for a site that responds but has not caught up.
-            if report.is_counted && !plan.voters.contains(&witness) {
-                reachable.retain(|id| report.replicas.contains(id));
-            }
-            reachable.extend(report.supports(&reachable).then_some(witness));
-        }
-        reachable
-    }
-
-    /// Waits until a quorum of the plan's voters has responded after this call, or no longer counts as reachable. A
-    /// member that has just stopped would otherwise pass [`Self::check_quorum`].
-    async fn await_fresh_responses(&self, roster: &Roster, plan: &Plan, deadline: Instant) -> Result<(), MemberError> {
-        let started = clock::now();
-        while plan.check_quorum(roster, &self.reachable(roster, plan)).is_ok()
-            && let Err(refusal) = plan.check_quorum(roster, &self.reachable_within(roster, plan, started.elapsed()))
-        {
-            if clock::now() + RETRY_PAUSE >= deadline {
-                return Err(refusal.into());
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-        if self.raft().leader() == Leader::Me { Ok(()) } else { Err(MemberError::NotLeader) }
-    }
-
-    /// Refuses a plan after which no quorum would be reachable, unless it is forced. Returns the reachable members.
-    fn check_quorum(
-        &self,
-        roster: &Roster,
-        plan: &Plan,
-        options: ChangeOptions,
-    ) -> Result<BTreeSet<NodeId>, MemberError> {
-        let reachable = self.reachable(roster, plan);
-        match plan.check_quorum(roster, &reachable) {
-            Err(_) if options.force => Ok(reachable),
-            // This node was just elected, and may not have heard from all members yet. The caller retries.
-            Err(_) if self.leads_for() < self.peers.timers.leader_silence() => Err(MemberError::NotLeader),
-            Err(refusal) => Err(refusal.into()),
-            Ok(()) => Ok(reachable),
-        }
     }
 
     /// The time since this node first noticed that it leads in the current term.

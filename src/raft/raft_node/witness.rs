@@ -73,6 +73,11 @@ impl RaftNode {
         self.witness().map(|(id, _)| (id, self.peers().witness.report(id)))
     }
 
+    /// Tries the witness's store now. [`Self::witness_report`] then has the result.
+    pub(crate) async fn probe_witness(&self, witness: NodeId) {
+        self.peers().witness.probe(witness).await;
+    }
+
     /// What in the witness's record shows that this member was rolled back.
     pub(crate) fn rollback_evidence(&self) -> Option<String> {
         self.peers().witness.rollback_evidence()

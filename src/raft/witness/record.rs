@@ -107,11 +107,12 @@ impl WitnessReport {
 
     /// Whether these members can count on the witness for a quorum.
     pub(crate) fn supports(&self, members: &BTreeSet<NodeId>) -> bool {
-        if self.replicas.is_empty() {
-            return self.is_reachable();
-        }
-        // An engagement that is counted needs the store only when it changes.
-        (self.is_counted && self.replicas.is_subset(members))
-            || (self.is_reachable() && !self.replicas.is_disjoint(members))
+        self.supports_without_store(members)
+            || (self.is_reachable() && (self.replicas.is_empty() || !self.replicas.is_disjoint(members)))
+    }
+
+    /// An engagement that is counted needs the store only when it changes.
+    pub(crate) fn supports_without_store(&self, members: &BTreeSet<NodeId>) -> bool {
+        self.is_counted && !self.replicas.is_empty() && self.replicas.is_subset(members)
     }
 }

@@ -101,6 +101,12 @@ impl Series {
         self.read().await.map(drop)
     }
 
+    /// Tries to read the series and to create an object, so that [`Self::report`] is current.
+    pub(super) async fn probe(&self) -> Result<(), String> {
+        self.read().await?;
+        self.race(&*self.reported_store().await?).await
+    }
+
     /// The newest object that this node has seen.
     pub(super) fn cached(&self) -> Option<Version> {
         self.cache.lock().newest.clone()
@@ -148,7 +154,7 @@ impl Series {
     /// Reads the newest object. Fails if the series must not be continued.
     pub(super) async fn read(&self) -> Result<Version, String> {
         self.check_refusal()?;
-        let store = self.store().await.or_else(|error| self.note_result(Err(error), |cache| &mut cache.read_error))?;
+        let store = self.reported_store().await?;
         let is_first = self.cache.lock().listed_at.is_none();
         let (listed, newest) = futures::join!(self.look_for_gap(&*store, is_first), self.refresh());
         let newest = newest?;
@@ -264,6 +270,11 @@ impl Series {
 
     fn objects<'a>(&'a self, store: &'a dyn WitnessStore) -> Objects<'a> {
         Objects { store, folder: &self.location.folder }
+    }
+
+    /// [`Self::store`], whose failure is reported as that of a read.
+    async fn reported_store(&self) -> Result<Arc<dyn WitnessStore>, String> {
+        self.store().await.or_else(|error| self.note_result(Err(error), |cache| &mut cache.read_error))
     }
 
     async fn store(&self) -> Result<Arc<dyn WitnessStore>, String> {

@@ -76,6 +76,13 @@ impl WitnessState {
         self.open(location)?.check().await
     }
 
+    /// Tries the store now. [`Self::report`] then has the result.
+    pub(in crate::raft) async fn probe(&self, witness: NodeId) {
+        if let Some(series) = self.series_of(witness) {
+            let _ = series.probe().await;
+        }
+    }
+
     pub(super) fn series_of(&self, witness: NodeId) -> Option<Arc<Series>> {
         let (id, series) = &*self.series.lock();
         series.upgrade().filter(|_| *id == witness)

@@ -320,11 +320,14 @@ async fn a_removal_that_needs_the_witness_is_refused_just_after_its_store_has_fa
     let cluster = with_witness().await;
     let (node, store, moved) = (&cluster.nodes[0], folder(&cluster, "witness"), cluster.dir.path().join("moved"));
     transfer(node, "n1").await;
-    redundant(node).await;
-    fs::rename(&store, &moved).unwrap();
-    until(node, "member remove n2", "only 1 of them can be reached (not the witness)").await;
-    until(node, "put kept yes --output json", "\"mod_revision\"").await;
-    fs::rename(moved, store).unwrap();
+    for line in ["member remove n2 --dry-run", "member remove n2"] {
+        redundant(node).await;
+        fs::rename(&store, &moved).unwrap();
+        quorate(node, "", line).unwrap_err();
+        until(node, line, "only 1 of them can be reached (not the witness)").await;
+        until(node, "put kept yes --output json", "\"mod_revision\"").await;
+        fs::rename(&moved, &store).unwrap();
+    }
     until(node, "member remove n2", "n2 (id 2) is").await;
     until(node, "put later yes --output json", "\"mod_revision\"").await;
 }

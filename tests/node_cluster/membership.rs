@@ -255,6 +255,9 @@ async fn a_membership_change_is_refused_only_if_it_would_lose_the_quorum() {
     let leader = group.leader();
     let others: Vec<String> = group.nodes.keys().filter(|name| **name != leader).cloned().collect();
     let (down, up) = (group.id(&others[0]).await, group.id(&others[1]).await);
+    let removal = Change::Remove(up);
+    let dry_run = || group.node(&leader).change_members(&removal, DRY, Node::deadline_in(PATIENCE));
+    until("two dry runs at once", || async { tokio::try_join!(dry_run(), dry_run()).is_ok() }).await;
     group.stop(&others[0]).await;
     // At once, before the leader has noticed the stopped member.
     let refused = group.change(&leader, Change::Remove(up), PLAIN).await;

@@ -301,7 +301,7 @@ impl Membership {
         if !self.raft().leads() {
             return Err(MemberError::NoQuorum);
         }
-        let Ok(_guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
+        let Ok(guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
         let roster = self.settled()?;
         let change = &Box::pin(self.without_leftover_replaces(&roster, change)).await;
         if let Change::Add(new) = change
@@ -326,7 +326,9 @@ impl Membership {
             }
             Change::Remove(id) => (Some(*id), Plan::of(change, &roster)?),
         };
-        if !options.force && !options.dry_run && !roster.voters.is_subset(&plan.voters) {
+        // A dry run must not block other changes while it waits.
+        let _guard = (!options.dry_run).then_some(guard);
+        if !options.force && !roster.voters.is_subset(&plan.voters) {
             self.await_fresh_responses(&roster, &plan, deadline).await?;
         }
         let reachable = self.check_quorum(&roster, &plan, options)?;

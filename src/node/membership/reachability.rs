@@ -60,13 +60,11 @@ impl Membership {
                 return Err(MemberError::WouldLoseQuorum(TIMED_OUT.into()));
             }
             // The store is tried only if the members alone are no quorum.
-            match unprobed.filter(|id| !is_quorum(&(&self.reachable(roster, plan) - &[*id].into()))) {
-                Some(witness) => {
-                    let probe = Box::pin(self.raft().probe_witness(witness));
-                    is_store_probed = tokio::time::timeout_at(deadline - RETRY_PAUSE, probe).await.is_ok();
-                }
-                None => tokio::time::sleep(RETRY_PAUSE).await,
+            if let Some(witness) = unprobed.filter(|id| !is_quorum(&(&self.reachable(roster, plan) - &[*id].into()))) {
+                let probe = Box::pin(self.raft().probe_witness(witness));
+                is_store_probed = tokio::time::timeout_at(deadline - RETRY_PAUSE, probe).await == Ok(true);
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         if self.raft().leader() == Leader::Me { Ok(()) } else { Err(MemberError::NotLeader) }
     }

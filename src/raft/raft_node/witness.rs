@@ -73,9 +73,9 @@ impl RaftNode {
         self.witness().map(|(id, _)| (id, self.peers().witness.report(id)))
     }
 
-    /// Tries the witness's store now. [`Self::witness_report`] then has the result.
-    pub(crate) async fn probe_witness(&self, witness: NodeId) {
-        self.peers().witness.probe(witness).await;
+    /// Whether the witness's store can be read and written now. Also updates [`Self::witness_report`].
+    pub(crate) async fn probe_witness(&self, witness: NodeId) -> bool {
+        self.peers().witness.probe(witness).await
     }
 
     /// What in the witness's record shows that this member was rolled back.

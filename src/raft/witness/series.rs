@@ -104,7 +104,8 @@ impl Series {
     /// Tries to read the series and to create an object, so that [`Self::report`] is current.
     pub(super) async fn probe(&self) -> Result<(), String> {
         self.read().await?;
-        self.race(&*self.reported_store().await?).await
+        self.race(&*self.reported_store().await?).await?;
+        self.check_refusal()
     }
 
     /// The newest object that this node has seen.

@@ -76,11 +76,10 @@ impl WitnessState {
         self.open(location)?.check().await
     }
 
-    /// Tries the store now. [`Self::report`] then has the result.
-    pub(in crate::raft) async fn probe(&self, witness: NodeId) {
-        if let Some(series) = self.series_of(witness) {
-            let _ = series.probe().await;
-        }
+    /// Whether the store can be read and written now. Also updates [`Self::report`].
+    pub(in crate::raft) async fn probe(&self, witness: NodeId) -> bool {
+        let Some(series) = self.series_of(witness) else { return false };
+        series.probe().await.is_ok()
     }
 
     pub(super) fn series_of(&self, witness: NodeId) -> Option<Arc<Series>> {

@@ -262,6 +262,11 @@ impl Node {
         self.0.auth.is_required()
     }
 
+    /// Whether this node requires authentication, and that is disabled. It then serves no keys and no hashes of them.
+    pub(crate) fn awaits_auth(&self) -> bool {
+        self.requires_auth() && !self.users().auth_enabled()
+    }
+
     /// Whether the cluster was just bootstrapped, and is about to raise its format level.
     pub(crate) fn is_new_cluster(&self) -> bool {
         self.0.level.is_new_cluster()

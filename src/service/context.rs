@@ -145,6 +145,11 @@ impl Context {
         Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
     }
 
+    /// Enforces `--require-auth` for an admin or monitoring request that would write, or return a hash of the keys.
+    pub(super) fn check_serves_keys(&self) -> Result<(), ServiceError> {
+        if self.node.awaits_auth() { Err(ServiceError::AuthRequired) } else { Ok(()) }
+    }
+
     /// Authorizes an admin change, just before it is proposed. Returns the node handle whose commands carry the caller.
     pub(super) async fn authorize_change(&self, caller: &Caller, deadline: Instant) -> Result<Node, ServiceError> {
         self.node.catch_up_before_change(deadline).await?;

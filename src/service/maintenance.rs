@@ -43,6 +43,7 @@ impl MaintenanceService {
     /// The hash of this node's whole state, with history and internal records, and the revision of that state.
     pub(crate) async fn state_hash(&self, request: Request<()>) -> Result<(u128, Revision), ServiceError> {
         let status = self.context.node.status_without_sizes();
+        self.context.check_serves_keys()?;
         self.authorize_maintenance(request).await?;
         let hash = u128::from_str_radix(&status.state_hash, 16);
         Ok((hash.map_err(|_| ReadError::NotReady("it is starting".to_owned()))?, status.revision))
@@ -53,6 +54,7 @@ impl MaintenanceService {
         let Request { caller, deadline, operation: at_revision } = request;
         let read = self.context.node.read(Freshness { at_revision, ..Freshness::default() }.options(deadline)).await;
         // Authorize before returning a read error, because the error discloses revisions.
+        self.context.check_serves_keys()?;
         self.context.check_admin(&caller)?;
         let view = read?.view;
         let (mut hasher, mut rest) = (Box::new(Xxh3::new()), Some(KeyRange::all()));

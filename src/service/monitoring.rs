@@ -313,8 +313,8 @@ impl MonitoringService {
     }
 
     fn redact_status(&self, caller: &Caller, mut status: NodeStatus) -> Result<NodeStatus, ServiceError> {
-        let visibility = self.visibility(caller)?;
-        if !matches!(visibility, Visibility::All) {
+        let (awaits_auth, visibility) = (self.context.node.awaits_auth(), self.visibility(caller)?);
+        if awaits_auth || !matches!(visibility, Visibility::All) {
             status.state_hash.clear();
         }
         status.quotas.retain(|quota| visibility.shows_quota(&quota_label(&quota.prefix)));

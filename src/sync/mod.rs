@@ -100,7 +100,9 @@ async fn supervise(context: Context) {
     let mut running = BTreeMap::<String, RunningSync>::new();
     while !stopping.is_cancelled() {
         let mirrors = updates.borrow_and_update().clone();
-        let runs = |mirror: &&Mirror| node.leads() && !mirror.is_paused && (mirror.is_feed() || context.sink.is_none());
+        // A cluster that awaits authentication may have lost its data. Its feeds would make consumers discard theirs.
+        let is_active = node.leads() && !node.awaits_auth();
+        let runs = |mirror: &&Mirror| is_active && !mirror.is_paused && (mirror.is_feed() || context.sink.is_none());
         let wanted = |name: &str| mirrors.get(name).filter(runs);
         running.retain(|name, sync| {
             let is_current = wanted(name).is_some_and(|mirror| mirror.declaration == sync.declaration);

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -9,8 +10,9 @@ use quorate::workload::Credentials;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use crate::cluster_process::process::{Cluster, Settings, http};
+use crate::cluster_process::process::{Cluster, PATIENCE, Settings, http};
 use crate::cluster_process::registers::Registers;
 use crate::cluster_process::second_cluster::await_alarm;
 
@@ -48,6 +50,8 @@ async fn a_node_that_requires_authentication_serves_no_keys_without_it_and_keeps
         http().post(format!("{url}/v1/leases")).body(r#"{"ttl_seconds":60}"#),
         http().post(format!("{url}/v3/kv/put")).body(r#"{"key":"YQ=="}"#),
         http().post(format!("{url}/v3/kv/range")).body(r#"{"key":"YQ=="}"#),
+        http().post(format!("{url}/v3/maintenance/hash")).body("{}"),
+        http().post(format!("{url}/v3/maintenance/hashkv")).body("{}"),
     ] {
         let response = request.send().await.unwrap();
         let (status, text) = (response.status(), response.text().await.unwrap());
@@ -55,6 +59,8 @@ async fn a_node_that_requires_authentication_serves_no_keys_without_it_and_keeps
     }
     let detail = "authentication is disabled, so this node serves no keys (--require-auth)";
     await_alarm(&cluster.nodes[0], "open_access", Some(detail)).await;
+    let status: Value = http().get(format!("{url}/v1/status")).send().await.unwrap().json().await.unwrap();
+    assert_eq!(status["state_hash"], "");
 
     let enabled = http()
         .post(format!("{url}/v1/auth/enable"))
@@ -71,6 +77,23 @@ async fn a_node_that_requires_authentication_serves_no_keys_without_it_and_keeps
     let error = String::from_utf8_lossy(&disabled.stderr);
     assert!(disabled.status.code() == Some(1) && error.contains("--require-auth"), "{disabled:?}");
     assert_eq!(http().get(format!("{url}/v1/kv/a")).send().await.unwrap().status(), 401);
+}
+
+#[apply(concurrent_test!)]
+async fn a_node_that_requires_authentication_delivers_a_feed_only_once_it_is_enabled() {
+    let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
+    std::fs::write(&file, &secret).unwrap();
+    let flags = ["--require-auth", "--setup-secret-file", file.path().to_str().unwrap()];
+    let cluster = Cluster::start(&Settings::flags(&flags)).await;
+    let (url, hook) = (cluster.nodes[0].url(""), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let sink = format!("http://{}/", hook.local_addr().unwrap());
+    let added = quorate(&url, &secret, &["sync", "add", "hook", "--data", "app/", "--to", &sink]);
+    assert!(added.status.success(), "{added:?}");
+    assert!(timeout(Duration::from_secs(2), hook.accept()).await.is_err(), "the feed sent an empty snapshot");
+
+    let enabled = quorate(&url, &secret, &["auth", "enable"]);
+    assert!(enabled.status.success(), "{enabled:?}");
+    timeout(PATIENCE, hook.accept()).await.unwrap().unwrap();
 }
 
 #[apply(concurrent_test!)]

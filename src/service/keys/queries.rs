@@ -192,6 +192,7 @@ impl KeyService {
     pub(crate) async fn take_first_revision(&self, request: Request<Access<'_>>) -> Result<(), ServiceError> {
         let Request { caller, deadline, operation: access } = request;
         self.context.node.catch_up_before_change(deadline).await?;
+        self.context.check_serves_keys()?;
         match access {
             Access::Any => self.context.check_known(&caller)?,
             Access::Keys(permissions, keys) => self.context.check(&caller, permissions, keys)?,

@@ -185,15 +185,14 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
         [] => Err(no_archive(url)),
         [cluster] => Ok(*cluster),
         _ => {
-            // Show when each cluster's archive was last written, so that the operator can choose without a second
-            // command.
+            // The time alone would recommend the empty cluster that members bootstrap after losing all data.
             let all = catalogues(repository).await?;
             let choices = all.iter().map(|(cluster, read)| {
-                let written = match read {
-                    Ok(catalogue) => catalogue.head().map(|head| rfc3339(WallTime::new(head.written_at))),
-                    Err(_) => return format!("{} (can't be read)", cluster_name(*cluster)),
-                };
-                format!("{} (last written {})", cluster_name(*cluster), written.as_deref().unwrap_or("?"))
+                let name = cluster_name(*cluster);
+                let Ok(catalogue) = read else { return format!("{name} (can't be read)") };
+                let written = catalogue.head().map_or("?".to_owned(), |head| rfc3339(WallTime::new(head.written_at)));
+                let revision = catalogue.objects().filter_map(|object| Some(object.state?.revision)).max().unwrap_or(0);
+                format!("{name} (last written {written}, revision {revision} or later)")
             });
             Err(Failure::usage(format!(
                 "{url} holds the archives of {} clusters; choose one with --cluster: {}",

@@ -234,8 +234,7 @@ impl Migrate {
                 dir.display()
             )));
         }
-        let client_url = self.client_url.as_ref().map(ToString::to_string).unwrap_or_default();
-        Ok((dir, Member { name: name.to_string(), peer_addr: peer_addr.to_string(), client_url, ..Member::default() }))
+        Ok((dir, recover::first_member(&self.encryption, name, peer_addr, self.client_url.clone())))
     }
 
     /// Locks the directory, and starts an empty state in it.

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 pub(super) use self::archives::ArchiveArgs;
 use self::archives::{Archives, NewestArchive};
-pub(super) use self::configured::{reachable_url, settings_of};
+pub(super) use self::configured::{first_member, reachable_url, settings_of};
 use self::preflight::Preflight;
 pub(super) use self::report::result;
 use self::report::{consequences, fields, needs_no_recovery, text};
@@ -117,8 +117,10 @@ impl Recover {
         if self.from.is_none() {
             self.data_dir = node_directory(&self.data_dir);
         }
-        if let Some(settings) = settings_of(&self.encryption, self.name.as_ref(), self.peer_addr.as_ref()) {
-            self.client_url = self.client_url.take().map(|url| reachable_url(url, &settings));
+        let settings = settings_of(&self.encryption, self.name.as_ref(), self.peer_addr.as_ref());
+        if let Some(settings) = &settings {
+            let configured = settings.advertise_client_url.clone().filter(|_| self.from.is_some());
+            self.client_url = self.client_url.take().map(|url| reachable_url(url, settings)).or(configured);
         }
         let asks = (self.as_new_cluster || self.fence_former_witness) && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
@@ -168,6 +170,7 @@ impl Recover {
             }
         };
         survivor.is_from_etcd = readable.as_ref().is_some_and(|file| file.is_from_etcd);
+        survivor.zone = settings.as_deref().filter(|_| self.from.is_some()).and_then(configured::zone_of);
         if !survivor.lost_values.is_empty() {
             note(&format!(
                 "warning: these values are corrupt: {}. Unless they are only history, a recovery needs --salvage",

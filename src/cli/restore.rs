@@ -303,12 +303,7 @@ impl Restore {
                 "a restore needs --data-dir, --name and --peer-addr of the new node; 'quorate restore plan' does not",
             ));
         };
-        let member = Member {
-            name: name.to_string(),
-            peer_addr: peer_addr.to_string(),
-            client_url: self.client_url.as_ref().map(ToString::to_string).unwrap_or_default(),
-            ..Member::default()
-        };
+        let member = recover::first_member(&self.encryption, name, peer_addr, self.client_url.clone());
         Ok(NewNode { data_dir: data_dir.clone(), member })
     }
 

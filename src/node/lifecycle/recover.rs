@@ -123,6 +123,8 @@ pub struct Survivor {
     pub(crate) lost_values: LostValues,
     /// Whether the file was converted from etcd's snapshot. Its time and its members then mean nothing.
     pub(crate) is_from_etcd: bool,
+    /// The zone of the new cluster's member, instead of its old one.
+    pub(crate) zone: Option<String>,
     log: LogConfig,
 }
 
@@ -181,6 +183,7 @@ impl Survivor {
             survey,
             lost_values,
             is_from_etcd: false,
+            zone: None,
             log,
         })))
     }
@@ -218,6 +221,7 @@ impl Survivor {
             survey,
             lost_values,
             is_from_etcd: false,
+            zone: None,
             log,
         })))
     }
@@ -327,8 +331,9 @@ impl Survivor {
             return Err(RecoverError::NoAddress(name));
         }
         let client_url = options.client_url.clone().unwrap_or_else(|| known.client_url.clone());
+        let zone = self.zone.clone().unwrap_or_else(|| known.zone.clone());
         // A role change that was pending in the old cluster is dropped.
-        let member = Member { name, peer_addr, client_url, wish: DesiredRole::Stay, ..known };
+        let member = Member { name, peer_addr, client_url, zone, wish: DesiredRole::Stay, ..known };
         Ok(InitialMember { cluster: another_cluster(self.survey.cluster), id, member })
     }
 }

@@ -329,14 +329,15 @@ fn replay(machine: &mut StateMachine, entry: Entry, placeholders: &mut Placehold
     Ok(())
 }
 
-/// The initial member of a cluster that is recovered from a copy keeps the addresses and zone of the old member with
-/// its name, unless others are given.
-fn with_old_addresses(initial_member: &InitialMember, machine: &StateMachine) -> InitialMember {
+/// The initial member of a cluster that is recovered from a copy keeps the zone and priority of the old member with
+/// its name, unless another zone is given.
+fn with_old_zone(initial_member: &InitialMember, machine: &StateMachine) -> InitialMember {
     let mut initial_member = initial_member.clone();
     // An unreadable membership is ignored, and replaced anyway.
     let old = decode_membership(&machine.applied().membership).unwrap_or_default();
     let known = old.nodes().map(|(_, member)| member).find(|member| member.name == initial_member.member.name);
-    if let Some(known) = known.filter(|_| initial_member.member.zone.is_empty()) {
+    let Member { zone, priority, .. } = &initial_member.member;
+    if let Some(known) = known.filter(|known| zone.is_empty() || (*zone == known.zone && *priority == 0)) {
         initial_member.member.zone.clone_from(&known.zone);
         initial_member.member.priority = known.priority;
     }
@@ -350,7 +351,7 @@ fn set_membership(
     initial_member: &InitialMember,
     members: &[(NodeId, Member, bool)],
 ) -> Result<(), RecoverError> {
-    let alone = [(initial_member.id, with_old_addresses(initial_member, machine).member, true)];
+    let alone = [(initial_member.id, with_old_zone(initial_member, machine).member, true)];
     let members = if members.is_empty() { &alone[..] } else { members };
     let nodes: BTreeMap<NodeId, Member> = members.iter().map(|(id, member, _)| (*id, member.clone())).collect();
     let voters: BTreeSet<NodeId> = members.iter().filter(|(.., votes)| *votes).map(|(id, ..)| *id).collect();

@@ -237,7 +237,17 @@ async fn deleting_two_fifths_of_each_value_file_makes_space_for_puts() {
     let node = &cluster.nodes[0];
     shorten_log(node).await;
     until("the warning", async || quorate(node, "", "alarms").await.1.contains("would not fit").then_some(())).await;
-    leave_free(node, DISK_BYTES as u64 / 10);
+    // Until the member has measured the other file, puts could fill this small disk. A purge may free space meanwhile.
+    let other = fs::OpenOptions::new().write(true).open(leave_free(node, DISK_BYTES as u64 / 10)).unwrap();
+    until("the measurement", async || {
+        if quorate(node, "", "alarms").await.1.contains("the node reserves") {
+            return Some(());
+        }
+        let own_bytes = used_bytes(&node.dir) - other.metadata().unwrap().len();
+        other.set_len((DISK_BYTES - DISK_BYTES / 10) as u64 - own_bytes).unwrap();
+        None
+    })
+    .await;
     fill(&cluster.nodes[..1], 1, Data::LongValue).await;
 
     assert_eq!(send_across_elections(http().delete(node.url("/v1/kv?prefix=old/"))).await.0, 200);

@@ -143,6 +143,7 @@ async fn check_full_disks(small: usize, data: Data) -> usize {
 async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_compaction() {
     let bytes = check_full_disks(3, Data::LongValue).await;
     assert!(bytes >= DISK_BYTES / 6, "only {bytes} bytes fit");
+    assert!(bytes <= DISK_BYTES / 2, "{bytes} bytes leave no space for a catch-up");
 }
 
 /// A put with `keep_value` adds a few bytes to the log, but the whole value to the state store.

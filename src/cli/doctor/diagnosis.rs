@@ -128,11 +128,9 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Di
     warn_of_clocks(&mut warnings, &diagnoses);
     warnings.extend(upgrade::warning(cluster, reports));
     warnings.extend(local_reads::warning(cluster, reports));
-    let is_open = |report: &MemberReport| report.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
-    if reports.values().any(is_open) {
-        let text = "authentication is disabled: anyone who reaches the client ports can do everything, or with \
-                    --require-auth no keys are served; see 'quorate alarms'"
-            .to_owned();
+    let mut alarms = reports.values().flat_map(|report| &report.status.alarms);
+    if let Some(alarm) = alarms.find(|alarm| alarm.name == OPEN_ACCESS) {
+        let text = format!("{}: {}; {}", alarm.node, alarm.detail, alarm.action);
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
     warn_of_alarms(&mut warnings, reports);

@@ -164,9 +164,10 @@ fn an_open_access_alarm_on_one_member_causes_a_warning() {
     let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
     let (cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);
     let alarm = r#"{"name": "open_access", "subject": "clients", "node": "n2", "node_id": 2, "since_unix_ms": 0,
-        "detail": "", "action": ""}"#;
+        "detail": "any client can do everything", "action": "enable authentication"}"#;
     reports.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
-    assert!(text(&diagnose(&cluster, &reports), "open_access").contains("can do everything"));
+    let expected = "n2: any client can do everything; enable authentication";
+    assert_eq!(text(&diagnose(&cluster, &reports), "open_access"), expected);
 }
 
 /// The warning for three members with these versions and newest format levels. The third may be out of reach from here.

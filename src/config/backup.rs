@@ -210,7 +210,7 @@ fn maintenance(block: &BackupBlock, encrypted: bool) -> Result<MaintenanceSettin
     if level >= Level::Content && encrypted && block.identity_file.is_none() {
         return Err(format!(
             "verify_level is {number}, but an encrypted archive can't be read without a private key; give identity_file or, \
-             preferably, run 'quorate backup verify --level {number}' on a machine that is not a member"
+             preferably, run 'quorate backup verify NAME --level {number}' on a machine that is not a member"
         ));
     }
     if block.prune.is_some() && block.keep.is_none() {
@@ -232,7 +232,7 @@ fn drill(block: &BackupBlock, encrypted: bool) -> Result<Option<Schedule>, Strin
         Some(DRILL_NEVER) => Ok(None),
         None if !readable => Ok(None),
         Some(_) if !readable => Err("drill is set, but an encrypted archive can't be restored without a private key; give identity_file or, preferably, \
-         run 'quorate backup drill --every 7d' on a machine that has the key and is not a member"
+         run 'quorate backup drill NAME --every 7d' on a machine that has the key and is not a member"
             .to_owned()),
         given => {
             let text = given.unwrap_or(DRILL_DEFAULT);

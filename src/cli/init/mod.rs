@@ -185,6 +185,10 @@ impl Init {
         };
         let mut lines = vec!["1. Copy each node's folder to its machine:".to_owned()];
         lines.extend(self.nodes.iter().map(copy));
+        if self.backup.as_ref().is_some_and(|url| url.starts_with("file:")) {
+            lines.push("   Mount the backup directory there, and let the service write to it:".to_owned());
+            lines.push("   see docs/start/production.md#setting-up".to_owned());
+        }
         lines.push("2. There, as root and with Quorate installed:".to_owned());
         lines.push("     bash quorate-node/install.sh && systemctl enable --now quorate".to_owned());
         let Some(url) = &self.backup else {
@@ -193,10 +197,6 @@ impl Init {
             lines.push(format!("     quorate member list --context {cluster}"));
             return lines;
         };
-        if url.starts_with("file:") {
-            lines.push("   First mount the backup directory, and let the service write to it:".to_owned());
-            lines.push("   see docs/start/production.md#setting-up".to_owned());
-        }
         let credentials = match self.credentials_file {
             Some(_) => format!(" --credentials-file {}", file(folders::CREDENTIALS)),
             None => String::new(),

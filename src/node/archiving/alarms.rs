@@ -114,7 +114,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
         name: "backup_drill_failing",
         since: Some(since),
         detail: format!("a restore drill of the archive in {} could not run on this node: {error}", target.url),
-        action: "fix the reported cause; the drill runs again at its next scheduled time, or run 'quorate backup drill' now",
+        action: "fix the reported cause; the drill runs again at its next scheduled time, or run 'quorate backup drill NAME' now",
     }));
     if !others.is_empty() {
         causes.push(Cause {
@@ -209,7 +209,9 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
             name: "backup_damaged",
             since: Some(*at),
             detail: format!("the archive in {url} failed its last verification or drill: {finding}"),
-            action: "run 'quorate backup verify --level 4' to list all findings; the alarm clears once it passes. 'quorate backup run' uploads a full snapshot that does not depend on the corrupt objects",
+            action: "run 'quorate backup verify NAME --level 4' to list all findings, with --identity if the archive is \
+                     encrypted; the alarm clears once it passes. 'quorate backup run NAME' uploads a full snapshot that \
+                     does not depend on the corrupt objects",
         });
     }
     let most = unverified_max(schedule, health.verified.unwrap_or(health.since));
@@ -218,7 +220,7 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
             name: "backup_unverified",
             since: Some(at),
             detail: format!("the archive in {url} has not been verified for {} days", days(at)),
-            action: "check the nodes' logs for why the scheduled verification does not pass, or run 'quorate backup verify'",
+            action: "check the nodes' logs for why the scheduled verification does not pass, or run 'quorate backup verify NAME'",
         });
     }
     old(health.drilled, UNDRILLED_MAX).map(|at| Cause {
@@ -226,9 +228,9 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
         since: Some(at),
         detail: format!("the archive in {url} has not passed a restore drill for {} days", days(at)),
         action: if drills_here {
-            "check the nodes' logs for why the scheduled drill does not run, or run 'quorate backup drill'"
+            "check the nodes' logs for why the scheduled drill does not run, or run 'quorate backup drill NAME'"
         } else {
-            "run 'quorate backup drill' on a machine that has the private key, preferably with --every 7d"
+            "run 'quorate backup drill NAME' on a machine that has the private key, preferably with --every 7d"
         },
     })
 }

@@ -60,8 +60,7 @@ pub(super) struct Permissions {}
 
 /// Enable authentication, and print the first administrator's token
 ///
-/// The token is shown only once. A cluster below format level 5 is raised to it, which rules out a downgrade to a
-/// version without authentication. If the nodes have a --setup-secret-file, send that secret as your token.
+/// The token is shown only once. If the nodes have a --setup-secret-file, send that secret as your token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(super) struct Enable {

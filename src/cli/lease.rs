@@ -28,8 +28,6 @@ pub(super) enum LeaseCommand {
 }
 
 /// Grant a lease, and print its id
-///
-/// Leases need format level 4. A cluster below it is raised to it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease grant 30s")]
 pub(super) struct Grant {

@@ -37,8 +37,7 @@ pub(super) struct LevelRaise {
 /// Compact the history before a revision
 ///
 /// Versions of keys that were superseded before the revision are removed, and can no longer be read. Current values are
-/// kept. The leader also compacts automatically, as set by 'quorate serve --history'. A cluster at format level 1 is
-/// raised to 2.
+/// kept. The leader also compacts automatically, as set by 'quorate serve --history'.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate compact 120000")]
 pub(super) struct Compact {

@@ -27,7 +27,7 @@ pub(super) enum QuotaCommand {
 
 /// Set the quota of a prefix, or of the whole store
 ///
-/// Existing keys are counted first. A cluster below format level 3 is raised to it.
+/// Existing keys are counted first.
 #[derive(Debug, clap::Args)]
 #[command(allow_missing_positional = true)]
 #[command(after_help = "Examples:\n  quorate quota set tenants/a/ 10GiB\n  quorate quota set 100GiB")]

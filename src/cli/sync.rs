@@ -49,8 +49,6 @@ pub(super) enum SyncCommand {
 pub(super) struct List {}
 
 /// Create or update a mirror (--from) or a feed (--to)
-///
-/// A cluster below format level 7 is raised to it.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate sync add shop --from http://10.1.0.1:7480,http://10.1.0.2:7480 --data shop/\n  \

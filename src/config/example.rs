@@ -37,7 +37,7 @@ const SYNC_BLOCKS: &str = r#"# A mirror of another cluster; docs/operate/syncs.m
 #data = ["orders/"]
 "#;
 
-const BACKUP_BLOCK: &str = r#"# Only name and url are required; docs/operate/backups.md explains each key
+const BACKUP_BLOCK: &str = r#"# Only name and url are required; docs/reference/backup-targets.md explains each key
 #[[backup]]
 #name = "main"
 #url = "s3://<BUCKET>/<PREFIX>"

@@ -211,7 +211,7 @@ pub(crate) struct NodeSettings {
     pub tls_client_ca: Option<PathBuf>,
     /// Also accept plaintext connections, and use plaintext towards members without TLS [default: false]
     ///
-    /// Use it only during a rolling migration to TLS: see docs/operate/security.md
+    /// Use it only during a rolling migration to TLS: see docs/operate/tls.md
     #[arg(long, env = "QUORATE_TLS_OPTIONAL", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Security")]
     pub tls_optional: Option<bool>,

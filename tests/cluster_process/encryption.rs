@@ -25,7 +25,7 @@ const FLAG: &str = "--encryption-key-from";
 /// Used in keys and values. It is incompressible, so that a search finds it in compressed files too.
 const SECRET: &str = "Zq7xW2pKv9Lm";
 
-/// The files to keep when a member is converted to encryption, as in docs/operate/security.md.
+/// The files to keep when a member is converted to encryption, as in docs/operate/encryption.md.
 const KEPT: [&str; 3] = ["members", "audit", "sync-files"];
 
 fn key(byte: u8) -> String {

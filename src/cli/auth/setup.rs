@@ -47,7 +47,7 @@ pub(super) fn warn(global: &Global, other_administrators: &[String]) -> Result<(
         note(&format!("other administrators already exist: {others}; remove any that you don't know"));
     }
     if global.endpoints()?.iter().any(|endpoint| endpoint.starts_with("http:")) {
-        note("without TLS, tokens are sent in plaintext: see docs/operate/security.md");
+        note("without TLS, tokens are sent in plaintext: see docs/operate/tls.md");
     }
     Ok(())
 }

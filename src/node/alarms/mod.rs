@@ -187,7 +187,8 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
         (
             "authentication is disabled: any client that reaches the client port (with a client certificate, if one \
              is required) can read and change everything",
-            "give the clients tokens, then enable authentication ('quorate auth enable'); see docs/operate/security.md",
+            "give the clients tokens, then enable authentication ('quorate auth enable'); see \
+             docs/operate/authentication.md",
         )
     };
     let cause = || Cause { name: "open_access", since: None, detail: detail.into(), action };

@@ -1,7 +1,7 @@
 //! A model of users, roles and tokens that shares no logic with the product's.
 //!
 //! Guarantees: it follows the changes that the committed log has accepted, and decides by the table in
-//! docs/operate/security.md. Leaves out: which changes must be accepted.
+//! docs/reference/authorization.md. Leaves out: which changes must be accepted.
 
 use std::collections::BTreeMap;
 

@@ -6,6 +6,7 @@
 //! - Files of abandoned snapshot transfers are removed.
 //! - A state that did not fit at startup is loaded, even if there is nothing to apply.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +51,11 @@ const FRESHNESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long one renewal may take.
 const FRESHNESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Records that the member with this log rejects puts if its disk is too small for a catch-up. Returns whether it could.
+pub(crate) fn mark_catch_up_reserve(log_dir: &Path) -> bool {
+    std::fs::write(log_dir.join(CATCH_UP_MARKER), []).is_ok()
+}
 
 /// Background work of one node.
 pub(super) struct Maintenance {
@@ -117,8 +123,8 @@ impl StorageKeeper {
                 return;
             }
             if policy.reserves_catch_up && !is_marked {
-                let marker = log_dir.join(CATCH_UP_MARKER);
-                is_marked = matches!(host::blocking(move || std::fs::write(marker, [])).await, Ok(Ok(())));
+                let log_dir = log_dir.clone();
+                is_marked = host::blocking(move || mark_catch_up_reserve(&log_dir)).await.unwrap_or(false);
             }
         }
     }

@@ -50,6 +50,7 @@ pub use config::{RTT_MAX, RaftConfig, Timers};
 pub use leader_transfer::LeaderTransferError;
 pub use leadership::{Leader, LeadershipChanges};
 pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogMedium, LogRecord, LogStore, LostEnd, MemoryLog};
+pub(crate) use maintenance::mark_catch_up_reserve;
 pub use membership_change::{ChangeError, Roster};
 pub use proposer::ProposeError;
 pub(crate) use raft_node::WitnessStatus;

@@ -23,7 +23,7 @@ const REPLACE_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(500) } 
 /// The reserve for a catch-up is enforced once it has fitted for this long, which covers the cycles of compaction.
 const FITS_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// It is enforced at once if the state is smaller than the disk divided by this, and in a new cluster.
+/// It is enforced at once if the state is smaller than the disk divided by this.
 const SMALL_STATE_DIVISOR: u64 = 16;
 
 /// An archive or a backup may hold the space for a repair for this long without a warning.
@@ -70,8 +70,6 @@ pub(crate) struct Policy {
     /// Whether writes are rejected if a catch-up would not fit. A store that an earlier release has filled further is
     /// exempt until it has shrunk. The caller keeps this across restarts.
     pub(crate) reserves_catch_up: bool,
-    /// Whether the state had applied nothing at the last measurement.
-    was_empty: bool,
     fits_since: Option<Instant>,
     repair_fitted_at: Instant,
     /// The log that was written before a refill, and the disk space for the writes since.
@@ -103,7 +101,6 @@ impl Policy {
             snapshot_log_bytes,
             me,
             reserves_catch_up: false,
-            was_empty: false,
             fits_since: None,
             repair_fitted_at: now,
             refill_budget: None,
@@ -239,11 +236,7 @@ impl Policy {
         let disks = [false, true].map(|is_sharing| catch_up_disk(sizes, DataSizes { is_sharing, ..data }, used));
         let fitting = DiskUsage::tightest(disks.into_iter().flatten()).filter(|disk| disk.spare() > 0);
         self.fits_since = fitting.map(|_| self.fits_since.unwrap_or(now));
-        // A new cluster's first writes can come before the first measurement that counts its voters.
-        let was_empty = std::mem::replace(&mut self.was_empty, sizes.state.applied.is_none());
-        let is_new_cluster = was_empty && sizes.state.voters > 1 && sizes.snapshots.files.is_empty();
-        self.reserves_catch_up |= is_new_cluster
-            || fitting.is_some_and(|disk| data.state < disk.space.size / SMALL_STATE_DIVISOR)
+        self.reserves_catch_up |= fitting.is_some_and(|disk| data.state < disk.space.size / SMALL_STATE_DIVISOR)
             || self.fits_since.is_some_and(|since| now.saturating_duration_since(since) >= FITS_FOR);
         disks[usize::from(data.is_sharing)].filter(|_| self.reserves_catch_up)
     }

@@ -20,8 +20,9 @@ use crate::node::datadir::directory::Identity;
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::membership;
-use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode};
+use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode, mark_catch_up_reserve};
 use crate::telemetry::Metrics;
+use crate::types::limits::FIRST_IDS;
 use crate::types::{ClusterId, Member, NodeId};
 use crate::{clock, host};
 
@@ -125,9 +126,21 @@ impl Startup<'_> {
     pub(super) async fn create_log(&self) -> Result<Identity, StartError> {
         let config = self.config;
         let no_identity = || StartError::NoIdentity(config.data_dir.clone());
-        if !self.context.local.identity().ok_or_else(no_identity)?.has_log {
+        let identity = self.context.local.identity().ok_or_else(no_identity)?;
+        if !identity.has_log {
             let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
-            let creating = host::blocking(move || LogStore::open(&dir, log).map(drop));
+            let is_new_with_peers = identity.id.get() <= FIRST_IDS
+                && config.origin.first_members().is_some_and(|first| first.len() > 1)
+                && EtcdOrigin::read(&config.data_dir)?.is_none();
+            let creating = host::blocking(move || {
+                drop(LogStore::open(&dir, log)?);
+                // A new cluster's first writes may come before a measurement has seen its state small. If this fails,
+                // the measurements decide.
+                if is_new_with_peers {
+                    mark_catch_up_reserve(&dir);
+                }
+                Ok(())
+            });
             creating.await.map_err(|error| OpenError::Io(error.into()))?.map_err(OpenError::Log)?;
         }
         self.context.local.mark_log()?.ok_or_else(no_identity)

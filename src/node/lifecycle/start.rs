@@ -320,32 +320,42 @@ mod tests {
     use crate::transport::memory::Network;
     use crate::types::{ClusterId, Member, NodeId};
 
+    fn open(config: &NodeConfig) -> Result<Node, StartError> {
+        Node::open(config, Arc::new(Network::new().endpoint("n1")))
+    }
+
+    /// Creates the log of n1, which is configured as one of `members` initial members. The node then crashes.
+    async fn crash_after_log_creation(dir: &std::path::Path, id: u64, members: usize) -> NodeConfig {
+        let first = (1..=members).map(|at| (format!("n{at}"), format!("127.0.0.1:{at}")));
+        let config = NodeConfig {
+            data_dir: dir.to_owned(),
+            member: Member { name: "n1".into(), ..Member::default() },
+            origin: Origin::FirstMembers(BTreeMap::from_iter(first)),
+            rejoins: true,
+            policy: MemberPolicy::default(),
+            raft: RaftConfig::small(dir),
+            archive: ArchiveConfig::default(),
+        };
+        let node = open(&config).unwrap();
+        let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(id), name: "n1".into(), has_log: false };
+        node.0.context.local.adopt(identity).unwrap();
+        let startup = Startup { context: &node.0.context, config: &config, raft_runtime: None };
+        assert!(startup.create_log().await.unwrap().has_log);
+        config
+    }
+
     #[tokio::test]
     async fn a_crash_right_after_log_creation_is_not_mistaken_for_a_lost_log() {
         let dir = crate::test_support::files::store_dir().unwrap();
-        let member = Member { name: "n1".into(), ..Member::default() };
-        let config = NodeConfig {
-            data_dir: dir.path().to_owned(),
-            member,
-            origin: Origin::FirstMembers(BTreeMap::from([("n1".into(), "127.0.0.1:1".into())])),
-            rejoins: true,
-            policy: MemberPolicy::default(),
-            raft: RaftConfig::small(dir.path()),
-            archive: ArchiveConfig::default(),
-        };
-        let transport = || Arc::new(Network::new().endpoint("n1"));
-        let node = Node::open(&config, transport()).unwrap();
-        let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
-        node.0.context.local.adopt(identity).unwrap();
-        assert!(
-            Startup { context: &node.0.context, config: &config, raft_runtime: None }
-                .create_log()
-                .await
-                .unwrap()
-                .has_log
-        );
-        // The crash.
-        drop(node);
-        assert!(Node::open(&config, transport()).is_ok());
+        assert!(open(&crash_after_log_creation(dir.path(), 1, 1).await).is_ok());
+    }
+
+    #[tokio::test]
+    async fn only_a_new_cluster_of_several_members_reserves_space_for_a_catch_up_before_its_first_entry() {
+        for (id, members, reserves) in [(1, 3, true), (1, 1, false), (FIRST_IDS + 21, 3, false)] {
+            let dir = crate::test_support::files::store_dir().unwrap();
+            crash_after_log_creation(dir.path(), id, members).await;
+            assert_eq!(dir.path().join("log/reserves-catch-up").exists(), reserves, "id {id}, {members} members");
+        }
     }
 }

@@ -263,28 +263,6 @@ fn a_store_that_is_too_large_for_a_catch_up_accepts_writes_with_a_warning_until_
     assert!((DISK / 4..DISK / 3).contains(&member.values), "{member:?}");
 }
 
-/// Whether a member that started empty reserves space for a catch-up, once it measures a fifth of its disk as data.
-fn reserves_after_empty_start(voters: usize, has_snapshot: bool) -> bool {
-    let member = Member::new(DISK / 5);
-    let mut sizes = member.measure();
-    let empty = Measurements { disks: Member::new(0).measure().disks, ..Measurements::default() };
-    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &empty);
-    policy.decide(member.now, &empty);
-    sizes.snapshots.files.retain(|_| has_snapshot);
-    for voters in [voters, 3] {
-        sizes.state.voters = voters;
-        policy.decide(member.now, &sizes);
-    }
-    policy.reserves_catch_up
-}
-
-#[test]
-fn a_new_cluster_reserves_space_for_a_catch_up_even_if_its_first_writes_precede_a_measurement() {
-    assert!(reserves_after_empty_start(3, false));
-    assert!(!reserves_after_empty_start(3, true), "the member has joined a cluster that has data");
-    assert!(!reserves_after_empty_start(1, false), "the only voter has got more members");
-}
-
 #[test]
 fn other_files_that_leave_no_space_for_a_catch_up_cause_a_warning_but_reject_no_write() {
     let member = Member::new(DISK / 4);

@@ -13,10 +13,6 @@ async fn start_sharing(small: usize) -> Cluster {
     let cluster = start_with(small, &["--snapshot-log-bytes", "512KiB"]).await;
     until("the newest level", async || (quorate(&cluster.nodes[0], "", "level raise").await.0 == 0).then_some(()))
         .await;
-    // Some tests restart a member, which then relies on this file.
-    for node in &cluster.nodes[..small] {
-        until("the reserve for a catch-up", async || node.dir.join("log/reserves-catch-up").metadata().ok()).await;
-    }
     cluster
 }
 

@@ -86,7 +86,7 @@ def fail_one(bench, lab, shims):
         if code not in HALTS or "panicked" in said:
             raise Violation(f"{name}, {done}: ended with {code}: {said[-1500:]}")
     elif is_fatal:
-        raise Violation(f"{name}, {done}: goes on although its log could not be written: {node.said(1500)}")
+        raise Violation(f"{name}, {done}: goes on after a fatal failure: {node.said(1500)}")
     shim.heal()
     if ended:
         lab.start(name)
@@ -99,8 +99,12 @@ def fail_one(bench, lab, shims):
 
 
 def must_end(node, kind):
-    """Whether the call that failed was one that the log hangs on."""
-    lines = [line for line in node.said_since_start().splitlines() if line.startswith("shim: failed: ")]
+    """Whether the call that failed was one that the log hangs on, or the node has begun to exit."""
+    said = node.said_since_start()
+    # The shim names only the first failed call, and on a busy machine an exit takes more than a second.
+    if "fatal local failure" in said:
+        return True
+    lines = [line for line in said.splitlines() if line.startswith("shim: failed: ")]
     # The end mark holds no data, so the node only logs a failure to write it.
     return kind in FATAL_KINDS and any("/log/" in line and not line.endswith("/log/end") for line in lines)
 

@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use super::config::Timers;
 use super::leadership::Leadership;
 use super::log_store::LogStore;
-use super::read::barrier::ReadBarrier;
+use super::read::barrier::{Freshness, ReadBarrier};
 use super::replication::peers::Peers;
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
 use super::store::state_store::{StateAccess, StateStore};
@@ -83,8 +83,15 @@ impl Maintenance {
             });
         };
         let Self { raft, log, state, barrier, me, snapshot_log_bytes, holds, receiver, fatal } = self;
-        let keeper =
-            StorageKeeper { raft: raft.clone(), log: log.clone(), state: state.clone(), me, snapshot_log_bytes, holds };
+        let keeper = StorageKeeper {
+            raft: raft.clone(),
+            log: log.clone(),
+            state: state.clone(),
+            freshness: barrier.freshness().clone(),
+            me,
+            snapshot_log_bytes,
+            holds,
+        };
         until(Box::pin(keeper.run()));
         if state.integrity.is_unloaded() {
             until(Box::pin(load_state(raft.clone())));
@@ -100,6 +107,7 @@ struct StorageKeeper {
     raft: openraft::Raft<TypeConfig, StateStore>,
     log: LogStore,
     state: StateAccess,
+    freshness: Freshness,
     me: NodeId,
     snapshot_log_bytes: u64,
     holds: LogHolds,
@@ -145,12 +153,15 @@ impl StorageKeeper {
             has_other_members: members != 1,
         };
         let (reader, state_dir) = (self.state.reader(), self.state.integrity.state_dir());
+        // Read before the sizes, because a catch-up may end meanwhile.
+        let is_stale = self.freshness.staleness().is_none_or(|age| age > FRESHNESS_TIMEOUT);
         let snapshots = Arc::clone(&self.state.snapshots);
         snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
         let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;
         // Read last, because a transfer or an archive may have started meanwhile.
         sizes.log.needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
         sizes.awaits_refill = self.state.integrity.awaits_refill();
+        sizes.is_stale = is_stale;
         Ok(sizes)
     }
 

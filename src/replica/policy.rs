@@ -236,8 +236,10 @@ impl Policy {
         let disks = [false, true].map(|is_sharing| catch_up_disk(sizes, DataSizes { is_sharing, ..data }, used));
         let fitting = DiskUsage::tightest(disks.into_iter().flatten()).filter(|disk| disk.spare() > 0);
         self.fits_since = fitting.map(|_| self.fits_since.unwrap_or(now));
-        self.reserves_catch_up |= fitting.is_some_and(|disk| data.state < disk.space.size / SMALL_STATE_DIVISOR)
-            || self.fits_since.is_some_and(|since| now.saturating_duration_since(since) >= FITS_FOR);
+        let is_small = fitting.is_some_and(|disk| data.state < disk.space.size / SMALL_STATE_DIVISOR);
+        let has_fitted = self.fits_since.is_some_and(|since| now.saturating_duration_since(since) >= FITS_FOR);
+        // A stale state says nothing about the size of the cluster's data.
+        self.reserves_catch_up |= (is_small || has_fitted) && !sizes.is_stale;
         disks[usize::from(data.is_sharing)].filter(|_| self.reserves_catch_up)
     }
 

@@ -16,6 +16,8 @@ pub(crate) struct Measurements {
     pub(crate) is_catch_up_blocked: bool,
     /// Whether the state is quarantined. No snapshot is taken then, so nothing can be freed.
     pub(crate) awaits_refill: bool,
+    /// Whether the state may be far behind the cluster's, as while this member joins or catches up.
+    pub(crate) is_stale: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]

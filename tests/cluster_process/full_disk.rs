@@ -2,6 +2,7 @@
 //!
 //! `small_disk.c` limits the size of a data directory.
 
+mod joining;
 mod large_values;
 
 use std::collections::BTreeMap;

@@ -121,6 +121,7 @@ impl Member {
             is_short: self.report.is_short || self.is_catch_up_blocked,
             is_catch_up_blocked: self.is_catch_up_blocked,
             awaits_refill: false,
+            is_stale: false,
         }
     }
 
@@ -261,6 +262,19 @@ fn a_store_that_is_too_large_for_a_catch_up_accepts_writes_with_a_warning_until_
         member.write(8 * MIB, false);
     }
     assert!((DISK / 4..DISK / 3).contains(&member.values), "{member:?}");
+}
+
+#[test]
+fn a_stale_member_decides_on_the_reserve_only_after_it_has_caught_up() {
+    for (values, reserves) in [(DISK / 100, true), (DISK / 5 * 2, false)] {
+        let (member, early) = (Member::new(values), Measurements { is_stale: true, ..Member::new(MIB).measure() });
+        let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &early);
+        policy.decide(member.now, &early);
+        policy.decide(member.now + FITS_FOR, &early);
+        assert!(!policy.reserves_catch_up);
+        policy.decide(member.now + FITS_FOR, &member.measure());
+        assert_eq!(policy.reserves_catch_up, reserves, "{values} bytes of values");
+    }
 }
 
 #[test]

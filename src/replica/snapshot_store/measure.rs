@@ -55,6 +55,7 @@ impl SnapshotStore {
             is_short: self.disk.report().is_short,
             is_catch_up_blocked: self.disk.is_catch_up_blocked(),
             awaits_refill: false,
+            is_stale: false,
         }
     }
 

@@ -152,9 +152,9 @@ impl StorageKeeper {
             needed: by_members,
             has_other_members: members != 1,
         };
-        let (reader, state_dir) = (self.state.reader(), self.state.integrity.state_dir());
-        // Read before the sizes, because a catch-up may end meanwhile.
+        // Read before the state, because a catch-up may end meanwhile.
         let is_stale = self.freshness.staleness().is_none_or(|age| age > FRESHNESS_TIMEOUT);
+        let (reader, state_dir) = (self.state.reader(), self.state.integrity.state_dir());
         let snapshots = Arc::clone(&self.state.snapshots);
         snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
         let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;

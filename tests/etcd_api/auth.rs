@@ -17,6 +17,7 @@ use tonic::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthe
 use tonic::Status;
 
 use crate::etcd_api::client::{assert_error, bytes, connect, get, put, with_token};
+use crate::etcd_api::transport::with_metadata;
 use crate::http::Http;
 use crate::support::{self, PATIENCE, TestNode};
 
@@ -277,7 +278,9 @@ async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
     let first = &client_of(&cluster.nodes[0]).await;
     let (root, _) = &root_and_ada(first).await;
     add_user(root, "bob", PASSWORD).await.unwrap();
-    let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
+    // On a busy machine, these password hashes together take longer than the default timeout.
+    let patient_client = |node: &TestNode| with_metadata(&connect(&node.url), "grpc-timeout", "60S");
+    let clients: Vec<_> = cluster.nodes.iter().map(patient_client).collect();
     let sign_ins = clients.iter().cycle().take(150).map(|client| token(client, "bob", PASSWORD));
     let tokens: BTreeSet<String> = try_join_all(sign_ins).await.unwrap().into_iter().collect();
     assert_eq!(tokens.len(), 1);

@@ -84,9 +84,9 @@ async fn write(node: &Node, txn: Txn) -> Result<TxnReply, WriteError> {
     node.write(txn, Principal::Anonymous, None, Node::deadline_in(PATIENCE)).await
 }
 
-/// Tries to raise the level, and returns the reason for the refusal.
-async fn refusal(node: &TestNode) -> String {
-    let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(Duration::from_secs(1))).await.unwrap_err();
+/// Tries to raise the level, and returns the reason for the refusal. Takes all of `timeout` if a member is down.
+async fn refusal(node: &TestNode, timeout: Duration) -> String {
+    let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(timeout)).await.unwrap_err();
     assert!(matches!(refused, WriteError::LevelHeldBack { .. }), "{refused}");
     refused.to_string()
 }
@@ -98,7 +98,7 @@ async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &unread)).await;
     let revision = put(&n1.node, "k", "1").await.unwrap();
 
-    let why = refusal(&n1).await;
+    let why = refusal(&n1, PATIENCE).await;
     assert!(why.contains("n3 runs a version that supports level 1 at most") && !why.contains("n2"), "{why}");
     let refused = n2.node.compact(revision, Node::deadline_in(PATIENCE)).await.unwrap_err();
     assert!(refused.to_string().contains("n3"), "{refused}");
@@ -110,7 +110,7 @@ async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
 
     // Upgrade n3. While it is down, the others can't know which version it will run.
     n3.stop().await;
-    let why = refusal(&n1).await;
+    let why = refusal(&n1, Duration::from_secs(1)).await;
     assert!(why.contains("n3 does not answer"), "{why}");
     let n3 = start(config(dir.path(), "n3", &first), rebind(&first["n3"]).await).await.unwrap();
     n3.node.ready(Node::deadline_in(PATIENCE)).await.unwrap();
@@ -253,7 +253,7 @@ async fn events_are_not_sent_to_a_member_of_an_earlier_release() {
     let has_tried = || received.queries.load(Ordering::Relaxed) + received.probes.load(Ordering::Relaxed) > 1;
     until("n1 tries to pass on its events", has_tried).await;
     // This takes further round trips to n2, so a query that followed the probe has arrived.
-    assert!(refusal(&n1).await.contains("n2 runs a version"));
+    assert!(refusal(&n1, PATIENCE).await.contains("n2 runs a version"));
     assert_eq!(received.queries.load(Ordering::Relaxed), 0, "the first version can't read a query");
     for node in [n1, n2] {
         node.stop().await;
@@ -312,7 +312,7 @@ async fn callers_are_authorized_at_format_level_8_and_valid_writes_succeed_while
     let dir = tempfile::tempdir().unwrap();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
     for node in [&n1, &n2] {
-        refusal(node).await;
+        refusal(node, PATIENCE).await;
     }
     n3.stop().await;
     let n3 = start(config(dir.path(), "n3", &first), rebind(&first["n3"]).await).await.unwrap();

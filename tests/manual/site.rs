@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, ExitStatus};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use serde_json::json;
 use crate::fake::{self, Reaction, Server};
 use crate::manual::pages::{self, Block, root};
 
-/// How long a scene may take on a machine that is busy.
-const SCENE_MAX: Duration = Duration::from_secs(240);
+/// A scene that prints nothing for this long hangs. Its total time depends on how busy the machine is.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
 
 /// The environment variable with the path of the last release's binary, for a scene that upgrades from it.
 const OLD_PROGRAM: &str = "QUORATE_OLD_PROGRAM";
@@ -149,6 +149,20 @@ fn write_scene(name: &str, site: &Path, ports: &[TcpListener; 3]) {
     fs::write(site.join("scene.sh"), mapped(&script)).unwrap();
 }
 
+/// Waits until a scene ends, or its transcript stops growing.
+fn wait_while_printing(mut bash: Child, transcript: &Path) -> Option<ExitStatus> {
+    let (sender, ended) = mpsc::sync_channel(1);
+    thread::spawn(move || sender.send(bash.wait().unwrap()));
+    let printed_bytes = || fs::metadata(transcript).unwrap().len();
+    loop {
+        let before = printed_bytes();
+        let status = ended.recv_timeout(SILENCE_MAX).ok();
+        if status.is_some() || printed_bytes() == before {
+            return status;
+        }
+    }
+}
+
 /// Runs a scene, which must succeed and must run each block that it names.
 pub(crate) fn play(name: &str) {
     let folder = tempfile::tempdir().unwrap();
@@ -159,7 +173,8 @@ pub(crate) fn play(name: &str) {
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
     let old_program = std::env::var_os(OLD_PROGRAM).filter(|program| !program.is_empty());
     let (others, (keyboard, input)) = (fake_services(site), terminal());
-    let mut bash = Command::new("bash")
+    let transcript = site.join("transcript");
+    let bash = Command::new("bash")
         .args(["-eu", "scene.sh"])
         .env_clear()
         .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default()))
@@ -169,17 +184,17 @@ pub(crate) fn play(name: &str) {
         .current_dir(site)
         .stdin(input)
         .stdout(keyboard)
-        .stderr(File::create(site.join("transcript")).unwrap())
+        .stderr(File::create(&transcript).unwrap())
         .process_group(0)
         .spawn()
         .expect("bash is installed");
-    let (group, (sender, ended)) = (Pid::from_child(&bash), mpsc::sync_channel(1));
-    thread::spawn(move || sender.send(bash.wait().unwrap()));
-    let ended = ended.recv_timeout(SCENE_MAX);
+    let group = Pid::from_child(&bash);
+    let status = wait_while_printing(bash, &transcript);
     // This fails if all processes have already exited, which is the usual case.
     let _ = kill_process_group(group, Signal::KILL);
-    println!("{}", String::from_utf8_lossy(&fs::read(site.join("transcript")).unwrap()));
-    assert!(ended.is_ok_and(|status| status.success()), "{name}.sh: {ended:?}");
+    println!("{}", String::from_utf8_lossy(&fs::read(transcript).unwrap()));
+    let status = status.unwrap_or_else(|| panic!("{name}.sh printed nothing for {SILENCE_MAX:?}"));
+    assert!(status.success(), "{name}.sh: {status}");
     let left: Vec<_> = fs::read_dir(site.join("blocks")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert!(left.is_empty(), "{name}.sh skipped the blocks on lines {left:?}");
 }

@@ -212,15 +212,17 @@ impl Dispatcher {
     /// Admits a call. That can need the leader, for example to check a token that is not known here yet.
     async fn admit(
         &self,
-        kind: RequestKind,
+        method: &Method,
         caller: &mut Caller,
         (head, mut credentials): (Box<Parts>, Credentials),
         options: &CallOptions,
     ) -> Result<Option<Permit>, Error> {
-        let service = self.service();
+        let (service, kind) = (self.service(), method.kind);
         loop {
             let error = match service.admitter.admit_etcd(kind, caller, credentials, self.deadline(options)).await {
-                Ok(_) if options.requires_leader && !service.monitoring.has_leader() => return Err(Error::NO_LEADER),
+                Ok(_) if options.requires_leader && outage::is_leaderless(service, method) => {
+                    return Err(Error::NO_LEADER);
+                }
                 Ok(permit) => return Ok(permit),
                 Err(error) => Error::from(error),
             };
@@ -246,7 +248,7 @@ impl Dispatcher {
             Box::pin(reader.read_ahead()).await?;
         }
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
-        let permit = self.admit(method.kind, caller, head, options).await?;
+        let permit = self.admit(method, caller, head, options).await?;
         let budget = service.admission().response_budget(ENCODING_FACTOR);
         let call = || {
             Arc::new(Call {

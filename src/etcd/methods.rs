@@ -17,6 +17,7 @@ use crate::net::WhenWoken;
 use crate::service::{RequestKind, ServiceError};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 pub(super) const LEASE_LIST: &str = "/etcdserverpb.Lease/LeaseLeases";
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tonic::Code;
 
 use super::error::Error;
+use super::methods::{Method, WATCH};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
 use crate::service::{Service, ServiceError};
@@ -41,6 +42,14 @@ fn is_not_ready(error: &Error) -> bool {
 /// Whether a call has changed nothing, and another member may be able to serve it.
 pub(super) fn is_unserved(error: &Error) -> bool {
     lacks_leader(error) || is_not_ready(error)
+}
+
+/// Whether this member refuses a call with require-leader.
+///
+/// When a leader dies, etcd's Go client reopens its watches elsewhere at once, which is during the election. After "no
+/// leader" it abandons them. So a new watch is refused only when an open one would end too.
+pub(super) fn is_leaderless(service: &Service, method: &Method) -> bool {
+    !service.monitoring.has_leader() && (method.path != WATCH || service.monitoring.is_cut_off())
 }
 
 /// How long one call waits for this member to have a leader.

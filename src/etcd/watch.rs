@@ -17,7 +17,7 @@ use self::events::Events;
 use self::queue::RequestQueue;
 use super::call::Call;
 use super::error::Error;
-use super::methods::{Messages, Method, encode};
+use super::methods::{Messages, Method, WATCH, encode};
 use crate::etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use crate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use crate::etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -48,7 +48,7 @@ const SMALL_BYTES_MAX: usize = 8 * 1024;
 const COMPACTED_MAX: usize = 1_024;
 
 pub(super) fn methods() -> Vec<Method> {
-    vec![Method::stream("/etcdserverpb.Watch/Watch", &["/v3/watch"], RequestKind::Data, watch)]
+    vec![Method::stream(WATCH, &["/v3/watch"], RequestKind::Data, watch)]
 }
 
 async fn watch(call: Arc<Call>, requests: Messages<WatchRequest>) -> Result<Messages<Bytes>, Error> {

@@ -249,6 +249,11 @@ impl Node {
         self.0.context.started().is_some_and(|raft| raft.leader_heard(silence) != Leader::None)
     }
 
+    /// Whether [`Self::cut_off`] would return at once, or this node has not started.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.0.context.started().is_none_or(RaftNode::is_cut_off)
+    }
+
     /// Returns once this node has had no leader with a quorum, and seen no election, for several election timeouts.
     /// Never returns if it is called before the node has started.
     pub(crate) async fn cut_off(&self) {

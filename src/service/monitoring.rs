@@ -166,6 +166,11 @@ impl MonitoringService {
         self.context.node.has_leader()
     }
 
+    /// Whether [`Self::cut_off`] would return at once, or this member has not started.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.context.node.is_cut_off()
+    }
+
     /// Returns once this member has had no leader with a quorum for several election timeouts, so that its clients
     /// should use another member. Cancel-safe.
     pub(crate) async fn cut_off(&self) {

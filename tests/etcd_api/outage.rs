@@ -1,15 +1,18 @@
 //! Calls at a member that has no leader, or was removed.
 
-use quorate::etcd_proto::etcdserverpb::MemberRemoveRequest;
+use std::time::Duration;
+
+use quorate::etcd_proto::etcdserverpb::{MemberRemoveRequest, RangeRequest, RangeResponse, WatchCreateRequest};
+use quorate::raft::Timers;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code::Unavailable;
 
-use crate::etcd_api::client::{assert_error, connect, get, put};
+use crate::etcd_api::client::{assert_error, bytes, connect, get, put};
 use crate::etcd_api::range_stream::{chunks, under};
 use crate::etcd_api::transport::{eventually, http2, with_metadata};
-use crate::etcd_api::watch::{Watches, key};
+use crate::etcd_api::watch::{Watches, key, shown};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
 
@@ -45,6 +48,28 @@ async fn a_call_without_require_leader_waits_out_an_outage_and_is_applied_once()
     written.unwrap();
     assert_eq!(read.unwrap().kvs, listed.unwrap()[0].kvs);
     assert_eq!(get(&client, "k").await.unwrap().kvs[0].version, 1);
+}
+
+#[apply(one_worker_test!)]
+async fn a_watch_with_require_leader_resumes_at_a_member_that_has_only_just_lost_its_leader() {
+    // With these timers, the member counts as cut off only seconds after it has lost its quorum.
+    let [election_min, election_max] = [2, 4].map(Duration::from_secs);
+    let mut cluster = support::cluster_with(2, Timers { election_min, election_max, ..Timers::default() }).await;
+    let leader = cluster.leader().await;
+    let strict = with_metadata(&connect(&cluster.nodes[leader].url), "hasleader", "true");
+    let start_revision = put(&strict, "k", "1").await.unwrap().header.unwrap().revision;
+    cluster.stop(1 - leader).await;
+    let read = RangeRequest { key: bytes("k"), serializable: true, ..RangeRequest::default() };
+    eventually("the member has no leader", async || {
+        let response = strict.unary::<_, RangeResponse>("/etcdserverpb.KV/Range", read.clone()).await;
+        response.is_err_and(|status| status.message() == NO_LEADER)
+    })
+    .await;
+
+    let mut watches = Watches::open(&strict).await;
+    watches.create(WatchCreateRequest { start_revision, ..key("k") }).await;
+    assert_eq!(shown(&watches.next().await.events), format!("k=1@{start_revision}"));
+    assert_error(watches.try_next().await, Unavailable, NO_LEADER);
 }
 
 #[apply(one_worker_test!)]

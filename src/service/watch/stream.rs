@@ -36,6 +36,9 @@ const PROGRESS_REQUESTS_MAX: usize = 64;
 /// How long a watch without a start revision waits for this node to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
+/// The same wait while there is no leader. It ends early if this node is cut off.
+const ELECTION_TIME: Duration = Duration::from_secs(10);
+
 const PERMISSIONS: &[Permission] = &[Permission::Watch];
 
 /// A watch to add to a stream.
@@ -212,9 +215,8 @@ impl WatchStream {
         move || {
             let node = node.clone();
             async move {
-                if node.leader().is_some() {
-                    node.catch_up(clock::now() + CATCH_UP_TIME).await;
-                }
+                let limit = if node.leader().is_some() { CATCH_UP_TIME } else { ELECTION_TIME };
+                node.catch_up(clock::now() + limit).await;
             }
             .boxed()
         }

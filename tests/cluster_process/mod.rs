@@ -26,6 +26,7 @@ mod disk_failures;
 mod durability;
 mod encryption;
 mod etcd_mode;
+mod etcd_outage;
 mod failover;
 #[cfg(target_os = "linux")]
 mod far;

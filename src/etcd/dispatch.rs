@@ -22,7 +22,7 @@ use super::call::Call;
 use super::context::FrontEndState;
 use super::error::Error;
 use super::framing::message_bytes_max;
-use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE, UnaryHandler};
+use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE, UnaryHandler, WATCH};
 use super::metrics::code_name;
 use super::outage::{self, LeaderWait};
 use super::outcome::{CallRecord, OpenStream};
@@ -220,7 +220,7 @@ impl Dispatcher {
         let (service, kind) = (self.service(), method.kind);
         loop {
             let error = match service.admitter.admit_etcd(kind, caller, credentials, self.deadline(options)).await {
-                Ok(_) if options.requires_leader && outage::is_leaderless(service, method) => {
+                Ok(_) if options.requires_leader && is_leaderless(service, method) => {
                     return Err(Error::NO_LEADER);
                 }
                 Ok(permit) => return Ok(permit),
@@ -361,6 +361,15 @@ impl Dispatcher {
             }
         })
     }
+}
+
+/// Whether this member refuses a call with require-leader.
+///
+/// When a leader dies, etcd's Go client signs in and reopens its watches elsewhere at once, which is during the
+/// election. After "no leader" it abandons them. So these two calls are refused only when an open watch would end too.
+fn is_leaderless(service: &Service, method: &Method) -> bool {
+    let resumes_watch = || method.path == WATCH || method.kind == RequestKind::SignIn;
+    !service.monitoring.has_leader() && (!resumes_watch() || service.monitoring.is_cut_off())
 }
 
 /// A request message as protocol buffers.

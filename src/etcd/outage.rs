@@ -8,10 +8,9 @@ use std::time::Duration;
 use tonic::Code;
 
 use super::error::Error;
-use super::methods::{Method, WATCH};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
-use crate::service::{RequestKind, Service, ServiceError};
+use crate::service::{Service, ServiceError};
 
 /// A call waits this long at most, because only this member may be cut off. etcd waits 7 s with its default timers.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -42,15 +41,6 @@ fn is_not_ready(error: &Error) -> bool {
 /// Whether a call has changed nothing, and another member may be able to serve it.
 pub(super) fn is_unserved(error: &Error) -> bool {
     lacks_leader(error) || is_not_ready(error)
-}
-
-/// Whether this member refuses a call with require-leader.
-///
-/// When a leader dies, etcd's Go client signs in and reopens its watches elsewhere at once, which is during the
-/// election. After "no leader" it abandons them. So these two calls are refused only when an open watch would end too.
-pub(super) fn is_leaderless(service: &Service, method: &Method) -> bool {
-    let resumes_watch = || method.path == WATCH || method.kind == RequestKind::SignIn;
-    !service.monitoring.has_leader() && (!resumes_watch() || service.monitoring.is_cut_off())
 }
 
 /// How long one call waits for this member to have a leader.

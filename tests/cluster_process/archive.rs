@@ -218,6 +218,23 @@ async fn put_offsite(node: &Member, key: &str, timeout: &str) -> (u16, String) {
     (answer.status().as_u16(), answer.text().await.unwrap())
 }
 
+/// Sends a write that waits for an unavailable store, and returns the status and the problem of its response. On a busy
+/// machine the timeout can pass before the commit, so the write is repeated with a longer one until it is applied.
+async fn applied_but_failed(request: reqwest::RequestBuilder) -> (u16, Problem) {
+    let mut timeout = Duration::from_secs(1);
+    loop {
+        let attempt = request.try_clone().unwrap().header("quorate-timeout", format!("{}s", timeout.as_secs()));
+        let response = attempt.send().await.unwrap();
+        let (status, body) = (response.status().as_u16(), response.text().await.unwrap());
+        let problem: Problem = serde_json::from_str(&body).expect(&body);
+        if problem.outcome == OutcomeKind::Applied {
+            return (status, problem);
+        }
+        timeout *= 2;
+        assert!(timeout < PATIENCE, "the write is not applied: {body}");
+    }
+}
+
 /// Log targets that report corruption of an archive or a log. Other targets may warn about the test machine.
 const CORRUPTION_LOG_TARGETS: [&str; 4] = ["quorate::backup", "quorate::node::archiving", "chunked_wal", "raft_log"];
 
@@ -332,10 +349,9 @@ async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
         assert!(Instant::now() < deadline, "no alarm is raised");
         sleep(POLL).await;
     }
-    let (status, body) = put_offsite(&archived.cluster.nodes[2], "late", "1s").await;
-    let problem: Problem = serde_json::from_str(&body).unwrap();
+    let late = http().put(archived.cluster.nodes[2].url("/v1/kv/late?durability=offsite")).body("value");
+    let (status, problem) = applied_but_failed(late).await;
     assert_eq!((status, problem.code.as_str(), problem.retryable), (504, "not_offsite", false));
-    assert_eq!(problem.outcome, OutcomeKind::Applied);
     let read = http().get(archived.cluster.nodes[0].url("/v1/kv/late")).send().await.unwrap();
     assert_eq!(read.status(), 200, "the write was committed");
     load.await_scaled_writes(300).await;
@@ -360,13 +376,12 @@ async fn a_repeated_undo_of_an_offsite_key_succeeds_only_once_it_is_archived() {
     let (_, body) = put_offsite(node, "money/undone", "40s").await;
     let revision = serde_json::from_str::<serde_json::Value>(&body).unwrap()["mod_revision"].as_u64().unwrap();
     let url = node.url(&format!("/v1/undo?prefix=money/&to_revision={}&preview_revision={revision}", revision - 1));
-    let undo = async |timeout: &str| http().post(&url).header("quorate-timeout", timeout).send().await.unwrap();
     let outage = StoreOutage::begin(&archived.folder);
     for _ in 0..2 {
-        assert_eq!(undo("3s").await.json::<Problem>().await.unwrap().code.as_str(), "not_offsite");
+        assert_eq!(applied_but_failed(http().post(&url)).await.1.code.as_str(), "not_offsite");
     }
     outage.end();
-    assert_eq!(undo("40s").await.status(), 200);
+    assert_eq!(http().post(&url).header("quorate-timeout", "40s").send().await.unwrap().status(), 200);
 }
 
 #[apply(concurrent_test!)]

@@ -48,13 +48,17 @@ async fn voters(node: &TestNode) -> Vec<u64> {
 }
 
 /// Waits until a condition holds.
-pub(crate) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
+pub(crate) async fn eventually(holds: impl AsyncFnMut() -> bool) {
+    eventually_within(PATIENCE, holds).await;
+}
+
+pub(crate) async fn eventually_within(limit: Duration, mut holds: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.expect("the condition never held");
+    tokio::time::timeout(limit, waiting).await.expect("the condition never held");
 }
 
 #[apply(one_worker_test!)]

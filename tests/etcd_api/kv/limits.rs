@@ -11,7 +11,7 @@ use quorate::types::limits::TXN_KEYS_MAX;
 use quorate::types::{Key, LeaseId};
 
 use super::*;
-use crate::etcd_api::cluster::eventually;
+use crate::etcd_api::cluster::{eventually, eventually_within};
 use crate::support::{self, PATIENCE, cluster_with_etcd};
 
 const MIB: usize = 1024 * 1024;
@@ -70,7 +70,8 @@ async fn the_largest_value_is_replicated_watched_snapshotted_mirrored_and_return
     let copy = patient_client(&standby).await;
     let mirror = json!({"source": [follower.url], "data": [{"from": "k/", "into": "k/"}]});
     assert_eq!(Http::new(&standby.url).send("PUT", "/v1/syncs/m", &[], mirror.to_string()).await.status(), 201);
-    eventually(async || count(&copy).await == 1).await;
+    // On a busy machine, the mirror's first read times out after 30 s. It allows the second one 120 s.
+    eventually_within(std::time::Duration::from_secs(30 + 120) + PATIENCE, async || count(&copy).await == 1).await;
     assert!(get(&copy, "k/a").await.unwrap().kvs[0].value == value);
 
     let deleted = delete(&client, DeleteRangeRequest { prev_kv: true, ..delete_of("k/a", "") }).await.unwrap();

@@ -1,6 +1,7 @@
 //! Two members in two zones, with a shared directory as the witness.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use tokio::time::{Instant, sleep};
@@ -326,7 +327,11 @@ async fn a_removal_that_needs_the_witness_is_refused_just_after_its_store_has_fa
         quorate(node, "", line).unwrap_err();
         until(node, line, "only 1 of them can be reached (not the witness)").await;
         until(node, "put kept yes --output json", "\"mod_revision\"").await;
-        fs::rename(&moved, &store).unwrap();
+        // A write that was due or in progress at the move may have created the directory again.
+        while let Err(error) = fs::rename(&moved, &store) {
+            assert!(matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::AlreadyExists), "{error}");
+            fs::rename(&store, tempfile::tempdir_in(cluster.dir.path()).unwrap().keep()).unwrap();
+        }
     }
     until(node, "member remove n2", "n2 (id 2) is").await;
     until(node, "put later yes --output json", "\"mod_revision\"").await;

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use super::archiving::{ArchiveConfig, DeclarationParser};
 use crate::backup::probe::race::{self, NOT_ATOMIC, RaceReport};
 use crate::backup::repository::{Repository, StoreError};
-use crate::backup::target::StoreProvider;
+use crate::backup::target::{StoreProvider, folder_of};
 use crate::host;
 use crate::raft::{RaceOutcome, WitnessLocation, WitnessStore, WitnessStores};
 use crate::transport::BoxFuture;
@@ -104,6 +104,10 @@ impl WitnessStore for SharedDirectory {
         let prefix = prefix.to_owned();
         Box::pin(blocking(&self.permits, move || run_to_end(store.race(&prefix, is_thorough))))
     }
+
+    fn is_directory(&self) -> bool {
+        self.store.is_directory()
+    }
 }
 
 impl WitnessStore for Repository {
@@ -140,6 +144,10 @@ impl WitnessStore for Repository {
             })
         })
     }
+
+    fn is_directory(&self) -> bool {
+        folder_of(self.url()).is_some()
+    }
 }
 
 /// The message for a failed write, without the advice that applies only to an archive.
@@ -157,6 +165,16 @@ mod tests {
 
     use super::*;
     use crate::backup::target::open_existing;
+
+    #[test]
+    fn a_path_and_a_file_url_open_a_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().to_str().unwrap();
+        for url in [path, &format!("file://{path}")] {
+            let store = Arc::new(open_existing(url, &BTreeMap::new()).unwrap());
+            assert!(SharedDirectory { store, permits: Arc::new(Semaphore::new(1)) }.is_directory(), "{url}");
+        }
+    }
 
     #[tokio::test]
     async fn an_abandoned_read_of_a_hanging_directory_keeps_its_permit_until_it_ends() {

@@ -27,6 +27,10 @@ impl WitnessLocation {
         for end in ends.copied().collect::<Vec<_>>() {
             append_fence(&objects, end, is_dry_run).await?;
         }
+        // The fence that was found may be one that a failed write has left under the mount point.
+        if store.is_directory() && !is_dry_run {
+            objects.check_first().await?;
+        }
         Ok(())
     }
 }
@@ -36,7 +40,7 @@ async fn append_fence(objects: &Objects<'_>, end: u64, is_dry_run: bool) -> Resu
         let record = objects.get(number).await?.ok_or_else(|| objects.missing(number))?;
         let term = record.vote().term;
         let fence = Record::fence(Term::new(term.get().saturating_add(TERMS_AHEAD)));
-        if is_dry_run || record == Record::fence(term) || objects.create(number + 1, fence).await? {
+        if is_dry_run || record == Record::fence(term) || objects.append(number + 1, fence).await? {
             return Ok(());
         }
     }

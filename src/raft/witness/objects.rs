@@ -42,6 +42,8 @@ pub(crate) trait WitnessStore: Send + Sync {
     fn list<'a>(&'a self, folder: &'a str, after: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>>;
     /// Races writers for a new name with this prefix, or for several names if `is_thorough`.
     fn race<'a>(&'a self, prefix: &'a str, is_thorough: bool) -> BoxFuture<'a, Result<RaceOutcome, String>>;
+    /// Whether this is a directory. If it was just unmounted or moved, a write succeeds in a new, empty directory.
+    fn is_directory(&self) -> bool;
 }
 
 /// Opens stores with this node's current credentials.
@@ -97,6 +99,24 @@ impl Objects<'_> {
         let object = StoredObject { format: FORMAT, nonce: host::random(), record };
         let content = serde_json::to_vec(&object).map_err(|error| error.to_string())?;
         with_timeout(REQUEST_TIMEOUT, self.store.create(&self.name(number), content.into())).await
+    }
+
+    /// [`Self::create`] after object 0. Fails if the object went to another directory than the store.
+    pub(super) async fn append(&self, number: u64, record: Record) -> Result<bool, String> {
+        let is_created = self.create(number, record.clone()).await?;
+        if is_created && self.store.is_directory() {
+            self.check_first().await?;
+            // The right directory may have returned since the write.
+            if self.get(number).await? != Some(record) {
+                return Err(self.missing(number));
+            }
+        }
+        Ok(is_created)
+    }
+
+    /// Fails unless object 0 exists. No write creates it under an empty mount point, so it identifies the store.
+    pub(super) async fn check_first(&self) -> Result<(), String> {
+        self.get(0).await?.map(drop).ok_or_else(|| self.missing(0))
     }
 
     /// The numbers above `after` that a listing shows.

@@ -178,7 +178,7 @@ impl Series {
         if record.floor != base.record.floor {
             self.cache.lock().floor_writer = Some(vote);
         }
-        let result = async { self.objects(&*self.store().await?).create(number, record.clone()).await }.await;
+        let result = async { self.objects(&*self.store().await?).append(number, record.clone()).await }.await;
         if result == Ok(false) {
             return None;
         }

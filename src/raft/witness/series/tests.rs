@@ -22,6 +22,11 @@ struct Contents {
     /// An object that listings omit.
     unlisted: Option<String>,
     races: usize,
+    /// The next write finds the store empty, as in a directory that was unmounted.
+    unmounts: bool,
+    /// The next write succeeds without a trace, as in a directory that was unmounted only during the write.
+    remounts: bool,
+    is_directory: bool,
 }
 
 #[derive(Clone, Default)]
@@ -35,6 +40,12 @@ impl WitnessStore for Bucket {
 
     fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<bool, String>> {
         let mut bucket = self.0.lock();
+        if std::mem::take(&mut bucket.remounts) {
+            return Box::pin(std::future::ready(Ok(true)));
+        }
+        if std::mem::take(&mut bucket.unmounts) {
+            bucket.objects.clear();
+        }
         let creates = bucket.overwrites || !bucket.objects.contains_key(name);
         if creates && bucket.is_full {
             return Box::pin(std::future::ready(Err("full".into())));
@@ -64,6 +75,10 @@ impl WitnessStore for Bucket {
             Contents { is_racy: true, .. } => Ok(RaceOutcome::NotAtomic("racy".into())),
             Contents { denies_deletes, .. } => Ok(RaceOutcome::Passed { is_cleaned_up: !denies_deletes }),
         }))
+    }
+
+    fn is_directory(&self) -> bool {
+        self.0.lock().is_directory
     }
 }
 
@@ -126,6 +141,50 @@ async fn only_one_of_two_writes_after_the_same_object_succeeds() {
     let base = series.read().await.unwrap();
     assert!(vote(&bucket.series(), 2, 1).await.is_some());
     assert_eq!(series.write(base, leader(3, 2), |_| ()).await, None);
+}
+
+#[tokio::test]
+async fn a_write_fails_if_the_directory_is_unmounted_after_the_read() {
+    let (bucket, series) = with_objects(2).await;
+    let mounted = bucket.0.lock().objects.clone();
+    *bucket.0.lock() = Contents { objects: mounted.clone(), is_directory: true, unmounts: true, ..<_>::default() };
+    assert_eq!(vote(&series, 3, 1).await, None);
+    assert!(series.report().error.unwrap().contains(&format!("{} is missing", name(0))));
+
+    bucket.0.lock().objects = mounted;
+    assert!(vote(&series, 3, 1).await.is_some());
+    assert_eq!(series.highest(), 3);
+}
+
+#[tokio::test]
+async fn a_fence_fails_if_the_directory_is_unmounted_after_the_read() {
+    let (bucket, series) = with_objects(2).await;
+    bucket.0.lock().is_directory = true;
+    bucket.0.lock().unmounts = true;
+    // The second attempt finds only the object that the first one has left.
+    for _ in 0..2 {
+        let error = series.location.fence(&bucket, false).await.unwrap_err();
+        assert!(error.contains(&format!("{} is missing", name(0))), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_directory_without_its_first_object_is_fenced_but_that_is_not_confirmed() {
+    let (bucket, series) = with_objects(2).await;
+    bucket.0.lock().is_directory = true;
+    bucket.0.lock().objects.remove(&name(0));
+    series.location.fence(&bucket, true).await.unwrap();
+    series.location.fence(&bucket, false).await.unwrap_err();
+    assert!(series.refresh().await.unwrap().record.is_fenced());
+}
+
+#[tokio::test]
+async fn a_write_fails_if_the_directory_is_unmounted_only_during_it() {
+    let (bucket, series) = with_objects(2).await;
+    bucket.0.lock().is_directory = true;
+    bucket.0.lock().remounts = true;
+    assert_eq!(vote(&series, 3, 1).await, None);
+    assert_eq!(series.highest(), 2);
 }
 
 #[tokio::test]

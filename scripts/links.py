@@ -115,6 +115,10 @@ class Links:
             with contextlib.suppress(OSError):
                 far_reader, far_writer = await asyncio.open_connection(*target, limit=CHUNK_BYTES)
                 stack.callback(far_writer.close)
+                # A reset during the connect has missed this connection.
+                if frozenset((caller, place)) in self.refused:
+                    abort(writer)
+                    return
                 self.connections[writer, far_writer] = {caller, place}
                 stack.callback(self.connections.pop, (writer, far_writer), None)
                 pumps = [asyncio.ensure_future(self._pump(reader, far_writer, caller, place)),

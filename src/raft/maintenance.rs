@@ -140,6 +140,8 @@ impl StorageKeeper {
     async fn measure(&self) -> Result<Measurements, tokio::task::JoinError> {
         let index = |position: LogPosition| position.index.get();
         let purged = self.log.purged().map(index);
+        // A repair also purges the log.
+        self.holds.removed(purged.unwrap_or(0));
         let followers = followers(&self.raft.metrics().borrow_watched(), self.me);
         let by_members = retention::needed(followers.into_iter(), purged);
         let members = self.raft.metrics().borrow_watched().membership_config.membership().nodes().count();
@@ -192,8 +194,8 @@ impl StorageKeeper {
             || snapshots.newest().map(|file| file.last_index()) == sizes.snapshots.files.first().map(|file| file.index);
         if let Some(index) = purge.filter(|index| snapshots.newest().and_then(|file| file.last_index()) >= Some(*index))
         {
-            self.raft.trigger().purge_log(index).await?;
             self.holds.removed(index);
+            self.raft.trigger().purge_log(index).await?;
         }
         if !remove.is_empty() {
             let snapshots = Arc::clone(snapshots);

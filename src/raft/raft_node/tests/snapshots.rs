@@ -331,6 +331,29 @@ async fn the_log_after_a_snapshot_in_transfer_is_retained_until_it_is_installed(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_is_not_sent_if_the_log_after_it_is_purged_before_the_member_accepts_the_offer() {
+    let (mut cluster, lagging, file) = one_behind_in(Cluster::start_with(3, 64 * 1024).await, 1).await;
+    let leader = cluster.leader().await;
+    cluster.network.cut(&address(leader), &address(lagging));
+    cluster.open(lagging).await;
+    cluster.gate(lagging).hold(Channel::Snapshot);
+    cluster.network.heal(&address(leader), &address(lagging));
+    until("the offer has arrived", || cluster.gate(lagging).calls(Channel::Snapshot) > 0).await;
+    let offered = snapshot_at(&cluster, leader);
+    // These values compress to nothing, so every snapshot has about the same size.
+    let node = cluster.node(leader);
+    for at in 0..8 {
+        node.submit(put("plain", vec![at; 1024 * 1024]), soon(20_000)).await.unwrap().unwrap();
+    }
+    until("the log is purged beyond the offered snapshot", || node.status().purged() > offered).await;
+    cluster.gate(lagging).release();
+    caught_up(&cluster, lagging).await;
+    let sent = cluster.gate(lagging).bytes(Channel::Snapshot);
+    assert!(sent < file.file_bytes() * 3 / 2, "{sent} bytes were sent for a snapshot of {}", file.file_bytes());
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_corrupted_at_the_leader_is_rejected_and_replaced() {
     let (mut cluster, lagging, file) = one_behind(3).await;
     // The digest was cached when the file was written, before it is corrupted here.

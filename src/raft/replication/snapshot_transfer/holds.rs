@@ -18,7 +18,14 @@ const GRACE: Duration = Duration::from_secs(30);
 
 /// The log holds of all outgoing transfers of a node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(in crate::raft) struct LogHolds(Arc<Mutex<Vec<HoldRecord>>>);
+pub(in crate::raft) struct LogHolds(Arc<Mutex<HoldTable>>);
+
+#[derive(Debug, Default)]
+struct HoldTable {
+    records: Vec<HoldRecord>,
+    /// Index of the last purged entry. A purge can also come between an offer and the member's first response.
+    purged: u64,
+}
 
 #[derive(Debug)]
 struct HoldRecord {
@@ -39,26 +46,32 @@ pub(super) struct Hold {
 }
 
 impl LogHolds {
-    /// Retains the entries after `covered` for a member, replacing its earlier hold.
-    pub(super) fn hold(&self, target: NodeId, covered: u64) -> Hold {
+    /// Retains the entries after `covered` for a member, replacing its earlier hold. Returns `None` if some of them are
+    /// already purged.
+    pub(super) fn hold(&self, target: NodeId, covered: u64) -> Option<Hold> {
+        let mut table = self.0.lock();
+        if covered < table.purged {
+            return None;
+        }
         let lost = Arc::new(AtomicBool::new(false));
-        let mut held = self.0.lock();
-        held.retain(|held| held.target != target);
-        held.push(HoldRecord { target, covered, until: None, lost: Arc::clone(&lost) });
-        Hold { holds: self.clone(), target, lost }
+        table.records.retain(|held| held.target != target);
+        table.records.push(HoldRecord { target, covered, until: None, lost: Arc::clone(&lost) });
+        Some(Hold { holds: self.clone(), target, lost })
     }
 
     /// The index up to which the log can be purged without breaking a transfer; `None` if there are no holds.
     pub(in crate::raft) fn lowest(&self) -> Option<u64> {
         let now = clock::now();
-        let mut held = self.0.lock();
-        held.retain(|held| held.until.is_none_or(|until| until > now));
-        held.iter().map(|held| held.covered).min()
+        let mut table = self.0.lock();
+        table.records.retain(|held| held.until.is_none_or(|until| until > now));
+        table.records.iter().map(|held| held.covered).min()
     }
 
     /// Records that the log was purged up to `index`, and marks the holds below it as lost.
     pub(in crate::raft) fn removed(&self, index: u64) {
-        self.0.lock().retain(|held| {
+        let mut table = self.0.lock();
+        table.purged = table.purged.max(index);
+        table.records.retain(|held| {
             let lost = held.covered < index;
             held.lost.fetch_or(lost, Ordering::Relaxed);
             !lost
@@ -76,7 +89,7 @@ impl Hold {
 impl Drop for Hold {
     fn drop(&mut self) {
         let until = clock::now() + GRACE;
-        for held in self.holds.0.lock().iter_mut() {
+        for held in &mut self.holds.0.lock().records {
             if held.target == self.target && Arc::ptr_eq(&held.lost, &self.lost) {
                 held.until = Some(until);
             }
@@ -92,8 +105,8 @@ mod tests {
     async fn the_log_is_retained_during_each_transfer_and_a_grace_period() {
         let holds = LogHolds::default();
         assert_eq!(holds.lowest(), None);
-        let first = holds.hold(NodeId::new(2), 100);
-        let second = holds.hold(NodeId::new(3), 50);
+        let first = holds.hold(NodeId::new(2), 100).unwrap();
+        let second = holds.hold(NodeId::new(3), 50).unwrap();
         assert_eq!(holds.lowest(), Some(50));
         drop(second);
         assert_eq!(holds.lowest(), Some(50), "the transfer may be retried");
@@ -107,8 +120,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn releasing_a_members_old_log_retention_hold_does_not_release_its_new_hold() {
         let holds = LogHolds::default();
-        let old = holds.hold(NodeId::new(2), 100);
-        let new = holds.hold(NodeId::new(2), 200);
+        let old = holds.hold(NodeId::new(2), 100).unwrap();
+        let new = holds.hold(NodeId::new(2), 200).unwrap();
         drop(old);
         tokio::time::advance(GRACE * 2).await;
         assert_eq!(holds.lowest(), Some(200));
@@ -118,11 +131,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_log_retention_hold_is_marked_lost_when_its_entries_are_purged() {
         let holds = LogHolds::default();
-        let (low, high) = (holds.hold(NodeId::new(2), 100), holds.hold(NodeId::new(3), 200));
+        let (low, high) = (holds.hold(NodeId::new(2), 100).unwrap(), holds.hold(NodeId::new(3), 200).unwrap());
         holds.removed(100);
         assert!(!low.is_lost());
         holds.removed(150);
         assert!(low.is_lost() && !high.is_lost());
         assert_eq!(holds.lowest(), Some(200), "a lost hold retains nothing");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn purged_entries_cannot_be_held() {
+        let holds = LogHolds::default();
+        holds.removed(150);
+        holds.removed(100);
+        assert!(holds.hold(NodeId::new(2), 149).is_none());
+        assert_eq!(holds.lowest(), None);
+        assert!(holds.hold(NodeId::new(2), 150).is_some());
     }
 }

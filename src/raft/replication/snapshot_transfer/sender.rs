@@ -216,7 +216,7 @@ impl<'a> Transfer<'a> {
             false => (Request::SnapshotBegin(self.offer.clone()), self.offer.file_bytes),
         };
         let mut received = progress(self.call(&begin, timeout).await?)?;
-        self.hold_log();
+        self.hold_log()?;
         let part_bytes = self.outgoing.throttle.part_bytes(self.peer.rtt()).min(self.part_bytes_max);
         let mut ahead = None;
         while received < bytes_max {
@@ -273,12 +273,13 @@ impl<'a> Transfer<'a> {
     }
 
     /// Retains the log that the member will need, once it has accepted the transfer.
-    fn hold_log(&mut self) {
+    fn hold_log(&mut self) -> Result<(), SendError> {
         if self.hold.is_none() {
             let covered = self.offer.meta.last_log_id.map_or(0, |id| id.index);
-            self.hold = Some(self.outgoing.holds.hold(self.peer.target(), covered));
+            self.hold = Some(self.outgoing.holds.hold(self.peer.target(), covered).ok_or(SendError::Overtaken)?);
             self.outgoing.metrics.begun.inc();
         }
+        Ok(())
     }
 
     async fn read(&self, offset: u64, part_bytes: usize) -> Result<SnapshotPart, SendError> {

@@ -85,7 +85,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn openrafts_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }

@@ -266,7 +266,7 @@ async fn a_full_snapshot_comes_first_and_then_every_entry_without_a_gap() {
     assert!(chain.objects().all(|object| object.name.ends_with(".age")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_archiver_cancelled_at_any_point_leaves_an_archive_that_the_next_one_continues() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);

@@ -21,7 +21,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for InMemory {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn openrafts_suite_passes_in_memory() {
     Suite::test_all(InMemory).await.unwrap();
 }

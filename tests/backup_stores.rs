@@ -307,6 +307,7 @@ async fn a_server_that_ignores_create_only_conditions_is_refused() {
     assert!(matches!(error, ProbeError::Replaces { .. }), "{error}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn backup_and_restore_work_with_a_local_folder() {
     let folder = tempfile::tempdir().unwrap();

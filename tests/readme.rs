@@ -160,6 +160,7 @@ fn requests_on_the_api_page_get_the_documented_statuses() {
 }
 
 /// Each script starts its own cluster, and checks its own results.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_example_scripts_succeed() {
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("the program has a parent folder");

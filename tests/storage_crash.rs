@@ -144,6 +144,7 @@ fn killed_writers_lose_only_an_unflushed_tail() {
     kill_writers(&TempDir::new().expect("a temporary directory"));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn killed_writers_of_an_encrypted_store_lose_only_an_unflushed_tail() {
     let home = TempDir::new().expect("a temporary directory");

@@ -59,6 +59,7 @@ impl Medium for Encrypted {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_encrypted_sled_engine_passes_the_conformance_suite() {
     conformance::check(|| Encrypted::new(Directory::new()));
@@ -103,6 +104,7 @@ fn the_sled_engine_passes_the_conformance_suite() {
     conformance::check(Directory::new);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_sled_engine_passes_the_conformance_suite_with_cache_evictions_and_reopening() {
     conformance::check(Directory::starved);

@@ -44,9 +44,8 @@ const TIMED: &[&str] =
 fn main() -> std::process::ExitCode {
     harness::run(|name| match name.split("::").collect::<Vec<_>>()[..] {
         ["sim", ..] => Load::Computes,
-        ["overload", ..] => Load::Timed,
-        ["cluster_process", module, ..] if TIMED.contains(&module) => Load::Timed,
-        ["cluster_process" | "clients" | "coordination" | "http_contract" | "node_cluster", ..] => Load::Waits,
-        _ => Load::Mixed,
+        ["backup_stores" | "fuzz" | "overload" | "storage_engines", ..] => Load::Mixed,
+        ["cluster_process", module, ..] if TIMED.contains(&module) => Load::Mixed,
+        _ => Load::Waits,
     })
 }

@@ -317,6 +317,7 @@ fn bench_refuses_to_start_without_a_file_descriptor_for_each_client() {
     assert!(said.contains("--clients is 200") && said.contains("the open file limit is 100;"), "{said}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn bench_reports_as_text_and_as_json() {
     let (_echo, url) = echo_server();

@@ -79,6 +79,7 @@ async fn a_node_that_requires_authentication_serves_no_keys_without_it_and_keeps
     assert_eq!(http().get(format!("{url}/v1/kv/a")).send().await.unwrap().status(), 401);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_node_that_requires_authentication_delivers_a_feed_only_once_it_is_enabled() {
     let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
@@ -174,6 +175,7 @@ async fn a_jwt_user_is_authenticated_rate_limited_and_audited_across_members() {
     assert_eq!((verify(&[]).status.code(), verify(&["--holds", &hash]).status.code()), (Some(0), Some(4)));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn all_members_reject_the_same_writes_when_authentication_is_enabled_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;

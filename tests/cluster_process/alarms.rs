@@ -60,6 +60,7 @@ pub(crate) async fn reaches(node: &Member, name: &str, value: f64) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn quorum_loss_shows_in_alarms_and_metrics_until_the_quorum_is_back() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -93,6 +94,7 @@ async fn quorum_loss_shows_in_alarms_and_metrics_until_the_quorum_is_back() {
     reaches(left, "quorate_raft_has_leader", 1.0).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_without_a_quorum_reports_no_leader() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -107,6 +109,7 @@ async fn a_follower_without_a_quorum_reports_no_leader() {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_hanging_fsync_raises_an_alarm_until_the_fsync_returns() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

@@ -161,6 +161,7 @@ async fn restore(archived: &Archived, name: &str, source: &[&str]) -> Member {
     node
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn arbitrary_keys_and_values_survive_a_restore_drill_restores_an_export_and_a_switchover() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;

@@ -257,6 +257,7 @@ async fn a_first_start_warns_of_a_misspelled_variable_but_not_of_corruption() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_encrypted_archive_has_every_acknowledged_write_and_merges_small_objects() {
     let (private, public) = Identities::generate();
@@ -274,6 +275,7 @@ async fn the_encrypted_archive_has_every_acknowledged_write_and_merges_small_obj
     assert!((chain.segments().len() as u64) < manifests / 2, "{} objects", chain.segments().len());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn killing_the_archiver_under_load_leaves_no_gap() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
@@ -293,6 +295,7 @@ async fn killing_the_archiver_under_load_leaves_no_gap() {
     archived.check(&outcomes, &Identities::default()).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn archiving_resumes_after_all_nodes_were_killed() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
@@ -334,6 +337,7 @@ async fn an_offsite_write_is_acknowledged_only_after_it_is_archived() {
     assert_eq!(wrong.status(), 400);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
@@ -366,6 +370,7 @@ async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     archived.check(&outcomes, &Identities::default()).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_repeated_undo_of_an_offsite_key_succeeds_only_once_it_is_archived() {
     let (rule, settings) = ("offsite_prefixes = ['money/']\n", Settings::flags(&[]));
@@ -417,6 +422,7 @@ async fn an_emptied_archive_raises_an_alarm_and_confirms_no_write_until_it_is_re
     );
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_log_purged_before_archiving_is_bridged_by_a_full_snapshot_and_raises_an_alarm() {
     let archived = Archived::start("flush_interval = '100ms'", &["--snapshot-log-bytes", "64KiB"]).await;
@@ -455,6 +461,7 @@ fn quorate(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, serde_json::V
     (output.status.code(), json, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_new_archive_has_one_snapshot_and_is_verified_and_drilled_by_name() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
@@ -475,6 +482,7 @@ async fn a_new_archive_has_one_snapshot_and_is_verified_and_drilled_by_name() {
     assert!(code == Some(2) && errors.contains("known targets: main"), "{errors}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_resumes() {
     use quorate::client::{Client, ListOptions, WriteOptions};

@@ -190,6 +190,7 @@ async fn a_pending_request_is_authorized_when_its_body_arrives() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_pending_request_fails_once_its_password_is_changed_or_its_jwt_has_expired() {
     let dir = tempfile::tempdir().unwrap();
@@ -304,6 +305,7 @@ async fn a_member_that_restarts_without_a_quorum_serves_stale_reads_if_authentic
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_foreign_cluster_with_auth_enabled_at_a_members_address_does_not_block_anonymous_writes() {
     let mut cluster = Cluster::start(&Settings::default()).await;

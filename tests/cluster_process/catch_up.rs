@@ -157,6 +157,7 @@ async fn a_transfer_is_cut() -> Result<(), String> {
 
 /// The transfer resumes only with the same leader and the same file. Otherwise the bytes received so far are wasted,
 /// which the counters of both sides show.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_catches_up_although_the_leader_restarts_during_the_transfer() {
     let mut cluster = Cluster::start(&Settings::flags(&FLAGS)).await;
@@ -212,6 +213,7 @@ async fn a_partial_snapshot_is_deleted_once_the_member_catches_up_from_the_log()
 }
 
 /// A line at level ERROR pages an operator.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn installing_a_snapshot_and_shutting_down_log_no_errors() {
     let mut settings = Settings::flags(&FLAGS[..2]);

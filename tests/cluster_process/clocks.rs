@@ -41,6 +41,7 @@ fn is_outvoted(reply: &AlarmsReply) -> bool {
     reply.alarms.iter().any(|alarm| alarm.detail.contains("writes with their time"))
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_mirror_replicates_although_the_leaders_clock_is_ahead_by_more_than_the_comparison_interval() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

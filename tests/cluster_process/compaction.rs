@@ -78,6 +78,7 @@ async fn put_hundred(client: &reqwest::Client, node: &Member, prefix: u64, value
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_manual_compaction_ends_older_paged_and_streamed_listings_on_every_node() {
     let cluster = Cluster::start(&Settings::default()).await;
@@ -110,6 +111,7 @@ pub(crate) fn resident_mib(node: &Member) -> u64 {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn memory_does_not_grow_with_ten_times_the_history() {
     /// The number of revisions, of 86 kB each, that fill the write buffer once.

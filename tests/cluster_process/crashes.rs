@@ -59,6 +59,7 @@ async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn sigterm_shuts_a_node_down_cleanly_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -96,6 +97,7 @@ const BACKOFF: Duration = Duration::from_millis(10);
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// A leader that slept through an election must not answer reads from what it knew (etcd issue 20418).
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_that_was_paused_serves_no_stale_linearizable_read() {
     let mut cluster = Cluster::start(&Settings::default()).await;

@@ -71,6 +71,7 @@ async fn write_through_all(cluster: &Cluster) {
 }
 
 /// If every client has a write in flight when the leader is cut off, all clients are blocked until those writes end.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn requests_in_flight_to_a_leader_that_is_cut_off_end_long_before_their_deadline() {
     let (cluster, links) = Links::start(&Settings::default()).await;
@@ -108,6 +109,7 @@ async fn requests_in_flight_to_a_leader_that_is_cut_off_end_long_before_their_de
 }
 
 /// The hard case: this follower still reaches its leader, and gets a heartbeat from it now and then.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_in_a_minority_with_its_leader_rejects_requests_before_their_deadline() {
     let (mut cluster, links) = Links::start_far(&Settings::default(), 5, Duration::ZERO).await;
@@ -187,6 +189,7 @@ impl Drop for Running {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn long_running_commands_fail_over_from_a_partitioned_member() {
     const TTL_SECONDS: u64 = 10;

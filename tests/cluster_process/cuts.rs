@@ -62,6 +62,7 @@ async fn get(cluster: &Cluster, at: usize) -> String {
     answer.text().await.unwrap()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_that_is_cut_off_serves_no_stale_read_and_follows_when_healed() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -133,6 +134,7 @@ async fn a_leader_that_receives_no_responses_is_replaced() {
 }
 
 /// With pre-vote, a follower that comes back does not disturb the leader it could not hear.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_that_is_cut_off_comes_back_without_an_election() {
     without_elections(None, a_follower_is_cut_off).await;

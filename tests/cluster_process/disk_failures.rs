@@ -21,6 +21,7 @@ async fn assert_exits_on_log_failure(node: &mut Member) {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_failed_fsync_of_the_log_makes_the_process_exit() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

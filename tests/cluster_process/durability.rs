@@ -135,6 +135,7 @@ async fn load(endpoints: &[String], until: Instant) -> Vec<Acknowledged> {
     clients.join_all().await.into_iter().flatten().collect()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn under_load_every_acknowledged_batch_of_writes_was_fsynced_by_a_quorum() {
     // Use many small log files, whose directory entries must be durable too.
@@ -159,6 +160,7 @@ async fn under_load_every_acknowledged_batch_of_writes_was_fsynced_by_a_quorum()
     );
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_write_waits_for_the_fsyncs_of_a_quorum_but_not_for_the_remaining_disk() {
     let (cluster, disks) = start().await;

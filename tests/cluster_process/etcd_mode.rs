@@ -183,6 +183,7 @@ async fn the_log_goes_to_the_listed_files_and_to_standard_error_if_one_cannot_be
     assert!(std::fs::read_to_string(&file).unwrap().contains("belongs to node default, not other"));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn with_etcds_ordering_a_serializable_read_sees_the_writes_through_its_member() {
     let settings = Settings::flags(&["--etcd-ordering", "--rtt=100ms"]);
@@ -233,6 +234,7 @@ async fn with_port_zero_each_start_listens_on_a_free_port_and_publishes_it() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_role_root_is_added_once_and_deleted_only_with_etcds_setting() {
     let exists = Some("etcdserver: role name already exists".to_owned());

@@ -40,6 +40,7 @@ async fn fail_over_twice_with_a_long_log() -> Result<(), String> {
     Ok(())
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_new_distant_leader_sends_no_old_entries_to_a_voter_that_has_them() {
     without_elections(None, fail_over_twice_with_a_long_log).await;

@@ -113,6 +113,7 @@ fn allowed(round_trips: u32, fsync: Duration) -> Duration {
     if trial_seconds().is_some() { promised } else { promised + BUSY_SLACK }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn puts_and_reads_take_one_round_trip_and_forwarded_puts_at_most_two() {
     let (cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
@@ -141,6 +142,7 @@ async fn puts_and_reads_take_one_round_trip_and_forwarded_puts_at_most_two() {
     assert_reads_are_local(&cluster, &links, follower, "far").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn many_writers_do_not_wait_for_each_others_round_trips() {
     let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
@@ -170,6 +172,7 @@ async fn measure_writers(cluster: &Cluster) -> (Duration, Duration) {
     (medians[medians.len() / 2], fsync(cluster, leader).await)
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_with_high_latency_links_has_no_spurious_elections() {
     without_elections(trial_seconds().map(|_| 1), idle_loaded_and_lossy).await;
@@ -212,6 +215,7 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
 /// Three election timeouts of 1.6 s each.
 const FAR_RESUME_WITHIN: Duration = Duration::from_millis(4_800);
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_with_high_latency_links_survives_a_leader_that_is_killed_or_receives_no_messages() {
     let (mut cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
@@ -273,6 +277,7 @@ async fn local_reads_see_each_write_and_doctor_names_a_voter_without_read_leases
     assert!(output.contains(&format!("add --read-leases to {}\n", node.name)), "{output}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_reader_logs_why_it_gets_no_grant() {
     let cluster = Cluster::start(&Settings::flags(&["--local-reads"])).await;

@@ -61,6 +61,7 @@ async fn a_cluster_bootstraps_in_any_order_and_only_once() {
 }
 
 /// A bootstrap that crashes at any point resumes at the next start.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_bootstrap_that_is_killed_repeatedly_yields_one_cluster() {
     for _ in 0..3 {
@@ -78,6 +79,7 @@ async fn a_bootstrap_that_is_killed_repeatedly_yields_one_cluster() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_node_with_a_different_initial_cluster_is_refused() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
@@ -100,6 +102,7 @@ async fn a_node_with_a_different_initial_cluster_is_refused() {
     cluster.converged().await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
     let mut cluster = Cluster::start(&Settings::default()).await;

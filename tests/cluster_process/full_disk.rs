@@ -140,6 +140,7 @@ async fn check_full_disks(small: usize, data: Data) -> usize {
     writes * WRITE_BYTES
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_compaction() {
     let bytes = check_full_disks(3, Data::LongValue).await;
@@ -148,6 +149,7 @@ async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_
 }
 
 /// A put with `keep_value` adds a few bytes to the log, but the whole value to the state store.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn puts_that_reuse_a_large_existing_value_leave_disk_space_for_a_restart_and_a_snapshot() {
     let mut cluster = start(3).await;
@@ -165,6 +167,7 @@ async fn puts_that_reuse_a_large_existing_value_leave_disk_space_for_a_restart_a
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_pauses_catch_up_while_puts_that_reuse_a_large_value_exceed_its_free_disk_space() {
     let mut cluster = start(1).await;
@@ -212,6 +215,7 @@ fn leave_free(node: &Member, bytes: u64) -> PathBuf {
 }
 
 /// A range delete takes a few bytes in the log, but writes two rows per key to the state store.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_without_disk_space_to_apply_a_delete_keeps_running_and_can_restart() {
     let mut cluster = start(1).await;
@@ -245,6 +249,7 @@ async fn a_follower_without_disk_space_to_apply_a_delete_keeps_running_and_can_r
 }
 
 /// Each compacted version is on a different storage page, and the engine copies a page before freeing it.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_compaction_whose_pages_exceed_the_free_space_finishes_in_steps() {
     let mut cluster = start(1).await;
@@ -291,6 +296,7 @@ async fn stale_read(node: &Member) -> u16 {
     request.timeout(PATIENCE).send().await.map_or(0, |response| response.status().as_u16())
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_without_space_for_the_entry_that_enables_authentication_stops_serving_anonymous_reads() {
     let mut cluster = start(1).await;
@@ -344,6 +350,7 @@ async fn with_unused_branch(flags: &[&str]) -> (Cluster, Value) {
     (cluster, json!({ "success": [{ "put": { "key": "small", "value": "" } }], "failure": unused }))
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_catches_up_on_transactions_whose_unused_branches_would_fill_its_disk() {
     let (mut cluster, txn) = with_unused_branch(&[]).await;
@@ -356,6 +363,7 @@ async fn a_follower_catches_up_on_transactions_whose_unused_branches_would_fill_
     cluster.converged().await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_completes_the_quorum_for_transactions_whose_unused_branches_would_fill_its_disk() {
     let (mut cluster, txn) = with_unused_branch(&["--rtt", "50ms"]).await;
@@ -367,6 +375,7 @@ async fn a_follower_completes_the_quorum_for_transactions_whose_unused_branches_
     write_all(&cluster.nodes[leader], Data::LongValue, 1).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt() {
     let mut cluster = start(1).await;
@@ -391,6 +400,7 @@ async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt
     assert!(!files(&node.dir.join("state/1")).is_empty());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_single_voter_whose_disk_fills_up_with_long_keys_keeps_running() {
     let bytes = check_full_disks(1, Data::LongKeys).await;

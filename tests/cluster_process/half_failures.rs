@@ -119,6 +119,7 @@ async fn await_message(watch: &mut reqwest::Response, text: &str) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn both_other_members_accept_writes_while_calls_to_the_leader_are_blocked() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -131,6 +132,7 @@ async fn both_other_members_accept_writes_while_calls_to_the_leader_are_blocked(
     check_recovery(&mut cluster, load).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_is_replaced_if_a_firewall_blocks_only_new_connections_to_it() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -142,6 +144,7 @@ async fn a_leader_is_replaced_if_a_firewall_blocks_only_new_connections_to_it() 
     check_recovery(&mut cluster, load).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_that_can_open_no_new_connection_is_replaced() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -153,6 +156,7 @@ async fn a_leader_that_can_open_no_new_connection_is_replaced() {
     check_recovery(&mut cluster, load).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_whose_large_packets_are_lost_is_replaced() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -164,6 +168,7 @@ async fn a_leader_whose_large_packets_are_lost_is_replaced() {
     check_recovery(&mut cluster, load).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn priority_skips_a_voter_that_can_call_no_other_member() {
     without_elections(None, || async {
@@ -195,6 +200,7 @@ async fn a_leader_whose_fsync_hangs_is_replaced_and_reports_why_it_is_not_ready(
     check_recovery(&mut cluster, load).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_other_site_serves_with_the_witness_and_loses_no_write_when_the_leaders_fsync_hangs() {
     let addresses = [address(), address()];
@@ -211,6 +217,7 @@ async fn the_other_site_serves_with_the_witness_and_loses_no_write_when_the_lead
     check_recovery(&mut cluster, load).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_single_write_and_an_open_watch_outlast_the_loss_of_the_leaders_site() {
     let mut cluster = with_witness().await;

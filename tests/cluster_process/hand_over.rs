@@ -7,6 +7,7 @@ use crate::cluster_process::load::{Load, Outcomes};
 use crate::cluster_process::process::{Cluster, PATIENCE, Settings, http, without_elections};
 
 /// The clients do not retry: each write must succeed at the first attempt.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn shutting_down_the_leader_fails_no_write_at_the_other_members() {
     without_elections(None, shut_down_leaders).await;

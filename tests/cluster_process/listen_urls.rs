@@ -207,6 +207,7 @@ async fn until_series(address: &str, lines: &[&str]) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn etcds_metrics_count_writes_leases_watches_and_the_keys_after_a_restart() {
     let mut cluster = alone(&["--etcd-metrics"]).await;

@@ -65,6 +65,7 @@ async fn refused(answer: Response, code: &str) {
     assert!(status == 503 && body.contains(code), "{status} {body}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_distant_learner_serves_stale_and_bounded_reads_without_asking_another_member() {
     let (cluster, links, learner) = with_a_learner().await;
@@ -85,6 +86,7 @@ async fn a_distant_learner_serves_stale_and_bounded_reads_without_asking_another
     assert_reads_are_local(&cluster, &links, learner, "register").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_isolated_learner_serves_reads_within_the_staleness_bound_and_rejects_others() {
     let (cluster, links, learner) = with_a_learner().await;

@@ -48,6 +48,7 @@ async fn check(cluster: &Cluster, written: usize) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn shared_value_files_survive_kills_log_purges_state_loss_and_corruption() {
     let (mut cluster, mut written) = (Cluster::start(&Settings::flags(&SMALL)).await, 0);

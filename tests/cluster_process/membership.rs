@@ -114,6 +114,7 @@ async fn add_and_remove_members() -> Result<(), String> {
     Ok(())
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_whose_disk_is_gone_is_replaced_by_another_in_one_change() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -221,6 +222,7 @@ impl Scenario {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_history_is_linearizable_while_members_change_under_load() {
     let mut scenario = Scenario::start().await;
@@ -248,6 +250,7 @@ async fn the_history_is_linearizable_while_members_change_under_load() {
 }
 
 /// The change may or may not take effect.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_history_is_linearizable_when_the_leader_is_killed_during_a_membership_change() {
     let mut scenario = Scenario::start().await;
@@ -275,6 +278,7 @@ async fn the_history_is_linearizable_when_the_leader_is_killed_during_a_membersh
 
 /// Shows that the checker can fail a recorded history.
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_stale_read_in_a_recorded_history_is_detected() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -293,6 +297,7 @@ async fn a_stale_read_in_a_recorded_history_is_detected() {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_history_recorded_at_full_speed_is_linearizable() {
     let (cluster, _links) = Links::start(&Settings::default()).await;

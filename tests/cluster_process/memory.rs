@@ -56,6 +56,7 @@ async fn has_metric(node: &Member, line: &str) -> bool {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_with_more_data_than_memory_stay_within_it_through_a_catch_up_and_a_scrub() {
     let flags = ["--memory=256MiB", "--snapshot-log-bytes=16MiB", "--catchup-limit=1GiB"];
@@ -92,6 +93,7 @@ async fn members_with_more_data_than_memory_stay_within_it_through_a_catch_up_an
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_idle_node_returns_the_memory_of_its_write_buffer() {
     // The values stay below the size at which a checkpoint starts.

@@ -85,6 +85,7 @@ async fn a_sole_voter_without_its_log_files_rejects_writes_and_can_still_be_save
     assert_eq!(put(node, "c", "60s").await, 201, "the request for a snapshot has ended the node");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_lost_encryption_key_raises_an_alarm_until_it_is_back() {
     let key = tempfile::NamedTempFile::new().unwrap();

@@ -66,6 +66,7 @@ async fn a_member_that_restarts_with_new_addresses_updates_the_member_list() {
 }
 
 /// No member is reachable at its old address.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_that_all_change_address_at_once_reconnect_through_the_new_initial_cluster_list() {
     let mut cluster = started().await;
@@ -81,6 +82,7 @@ async fn members_that_all_change_address_at_once_reconnect_through_the_new_initi
     await_current_addresses(&mut cluster).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn two_members_can_swap_addresses() {
     take_each_others_address(started().await).await;
@@ -154,6 +156,7 @@ async fn an_address_set_by_the_operator_holds_until_the_nodes_own_settings_chang
 }
 
 /// Without stored addresses from its last start, as after an upgrade, a node does not announce a move.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_that_no_leader_reaches_names_the_command_that_fixes_its_address() {
     let mut cluster = started().await;

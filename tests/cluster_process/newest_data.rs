@@ -102,6 +102,7 @@ async fn a_lagging_survivor_continues_from_an_encrypted_archive_and_a_current_on
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_readable_archive_wins_over_a_conflicting_tail_and_reveals_an_earlier_recovery() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -145,6 +146,7 @@ async fn a_readable_archive_wins_over_a_conflicting_tail_and_reveals_an_earlier_
     assert!(warnings.contains("restore --cluster"), "{warnings}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_survivor_takes_the_snapshot_of_a_configured_archive_whose_log_does_not_reach_it() {
     const SECRET: &str = "Zq7xW2pKv9Lm";
@@ -165,6 +167,7 @@ async fn an_encrypted_survivor_takes_the_snapshot_of_a_configured_archive_whose_
     assert_serves(survivor, &[SECRET], &[]).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_recovery_finds_a_target_that_was_declared_later_and_only_warns_of_a_silent_bucket() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -194,6 +197,7 @@ async fn a_recovery_finds_a_target_that_was_declared_later_and_only_warns_of_a_s
     assert_serves(&mut cluster.nodes[2], &["offsite"], &[]).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leftover_replaces_neither_blocks_a_join_after_a_recovery_nor_evicts_a_member() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -213,6 +217,7 @@ async fn a_leftover_replaces_neither_blocks_a_join_after_a_recovery_nor_evicts_a
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_newest_with_a_warning() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -233,6 +238,7 @@ async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_n
     assert!(warnings.contains("may be stale"), "{warnings}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_equally_new_archive_replaces_one_whose_objects_are_corrupt() {
     let mut cluster = Cluster::start(&Settings::default()).await;

@@ -49,6 +49,7 @@ async fn a_log_with_an_ordered_transaction_and_the_role_root_replays_to_the_same
     check_etcd_users(&fixture).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_of_format_level_11_opens_intact() {
     check_encrypted_cluster(CLUSTER).await;

@@ -169,6 +169,7 @@ async fn a_member_that_crashed_on_a_mirrored_key_starts_again() {
     fixture.check_upgrade(answers).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_with_every_feature_opens_intact_and_upgrades_to_the_newest_level() {
     let (mut fixture, answers) = Fixture::encrypted("cluster-11088eb").await;

@@ -54,6 +54,7 @@ pub(crate) async fn check_encrypted_cluster(file: &str) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_with_pages_and_shared_snapshots_opens_intact() {
     check_encrypted_cluster(CLUSTER).await;

@@ -72,6 +72,7 @@ impl Scenario {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_history_is_linearizable_when_leaders_are_killed() {
     let mut scenario = Scenario::start(3).await;
@@ -106,6 +107,7 @@ async fn etcd_clients_and_watchers_see_a_linearizable_history_when_leaders_are_k
 }
 
 /// First the leader can send but not receive, then the reverse.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_history_is_linearizable_with_one_way_links() {
     let mut scenario = Scenario::start(3).await;
@@ -121,6 +123,7 @@ async fn the_history_is_linearizable_with_one_way_links() {
 
 /// Two halves are connected only through one node. The leader keeps its quorum, and the other half must not disrupt it.
 /// Then the leader is killed too.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_history_is_linearizable_in_a_bridge_partition() {
     let mut scenario = Scenario::start(5).await;
@@ -142,6 +145,7 @@ async fn the_history_is_linearizable_in_a_bridge_partition() {
     scenario.judge().await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_history_is_linearizable_with_the_leader_in_a_minority() {
     let mut scenario = Scenario::start(5).await;

@@ -41,6 +41,7 @@ async fn snapshots(cluster: &Cluster, at: usize, more: usize) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
@@ -101,6 +102,7 @@ const CORRUPTIONS: [Corruption; 5] = [
     ("every second file gone", |state| files(state).iter().step_by(2).for_each(|file| fs::remove_file(file).unwrap())),
 ];
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_deleted_or_corrupt_state_is_rebuilt() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
@@ -138,6 +140,7 @@ pub(crate) fn snapshot_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_snapshot_is_skipped() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -175,6 +178,7 @@ async fn a_corrupt_snapshot_is_skipped() {
 }
 
 /// With neither a state, nor a snapshot, nor the beginning of the log, there is nothing to start from.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_node_whose_state_can_not_be_rebuilt_exits_with_an_error() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
@@ -256,6 +260,7 @@ async fn a_torn_log_tail_is_repaired_and_a_corrupt_middle_is_refused() {
 }
 
 /// The leader takes a new snapshot instead of exiting.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_with_corrupt_snapshots_still_catches_a_follower_up() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;

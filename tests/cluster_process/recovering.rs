@@ -74,6 +74,7 @@ async fn lost() -> (Cluster, Outcomes, Outcomes) {
     (cluster, kept, lost)
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_recovered_survivor_serves_its_data_and_rejects_the_old_members() {
     let (mut cluster, kept, lost) = lost().await;
@@ -153,6 +154,7 @@ async fn assert_old_members_are_rejected(cluster: &mut Cluster, term: u64) {
 }
 
 /// After a kill at any moment, either the data directory is unchanged or `quorate recover` resumes.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     let (mut cluster, kept, _) = lost().await;
@@ -182,6 +184,7 @@ async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
 }
 
 /// Simulates disks that ignore fsync: each log loses a different amount of acknowledged data.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn nodes_that_all_lost_their_log_tails_recover_from_the_longest_log() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -232,6 +235,7 @@ async fn nodes_that_all_lost_their_log_tails_recover_from_the_longest_log() {
     kept.check(&cluster).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_saved_snapshot_becomes_a_cluster_in_a_new_directory() {
     let mut cluster = Cluster::start(&Settings::default()).await;

@@ -164,6 +164,7 @@ pub(crate) async fn value(node: &Member, entry: u64, which: &str) -> Option<Stri
     if answer.status() == 404 { None } else { Some(answer.text().await.unwrap()) }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_that_lost_all_disks_is_restored_from_the_archive_and_its_encryption_key() {
     let mut site = lost().await;
@@ -203,6 +204,7 @@ async fn a_cluster_that_lost_all_disks_is_restored_from_the_archive_and_its_encr
     assert_eq!(value(&site.cluster.nodes[2], ENTRIES, "first").await, Some(format!("archived/{ENTRIES}/first")));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_point_in_time_restore_excludes_later_writes() {
     let site = lost().await;
@@ -243,6 +245,7 @@ fn humantime(time: WallTime) -> String {
 }
 
 /// After a kill at any moment the command resumes, and no node starts in the unfinished directory.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
     let site = lost().await;
@@ -279,6 +282,7 @@ async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
     assert!(value(&node, ENTRIES, "second").await.is_some());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_restore_command_also_accepts_a_saved_snapshot_file() {
     let site = lost().await;
@@ -294,6 +298,7 @@ async fn the_restore_command_also_accepts_a_saved_snapshot_file() {
     assert_eq!(value(&node, 1, "first").await, None);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
     let site = lost().await;
@@ -338,6 +343,7 @@ async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
     assert!(value(&running.nodes[1], 3, "second").await.is_some());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restore_drill_starts_a_node_reads_from_it_and_leaves_no_files_behind() {
     let site = lost().await;
@@ -360,6 +366,7 @@ async fn a_restore_drill_starts_a_node_reads_from_it_and_leaves_no_files_behind(
     assert_eq!((&proof["reached"]["index"], &proof["figures"]["keys"]), (&report["index"], &report["keys"]), "{shown}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_archive_is_listed_verified_and_copied_without_a_cluster() {
     let site = lost().await;

@@ -75,6 +75,7 @@ async fn serves(site: &LostCluster, mut node: Member) {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restore_killed_after_any_step_can_resume_and_no_node_starts_on_the_partial_data() {
     let site = lost().await;
@@ -106,6 +107,7 @@ async fn a_restore_killed_after_any_step_can_resume_and_no_node_starts_on_the_pa
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restore_reports_a_full_disk_and_resumes_once_there_is_space() {
     let site = lost().await;
@@ -203,6 +205,7 @@ impl Drop for Drill {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     let site = lost().await;
@@ -230,6 +233,7 @@ async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     assert!(slow.child.try_wait().unwrap().is_none(), "the drill exceeded its bandwidth limit");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_drill_that_is_interrupted_leaves_nothing_behind() {
     let site = lost().await;

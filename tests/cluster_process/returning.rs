@@ -45,6 +45,7 @@ pub(crate) async fn returned(cluster: &Cluster, at: usize, old: u64) -> MemberIn
     members.into_iter().find(|member| member.name == name).unwrap()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_that_lost_its_data_rejoins_and_replaces_its_old_id() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -91,6 +92,7 @@ async fn damaged_folders(node: &Member) -> usize {
     line.parse().unwrap()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn without_a_quorum_a_corrupt_member_keeps_its_data_and_reports_why() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -129,6 +131,7 @@ async fn without_a_quorum_a_corrupt_member_keeps_its_data_and_reports_why() {
     assert_eq!(damaged_folders(&cluster.nodes[at]).await, 0);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_rejoin_that_is_killed_repeatedly_still_finishes() {
     let mut cluster = Cluster::start(&Settings::default()).await;

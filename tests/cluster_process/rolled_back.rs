@@ -77,11 +77,13 @@ async fn try_fork(reused: ReusedIds, other_writes: usize) -> Option<(Cluster, Pa
     Some((cluster, newer))
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_whose_log_ids_the_majority_has_reused_is_not_elected() {
     assert_not_elected(ReusedIds::All).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_is_not_elected_if_the_majority_has_reused_only_its_later_log_ids() {
     assert_not_elected(ReusedIds::AllButFirst).await;
@@ -104,6 +106,7 @@ async fn assert_not_elected(reused: ReusedIds) {
     assert!(!n1.dir.join("diverged").exists());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_keeps_its_writes_across_a_restart_although_the_majority_has_reused_their_log_ids() {
     let (mut cluster, _) = fork(ReusedIds::All, 8).await;

@@ -66,6 +66,7 @@ async fn restored_on_each_member() -> Cluster {
     cluster
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_that_were_each_restored_hold_back_until_only_one_copy_is_left() {
     let mut cluster = restored_on_each_member().await;
@@ -118,16 +119,19 @@ async fn assert_empty_nodes_wait_for(restored: usize) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn empty_nodes_wait_for_a_restored_node_that_is_first_in_the_list() {
     assert_empty_nodes_wait_for(0).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn empty_nodes_wait_for_a_restored_node_that_is_last_in_the_list() {
     assert_empty_nodes_wait_for(2).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restored_node_that_took_a_write_only_raises_the_alarm_also_after_a_crash() {
     let mut cluster = restored_on_each_member().await;
@@ -145,6 +149,7 @@ async fn a_restored_node_that_took_a_write_only_raises_the_alarm_also_after_a_cr
     assert_eq!(run(&cluster.nodes[0], "get a"), "2");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_old_member_does_not_stop_a_recovered_one_but_a_second_recovery_does() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -166,6 +171,7 @@ async fn an_old_member_does_not_stop_a_recovered_one_but_a_second_recovery_does(
     assert_holds_back(&cluster.nodes[0], "began from newer data").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_recovery_beside_running_members_warns_first_and_still_succeeds() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -204,6 +210,7 @@ async fn with_wiped_first_member() -> Cluster {
     cluster
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_wiped_first_member_holds_back_once_its_cluster_calls_and_then_rejoins() {
     let mut cluster = with_wiped_first_member().await;
@@ -253,6 +260,7 @@ fn use_etcd_mode(node: &mut Member, list: &str, flags: &str) {
     ));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_node_with_another_token_neither_joins_nor_evicts_a_member() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

@@ -77,6 +77,7 @@ async fn start(nodes: usize) -> (Cluster, Vec<Disk>) {
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_slow_request_log_shows_fsync_and_replication_times_of_a_forwarded_write() {
     let (cluster, disks) = start(3).await;
@@ -104,6 +105,7 @@ async fn the_slow_request_log_shows_fsync_and_replication_times_of_a_forwarded_w
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn slow_requests_are_logged_for_both_apis_even_if_they_time_out_or_are_cancelled() {
     let (cluster, disks) = start(1).await;

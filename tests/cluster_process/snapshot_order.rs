@@ -110,6 +110,7 @@ async fn the_log_is_purged_only_after_a_snapshot_is_durable() {
     assert!(trace.events.iter().filter(is_snapshot).any(received), "{}", cluster.nodes[away].logs());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn no_node_exits_for_lack_of_space_for_a_snapshot() {
     let mut cluster = Cluster::prepare(&Settings::flags(&SNAPSHOTS)).await;

@@ -91,6 +91,7 @@ async fn equal(source: &Client, copy: &Client) -> BTreeMap<String, (String, u64)
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_leaders() {
     let (mut source, links) = Links::start(&Settings::default()).await;
@@ -158,6 +159,7 @@ async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_lead
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_mirror_fails_over_from_a_partitioned_member_of_the_source_cluster() {
     let (source, links) = Links::start(&Settings::default()).await;

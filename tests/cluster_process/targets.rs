@@ -94,6 +94,7 @@ async fn written_and_archived(cluster: &Cluster) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_target_declared_through_one_node_applies_to_all_and_survives_restarts() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
@@ -165,6 +166,7 @@ async fn all_nodes_pick_the_same_of_two_targets_declared_concurrently_for_one_st
 }
 
 /// A node whose disk is lost gets the declaration with the snapshot.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_joining_member_learns_the_declared_targets_from_the_snapshot() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
@@ -287,6 +289,7 @@ async fn an_invalid_target_is_rejected_with_the_reason_and_not_stored() {
     assert_eq!(status, 200);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restored_cluster_suspends_the_old_targets_until_they_are_set_again() {
     let mut cluster = Cluster::start(&Settings::default()).await;
@@ -338,6 +341,7 @@ async fn a_restored_cluster_suspends_the_old_targets_until_they_are_set_again() 
     assert_eq!(names(&store).len(), before.len() + 1);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_archiving_node_runs_scheduled_drills_and_cleans_up() {
     // Encrypt the nodes: the drill's process then lacks the key of the data directory that it works in.

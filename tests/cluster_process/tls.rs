@@ -91,6 +91,7 @@ async fn restart_each(cluster: &mut Cluster, load: &mut Registers, settings: imp
     load.acknowledged(50).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_is_moved_to_tls_while_it_serves() {
     let (ca, mut cluster) = (TestCa::new(), Cluster::start(&Settings::default()).await);
@@ -150,6 +151,7 @@ async fn a_client_is_authenticated_as_the_user_named_in_its_certificate() {
     assert!(without.get(format!("{url}/healthz")).send().await.is_err(), "without a certificate there is no answer");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_with_certificates_can_swap_addresses_but_can_not_be_renamed() {
     let ca = TestCa::new();
@@ -169,6 +171,7 @@ async fn expiry(node: &Member) -> String {
     metrics.lines().find(|line| line.starts_with("quorate_certificate_expires")).unwrap().to_owned()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn certificates_change_under_load_without_a_failed_request() {
     let ca = TestCa::new();
@@ -187,6 +190,7 @@ async fn certificates_change_under_load_without_a_failed_request() {
     cluster.converged().await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_with_a_certificate_from_another_ca_is_rejected_and_the_term_stays() {
     let ca = TestCa::new();
@@ -268,6 +272,7 @@ async fn expired_client_removed_and_foreign_certificates_can_not_raise_the_term(
     until("a member is believed", async || cluster.converged().await.term >= LATE_TERM).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn without_a_leader_a_removed_member_can_not_raise_the_term_but_a_newer_member_can() {
     for came_later in [false, true] {
@@ -300,6 +305,7 @@ async fn without_a_leader_a_removed_member_can_not_raise_the_term_but_a_newer_me
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn doctor_finds_a_node_that_missed_a_step_of_a_ca_rotation_before_any_restart() {
     let (old, new) = (TestCa::new(), TestCa::new());
@@ -376,6 +382,7 @@ async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_handshake_that_stalls_is_ended_on_both_ports() {
     let ca = TestCa::new();
@@ -447,6 +454,7 @@ impl EtcdCa {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_serves_with_etcds_certificates_and_logs_rejected_handshakes() {
     let (clients, peers) = (EtcdCa::new(), EtcdCa::new());
@@ -541,6 +549,7 @@ async fn gateway(node: &crate::cluster_process::process::Member, path: &str, bod
     request.body(body).send().await.unwrap().status().as_u16()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_unknown_common_name_can_monitor_with_etcds_health_checks_and_is_denied_only_with_a_quorum() {
     let ca = EtcdCa::new();
@@ -565,6 +574,7 @@ async fn an_unknown_common_name_can_monitor_with_etcds_health_checks_and_is_deni
     assert!(matches!(gateway(&cluster.nodes[0], "kv/range", key).await, 503 | 504));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn with_etcds_passwords_a_root_with_a_certificate_deletes_the_last_administrator_with_a_password() {
     let ca = EtcdCa::new();

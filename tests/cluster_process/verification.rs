@@ -205,6 +205,7 @@ async fn diverge(node: &Member) {
     assert_eq!(response.status(), 200, "{:?}", response.text().await);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_follower_is_repaired_on_demand_and_only_admins_see_the_keys() {
     let settings = Settings::flags(&["--encryption-key-from", &source(1)]);
@@ -246,6 +247,7 @@ async fn an_encrypted_follower_is_repaired_on_demand_and_only_admins_see_the_key
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_leader_transfers_leadership_and_is_repaired_under_load() {
     let (mut cluster, victim) = with_wrong_value(Cluster::prepare(&Settings::default()).await).await;
@@ -338,6 +340,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     alarms(&cluster.nodes[healthy], &[]).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_regular_scrub_finds_a_key_that_is_missing_from_the_index() {
     let mut cluster = Cluster::start(&Settings::default()).await;

@@ -63,6 +63,7 @@ pub(crate) async fn with_witness() -> Cluster {
     cluster
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn either_site_serves_alone_and_no_acknowledged_write_is_lost() {
     let mut cluster = with_witness().await;
@@ -83,6 +84,7 @@ async fn either_site_serves_alone_and_no_acknowledged_write_is_lost() {
     load.stop().await.check(&cluster).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_lost_site_is_replaced_while_the_other_serves_and_archives() {
     let mut cluster = with_witness().await;
@@ -170,6 +172,7 @@ async fn floor_passes(cluster: &Cluster, index: Option<u64>) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_that_was_rolled_back_past_an_election_waits_for_the_other_site() {
     let mut cluster = with_witness().await;
@@ -185,6 +188,7 @@ async fn a_member_that_was_rolled_back_past_an_election_waits_for_the_other_site
     until(&cluster.nodes[0], "get kept", "yes").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn two_sites_that_both_lack_the_writes_of_an_engagement_elect_no_leader() {
     let mut cluster = with_witness().await;
@@ -205,6 +209,7 @@ async fn two_sites_that_both_lack_the_writes_of_an_engagement_elect_no_leader() 
     until(&cluster.nodes[1], "get kept", "yes").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_lacks() {
     let mut cluster = with_witness().await;
@@ -242,6 +247,7 @@ async fn a_leader_that_was_elected_without_the_store_reports_the_entry_that_it_l
     await_alarm_output(&cluster.nodes[1], &["was elected without entry"]).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes_to_a_copy() {
     let mut cluster = with_witness().await;
@@ -268,6 +274,7 @@ async fn both_sites_serve_again_once_the_operator_accepts_the_loss_of_the_writes
     crate::cluster_process::alarms::await_no_alarms(&cluster.nodes[1]).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record_does_not_show() {
     let mut cluster = with_witness().await;
@@ -290,6 +297,7 @@ async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record
     until(intact, "get kept", "yes").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_witness_is_checked_replaced_after_its_loss_and_removed() {
     let cluster = two_sites().await;
@@ -316,6 +324,7 @@ async fn a_witness_is_checked_replaced_after_its_loss_and_removed() {
     until(node, &second, "needs 2 or 4 voters").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_removal_that_needs_the_witness_is_refused_just_after_its_store_has_failed() {
     let cluster = with_witness().await;
@@ -337,6 +346,7 @@ async fn a_removal_that_needs_the_witness_is_refused_just_after_its_store_has_fa
     until(node, "put later yes --output json", "\"mod_revision\"").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_diagnosis_in_a_support_bundle_describes_the_witness() {
     let cluster = with_witness().await;

@@ -7,6 +7,7 @@ use crate::cluster_process::newest_data::with_warnings;
 use crate::cluster_process::operator::quorate;
 use crate::cluster_process::witness::{until, with_witness};
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_old_site_serves_after_a_rehearsal_but_not_after_a_recovery_that_fences_the_witness() {
     let mut cluster = with_witness().await;
@@ -59,6 +60,7 @@ async fn a_witness_that_only_the_archive_names_is_fenced() {
     assert!(done["witness"].as_str().unwrap().contains(&second) && done["witness_fenced"] == true, "{done}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_forgotten_fence_is_added_while_the_recovered_node_runs() {
     let mut cluster = with_witness().await;

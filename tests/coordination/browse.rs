@@ -143,6 +143,7 @@ async fn a_page_of_large_versions_ends_at_its_byte_limit() {
     assert_eq!(printed, "a/../\\xff\n");
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn key_search_and_lock_listing_scan_a_bounded_number_of_keys_per_page() {
     let node = support::single_node().await;

@@ -107,6 +107,7 @@ async fn the_next_lock_holder_starts_only_after_the_previous_commands_subprocess
 }
 
 #[cfg(target_os = "linux")]
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_subprocess_that_ignores_sigterm_is_killed_when_the_cluster_is_unreachable() {
     let mut cluster = support::cluster(1).await;

@@ -119,6 +119,7 @@ async fn a_new_leader_restarts_the_ttl_of_a_lease() {
     assert!(stopped.elapsed() >= Duration::from_secs(4), "it ended after {:?}", stopped.elapsed());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn thousands_of_keys_that_expire_together_are_all_deleted() {
     let node = support::single_node().await;

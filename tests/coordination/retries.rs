@@ -40,6 +40,7 @@ async fn lossy_proxy(node: &str) -> (String, Arc<AtomicU64>) {
     (url.await, counted)
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn increments_whose_answers_are_lost_are_each_applied_once() {
     let increments = std::env::var("QUORATE_INCREMENTS").map_or(INCREMENTS, |number| number.parse().unwrap());

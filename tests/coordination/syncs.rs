@@ -122,6 +122,7 @@ async fn a_mirror_copies_existing_keys_and_then_applies_every_change_once() {
     assert!(syncs(&http).await.is_empty());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn repeated_switchovers_under_load_lose_no_write() {
     let (a, b) = (support::single_node().await, support::single_node().await);

@@ -189,6 +189,7 @@ async fn fragmenting_proxy(node: &str) -> String {
     proxy(node, pass_on).await
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn no_change_is_lost_through_a_proxy_that_buffers_and_disconnects() {
     const CHANGES: usize = 200;

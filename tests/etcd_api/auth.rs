@@ -272,6 +272,7 @@ async fn grants_on_keys_and_ranges_are_shared_with_http_and_the_command_line() {
     assert_eq!(permissions(root, "app").await.unwrap(), expected);
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
     let cluster = support::cluster(3).await;

@@ -194,6 +194,7 @@ async fn an_observer_sees_every_leader_and_every_value_in_order() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_lock_waiter_without_require_leader_waits_out_a_short_outage() {
     let (dir, peers) = (tempfile::tempdir().unwrap(), support::bind());

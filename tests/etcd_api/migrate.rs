@@ -505,6 +505,7 @@ async fn a_migration_disables_authentication_only_on_request() {
     assert_eq!((&result["auth_enabled"], &result["users"]), (&false.into(), &0.into()));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_import_through_grpc_survives_faults_and_a_silent_watch() {
     let (node, source) = (support::single_node().await, Source::start(disturbed()).await);

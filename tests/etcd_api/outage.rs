@@ -50,6 +50,7 @@ async fn a_call_without_require_leader_waits_out_an_outage_and_is_applied_once()
     assert_eq!(get(&client, "k").await.unwrap().kvs[0].version, 1);
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_watch_with_require_leader_resumes_at_a_member_that_has_only_just_lost_its_leader() {
     // With these timers, the member counts as cut off only seconds after it has lost its quorum.

@@ -143,6 +143,7 @@ async fn is_denied(client: &JsonClient, method: &str, request: &Value) -> bool {
     error.is_some()
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_request_is_denied_exactly_if_it_reaches_a_key_without_a_grant() {
     let node = support::single_node().await;

@@ -18,9 +18,10 @@ use crate::manual::pages::Block;
 
 /// Defines a test for each scene, and the list `SCENES`.
 macro_rules! scenes {
-    ($($scene:literal => $test:ident,)*) => {
+    ($($(#[$($mark:tt)*])? $scene:literal => $test:ident,)*) => {
         const SCENES: &[&str] = &[$($scene),*];
         $(#[cfg(target_os = "linux")]
+        $(#[$($mark)*])?
         #[apply(concurrent_test!)]
         fn $test() {
             site::play($scene);
@@ -29,6 +30,7 @@ macro_rules! scenes {
 }
 
 scenes! {
+    #[apply(long_tier!)]
     "all-on" => the_runbooks_work_with_every_feature_on_after_an_upgrade,
     "backups" => snapshots_verify_and_archives_restore,
     "data" => import_export_feeds_and_migration_work,

@@ -187,6 +187,7 @@ impl World {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn corruption_does_not_spread_to_other_replicas_the_archive_or_a_standby() {
     let reports: Vec<_> =

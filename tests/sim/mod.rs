@@ -51,9 +51,9 @@ use world::{Failure, Options, Planted, Report, run};
 const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
 
-/// The default seeds of a short test run: one for each layout and for each format level with users, and one with
-/// local reads at every member.
-const SHORT_RUN_SEEDS: [u64; 9] = [0, 1, 2, 4, 5, 6, 10, 12, 14];
+/// The seeds of the short tier. The first four find every mutant that names no test (`scripts/mutants --short`). The last
+/// has an archive, and local reads at every member.
+const SHORT_RUN_SEEDS: [u64; 5] = [0, 1, 2, 6, 12];
 
 /// The options that `scripts/sim` passes.
 struct RunOptions {
@@ -170,6 +170,7 @@ fn staged(steps: u64, faults: impl IntoIterator<Item = (u64, Fault)>) -> Plan {
 
 /// A member is removed and wiped while the machine that received a write is paused. The late response is valid, because
 /// the wiped disk held the write when it was committed.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_late_acknowledgement_is_valid_although_a_disk_of_its_quorum_was_wiped_after_the_commit() {
     let has_such_an_answer = |shift: u64| {
@@ -215,6 +216,7 @@ fn history_is_compacted_while_members_crash() {
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn shared_snapshots_rebuild_a_state_and_catch_up_a_member_while_members_crash_and_compact() {
     let rounds = (0..5).flat_map(|round| {
@@ -233,6 +235,7 @@ fn shared_snapshots_rebuild_a_state_and_catch_up_a_member_while_members_crash_an
 }
 
 /// The invariant holds in every run. This one shows that it is put to the test.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshots() {
     let rounds = (0..7).flat_map(|round| {
@@ -253,6 +256,7 @@ fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshot
 }
 
 /// Until the clients start, the snapshots, the archive and the joining member are at revision 1 and have no keys.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_empty_store_advances_to_revision_1_while_members_crash() {
     let requests = (0..3).map(|place| (1_500, Fault::FirstRevision { place }));
@@ -272,6 +276,7 @@ fn an_empty_store_advances_to_revision_1_while_members_crash() {
 }
 
 /// The first declaration raises the format level; leaders are killed while they count what is stored.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn quota_usage_stays_exact_while_members_crash() {
     let rounds = (0..72).flat_map(|round| {
@@ -292,6 +297,7 @@ fn quota_usage_stays_exact_while_members_crash() {
 }
 
 /// Clients without a response retry at another machine, and watchers resume at another machine.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn writes_apply_once_leases_expire_in_time_and_watches_miss_nothing_while_leaders_crash() {
     let crashes = (0..12).map(|round| (1_500 + 700 * round, Fault::Kill { place: LEADER, back_after: 300 }));
@@ -324,11 +330,13 @@ fn check_users(access: Access, final_level: Level) {
     assert!(delivered >= 10 && mirrored >= 10 && level == final_level, "{report}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_at_format_level_8() {
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: None }, Level::LINKED_VALUES);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_across_the_upgrade_to_format_level_9() {
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: Some(3_000) }, Level::NEWEST);
@@ -358,16 +366,20 @@ fn the_invariants_hold_in_every_seed() {
             Err(failure) => {
                 print_failure(&plan, *failure, asked.shrink && asked.only.is_none());
                 failed.push(seed);
+                if is_default {
+                    break;
+                }
             }
         }
     }
-    assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), asked.seeds);
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     if asked.seeds >= SEEDS && asked.steps >= STEPS {
         assert!(used.early_commits > 0 && used.lease_reads > 0 && used.fast_elections > 0, "{used:?}");
         assert!(used.local_reads > 0, "{used:?}");
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn two_simulation_runs_with_the_same_seed_are_identical() {
     // Seeds 2 and 6 have users and syncs.
@@ -408,6 +420,7 @@ fn an_injected_loss_of_a_vote_is_detected() {
     assert_eq!(found(Planted::LostVote, 10), "a vote is on disk before it counts");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_injected_loss_of_an_archive_object_is_detected() {
     assert_eq!(found(Planted::LostObject, 20), "the archive is the log");
@@ -419,6 +432,7 @@ fn an_injected_loss_of_a_write_is_detected() {
 }
 
 /// The watchdog exits the process, so the run is in a child process.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_injected_task_that_never_yields_is_detected() {
     const IN_CHILD: &str = "QUORATE_SIM_SPIN";
@@ -445,6 +459,7 @@ fn found_with_users(planted: Planted, level: Level) -> &'static str {
     failure.violation.of
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn injected_access_without_permission_is_detected() {
     for level in [Level::LINKED_VALUES, Level::NEWEST] {
@@ -453,6 +468,7 @@ fn injected_access_without_permission_is_detected() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn injected_losses_of_mirror_writes_and_feed_events_are_detected() {
     assert_eq!(found_with_users(Planted::LostMirrorWrite, Level::NEWEST), MIRROR_IS_SOURCE);
@@ -473,6 +489,7 @@ fn options_of(command: &str) -> RunOptions {
     RunOptions::read(|name| variables.get(name).cloned()).unwrap_or_else(|wrong| panic!("{wrong}"))
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_failing_seed_shrinks_to_the_necessary_faults_and_the_printed_command_reproduces_the_failure() {
     let options = Options { verbose: false, planted: Some(Planted::StaleReadAfterClockJump) };

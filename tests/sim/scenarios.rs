@@ -357,6 +357,7 @@ fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Sch
 /// Cut lengths in steps. Each cut ends just after a TCP retransmission, so the next one comes as late as possible.
 const CUTS: [u64; 4] = [250, 650, 1_450, 3_100];
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn writes_resume_within_a_second_after_all_links_were_cut() {
     let cut = |at, steps| all_links_cut(at, 3, steps);
@@ -364,6 +365,7 @@ fn writes_resume_within_a_second_after_all_links_were_cut() {
     check_cuts(Scenario::far(3, &[0, 1, 2], &[]).without_leases(), &CUTS, cut);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn writes_resume_within_a_second_at_a_leader_or_a_follower_that_was_cut_off() {
     let lengths = [1_450, 4_600];
@@ -374,6 +376,7 @@ fn writes_resume_within_a_second_at_a_leader_or_a_follower_that_was_cut_off() {
 }
 
 /// Machine 2 is unreachable throughout, and machine 1 lacks an entry of the leader.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn writes_resume_within_a_second_if_only_the_old_leader_can_lead() {
     let cut = |at, steps| {
@@ -461,6 +464,7 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
 }
 
 /// The read lease is always valid at an RTT of 50 ms, lapses at times at 400 ms, and is never valid at 640 ms.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn read_leases_slow_down_no_read_and_no_write() {
     for rtt in [50, 400, 640] {

@@ -335,17 +335,20 @@ fn lost_value(world: &mut World) -> Result<(), Violation> {
     world.all_serve(&values)
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_member_catches_up_on_restarts_with_and_deletes_whatever_the_cluster_has_accepted() {
     run_through(&scripted(1, full_disks));
 }
 
 /// With this seed, a power cut right after the catch-up makes the member rebuild its state.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_rebuild_that_does_not_fit_beside_the_old_state_replaces_it() {
     run_through(&scripted(1_083, full_disks));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn deletes_free_the_disks_of_a_store_that_is_too_large_for_a_catch_up() {
     run_through(&scripted(1, garbage_on_full_disks));

@@ -3,6 +3,9 @@
 //! Each test runs in a process of its own, so it has its own limits and temporary directory, and its output appears
 //! only if it fails. With `--nocapture`, tests run in this process instead. It takes one filter. Besides the tests
 //! that `--test-threads` or `RUST_TEST_THREADS` allow, fewer than that many run at a low priority.
+//!
+//! A test with the mark `#[apply(long_tier!)]` runs under `scripts/check long`, or if the filter selects no test of the
+//! short tier.
 
 use std::io::{Read as _, Seek as _};
 use std::process::{Command, ExitCode, Stdio};
@@ -14,17 +17,17 @@ use std::{env, thread};
 use libtest_mimic::{Arguments, Failed, Trial};
 use tokio::sync::Semaphore;
 
+use crate::scale::short_or_long;
+
 /// How a test uses the machine. Tests start in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Load {
-    /// It needs about one core.
+    /// It needs about one core, or checks a time limit.
     Mixed,
     /// It mostly waits, so two share a core.
     Waits,
     /// It is independent of real time. So it may also start early, at a low priority, and use idle cores.
     Computes,
-    /// It checks a time limit, so it starts once the computing tests have.
-    Timed,
 }
 
 /// A registered test.
@@ -35,6 +38,30 @@ pub(crate) struct Test {
 }
 
 inventory::collect!(Test);
+
+/// The path of a test of the long tier.
+pub(crate) struct LongTier(pub(crate) &'static str);
+
+inventory::collect!(LongTier);
+
+/// Leaves a variant or a sweep for `scripts/check long`. It stands above the attribute that registers the test.
+macro_rules! long_tier {
+    (@mark $name:ident) => {
+        inventory::submit! { crate::harness::LongTier(concat!(module_path!(), "::", stringify!($name))) }
+    };
+    ($(#[$($attribute:tt)*])* fn $name:ident() $body:block) => {
+        $(#[$($attribute)*])*
+        fn $name() $body
+
+        long_tier!(@mark $name);
+    };
+    ($(#[$($attribute:tt)*])* async fn $name:ident() $body:block) => {
+        $(#[$($attribute)*])*
+        async fn $name() $body
+
+        long_tier!(@mark $name);
+    };
+}
 
 /// Registers a test. An async test gets a runtime with two worker threads.
 macro_rules! concurrent_test {
@@ -114,6 +141,27 @@ fn run_child(name: &str, niceness: u8) -> Result<(), Failed> {
     Ok(())
 }
 
+impl Test {
+    /// The path without the crate's name.
+    fn name(&self) -> &'static str {
+        self.path.split_once("::").map_or(self.path, |(_, name)| name)
+    }
+
+    fn is_long(&self) -> bool {
+        inventory::iter::<LongTier>.into_iter().any(|long| long.0 == self.path)
+    }
+}
+
+/// Removes the selected tests that are left for the long tier, and returns their number.
+fn remove_long_tier(tests: &mut Vec<&Test>, arguments: &Arguments) -> usize {
+    let is_selected = |test: &Test| !arguments.is_filtered_out(&Trial::test(test.name(), || Ok(())));
+    let has_short_test = tests.iter().any(|test| is_selected(test) && !test.is_long());
+    if short_or_long(!has_short_test, true) {
+        return 0;
+    }
+    tests.extract_if(.., |test| is_selected(test) && test.is_long()).count()
+}
+
 /// Runs the tests that the command line selects.
 pub(crate) fn run(load_of: fn(&str) -> Load) -> ExitCode {
     // With more, the disk becomes the limit.
@@ -128,9 +176,10 @@ pub(crate) fn run(load_of: fn(&str) -> Load) -> ExitCode {
 
     let mut tests: Vec<_> = inventory::iter::<Test>.into_iter().collect();
     tests.sort_by_key(|test| test.path);
+    let left = remove_long_tier(&mut tests, &arguments);
     let (mut trials, mut early, is_computing) = (Vec::new(), Vec::new(), Arc::new(AtomicBool::new(false)));
     for test in tests {
-        let name = test.path.split_once("::").map_or(test.path, |(_, name)| name);
+        let name = test.name();
         let (load, free_slots, result) = (load_of(name), free_slots.clone(), Arc::new(OnceLock::new()));
         let run_once = move |niceness| result.get_or_init(|| run_child(name, niceness)).clone();
         let (run_early, is_computing) = (run_once.clone(), is_computing.clone());
@@ -157,6 +206,10 @@ pub(crate) fn run(load_of: fn(&str) -> Load) -> ExitCode {
             // Each trial reports its own result.
             scope.spawn(|| std::iter::from_fn(next_early).for_each(|run| drop(run(10))));
         }
-        libtest_mimic::run(&arguments, trials).exit_code()
+        let conclusion = libtest_mimic::run(&arguments, trials);
+        if runs_tests && left > 0 {
+            println!("left for the long tier (scripts/check long): {left} tests\n");
+        }
+        conclusion.exit_code()
     })
 }

@@ -40,6 +40,7 @@ async fn await_listed(node: &Member, id: u64) {
     .await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_move_one_at_a_time_by_an_update_and_then_a_restart() {
     const UPDATE: &str = "/v3/cluster/member/update";
@@ -115,6 +116,7 @@ async fn the_last_member_of_an_unused_cluster_serves_a_serializable_read() {
     assert_eq!(read.get("kvs"), None);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_that_joins_reports_no_revision_from_before_it_was_added() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
@@ -159,6 +161,7 @@ async fn members_call_each_other_on_unix_sockets_in_their_working_directory() {
     assert_eq!(over_tcp.unwrap_err(), "etcdserver: given member URLs are invalid");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn while_one_of_three_members_is_down_only_a_member_without_the_strict_check_adds_a_learner() {
     const ADD: &str = "/v3/cluster/member/add";

@@ -35,6 +35,7 @@ fn reserves_catch_up(node: &Member) -> bool {
     node.dir.join("log/reserves-catch-up").exists()
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_joining_member_reserves_space_for_a_catch_up_only_if_all_the_data_is_small_for_its_disk() {
     let cluster = start(0).await;

@@ -60,6 +60,7 @@ async fn leave_behind(cluster: &mut Cluster) {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_catches_up_on_as_much_data_as_the_cluster_accepts() {
     let mut cluster = start_sharing(3).await;
@@ -72,6 +73,7 @@ async fn a_member_catches_up_on_as_much_data_as_the_cluster_accepts() {
     assert!(cluster.nodes[0].logs().contains("installing a snapshot"));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_refill_and_a_rejoin_fit_beside_as_much_data_and_garbage_as_the_cluster_accepts() {
     let (mut cluster, mut random) = (start_sharing(3).await, SmallRng::seed_from_u64(1));
@@ -109,6 +111,7 @@ async fn a_refill_and_a_rejoin_fit_beside_as_much_data_and_garbage_as_the_cluste
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_quarantined_member_lags_instead_of_letting_puts_take_the_space_of_its_refill() {
     let mut cluster = start_sharing(1).await;
@@ -140,6 +143,7 @@ async fn a_quarantined_member_lags_instead_of_letting_puts_take_the_space_of_its
     cluster.converged().await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_quarantined_member_that_needs_the_leaders_snapshot_is_repaired_with_one_copy() {
     let mut cluster = start_sharing(3).await;
@@ -173,6 +177,7 @@ async fn with_space_for_refill(other_bytes: usize, free: u64) -> Cluster {
     cluster
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_whose_refill_does_not_fit_stays_up_and_does_not_stop_the_cluster() {
     let mut cluster = with_blocked_refill(0).await;
@@ -181,6 +186,7 @@ async fn a_member_whose_refill_does_not_fit_stays_up_and_does_not_stop_the_clust
     assert!(cluster.nodes[0].is_running());
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_with_the_right_hash_and_space_for_only_one_more_copy_rebuilds_from_its_own_snapshot() {
     let mut cluster = with_space_for_refill(0, DISK_BYTES as u64 * 7 / 25).await;
@@ -189,6 +195,7 @@ async fn a_member_with_the_right_hash_and_space_for_only_one_more_copy_rebuilds_
     cluster.converged().await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_repeated_refill_takes_the_space_of_the_state_that_it_has_already_replaced() {
     let cluster = with_blocked_refill(DISK_BYTES).await;
@@ -214,6 +221,7 @@ fn limit_to_half_the_data(node: &mut Member) -> PathBuf {
     other
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn deleting_two_fifths_of_each_value_file_makes_space_for_puts() {
     let mut cluster = start_sharing(1).await;
@@ -255,6 +263,7 @@ async fn deleting_two_fifths_of_each_value_file_makes_space_for_puts() {
     assert!(cluster.nodes.iter_mut().all(Member::is_running));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_without_space_for_a_catch_up_votes_raises_an_alarm_and_catches_up_once_it_fits() {
     let mut cluster = with_lagging_member().await;
@@ -282,6 +291,7 @@ async fn a_member_without_space_for_a_catch_up_votes_raises_an_alarm_and_catches
 }
 
 /// As after a crash during a catch-up, or after one that `5ba923f3` could not finish.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_received_snapshot_that_does_not_fit_beside_the_old_state_replaces_it_at_startup() {
     let mut cluster = with_lagging_member().await;
@@ -323,6 +333,7 @@ async fn with_saved_snapshot(small: usize) -> (Cluster, PathBuf) {
     (cluster, file)
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_without_space_for_its_state_votes_serves_nothing_and_loads_it_once_it_fits() {
     let (mut cluster, snapshot) = with_saved_snapshot(1).await;
@@ -358,6 +369,7 @@ async fn a_member_without_space_for_its_state_votes_serves_nothing_and_loads_it_
     assert!(!cluster.nodes[0].logs().contains("quarantined"));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_without_space_for_their_states_refuse_all_requests_because_they_have_no_users_to_check() {
     let (mut cluster, snapshot) = with_saved_snapshot(3).await;

@@ -56,6 +56,7 @@ pub(super) async fn repair(node: &Member) {
     serves(node, KEY, VALUE).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_member_archives_the_log_but_neither_its_hash_nor_its_revision() {
     let (cluster, url) = with_corrupt_archiver(3).await;
@@ -101,6 +102,7 @@ async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
     assert_eq!(restored["state_hash"], node.status().await.unwrap().state_hash);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restore_can_skip_a_diverged_snapshot_and_replay_the_log_from_an_earlier_snapshot() {
     let (mut cluster, url) = with_corrupt_archiver(1).await;
@@ -118,6 +120,7 @@ async fn a_restore_can_skip_a_diverged_snapshot_and_replay_the_log_from_an_earli
     serves(node, "outcome", "equal").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_leader_acknowledges_no_offsite_write_that_is_not_archived() {
     let (cluster, url) = with_archiver(3, 2).await;
@@ -139,6 +142,7 @@ async fn a_corrupt_leader_acknowledges_no_offsite_write_that_is_not_archived() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_restore_to_a_revision_works_after_a_diverged_replica_archived_higher_revisions() {
     let (cluster, url) = with_corrupt_archiver(1).await;

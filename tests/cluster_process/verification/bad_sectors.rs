@@ -28,6 +28,7 @@ fn offset_of(text: &str, path: &Path) -> u64 {
     fs::read(path).unwrap().windows(text.len()).position(|bytes| bytes == text.as_bytes()).unwrap() as u64
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_that_can_not_read_its_log_or_its_identity_rejoins() {
     let mut cluster = with_shared_snapshots(3, &[]).await;
@@ -114,6 +115,7 @@ async fn the_repair_of_an_encrypted_log_keeps_a_value_that_only_the_purged_entri
     await_log(node, "searching for copies of corrupt values").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_header_in_garbage_stops_neither_snapshots_nor_garbage_collection() {
     for damage in [flip_bit, make_unreadable] {
@@ -148,6 +150,7 @@ async fn a_corrupt_header_in_garbage_stops_neither_snapshots_nor_garbage_collect
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_that_can_not_read_a_shared_value_keeps_its_id_and_replaces_the_file() {
     let mut cluster = with_shared_snapshots(3, &["--rejoin=false"]).await;
@@ -160,6 +163,7 @@ async fn a_member_that_can_not_read_a_shared_value_keeps_its_id_and_replaces_the
     until("the removal of the file", async || (held.metadata().unwrap().nlink() == 0).then_some(())).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_repair_of_a_log_completes_a_truncated_or_missing_file_of_the_snapshot_from_the_state() {
     for is_missing in [false, true] {

@@ -11,6 +11,7 @@ async fn reads_locally(node: &Member, key: &str, value: &str) {
     until("a read under a grant", is_local).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_quarantined_reader_serves_no_reads_and_gets_a_grant_after_its_repair() {
     let (cluster, victim) = with_wrong_value(cluster_of(3, &["--local-reads", "--read-leases"]).await).await;

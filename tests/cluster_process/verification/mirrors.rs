@@ -43,6 +43,7 @@ async fn has_never_had_the_wrong_value(standby: &Cluster) {
     assert!(history.contains(VALUE) && !history.contains(WRONG), "{history}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn mirror_verification_repairs_the_source_instead_of_copying_its_corrupt_value() {
     for members in [3, 1] {
@@ -59,6 +60,7 @@ async fn mirror_verification_repairs_the_source_instead_of_copying_its_corrupt_v
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_mirror_repair_from_an_unverified_source_raises_an_alarm_and_verifying_the_source_undoes_it() {
     let mut source = source_of(1).await;
@@ -100,6 +102,7 @@ async fn the_initial_sync_of_a_mirror_copies_no_corrupt_value() {
     has_never_had_the_wrong_value(&standby_of(&source).await.0).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn changes_from_a_diverged_replica_are_undone_after_its_repair() {
     let mut source = source_of(3).await;
@@ -150,6 +153,7 @@ async fn misled_standby() -> (Cluster, Cluster) {
     (source, standby)
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_standby_is_repaired_although_the_diverged_source_member_stays_quarantined_and_is_stopped() {
     let (mut source, mut standby) = misled_standby().await;
@@ -162,6 +166,7 @@ async fn a_standby_is_repaired_although_the_diverged_source_member_stays_quarant
     serves(&standby.nodes[0], "outcome", "equal").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_standby_is_repaired_if_the_diverged_source_member_was_removed_before_detection() {
     let (mut source, mut standby) = misled_standby().await;
@@ -176,6 +181,7 @@ async fn a_standby_is_repaired_if_the_diverged_source_member_was_removed_before_
     serves(&standby.nodes[0], "outcome", "equal").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_switchover_repairs_the_standby_if_the_diverged_source_member_went_down_before_detection() {
     let (mut source, mut standby) = misled_standby().await;
@@ -187,6 +193,7 @@ async fn a_switchover_repairs_the_standby_if_the_diverged_source_member_went_dow
     serves(&standby.nodes[0], "outcome", "equal").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn healthy_members_record_the_fault_revision_of_a_diverged_member_that_goes_down() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(3, &["--verify-repair=false"]).await).await;
@@ -242,6 +249,7 @@ async fn a_change_feed_reports_a_gap_and_resends_correct_values_after_a_diverged
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_mirror_stops_on_data_loss_at_its_source_even_if_the_source_was_repaired_earlier() {
     let mut source = source_of(1).await;
@@ -267,6 +275,7 @@ async fn a_mirror_stops_on_data_loss_at_its_source_even_if_the_source_was_repair
     serves(copy, "lost", "x").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn mirror_verification_finds_a_corrupt_value_that_the_standby_and_its_source_member_share() {
     let mut source = cluster_of(3, &["--verify-interval", "off"]).await;
@@ -282,6 +291,7 @@ async fn mirror_verification_finds_a_corrupt_value_that_the_standby_and_its_sour
     serves(copy, KEY, VALUE).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_switchover_from_a_promoted_standby_without_writes_keeps_its_revisions_rising() {
     let source = source_of(1).await;

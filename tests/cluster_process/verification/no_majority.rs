@@ -70,6 +70,7 @@ async fn a_leader_that_detects_local_corruption_stops_serving_although_another_m
     serves(node, KEY, VALUE).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_majority_is_repaired_and_does_not_overwrite_the_intact_replica() {
     let mut cluster = Cluster::start(&Settings::flags(&QUICK)).await;
@@ -88,6 +89,7 @@ async fn a_corrupt_majority_is_repaired_and_does_not_overwrite_the_intact_replic
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn diverged_replicas_in_a_two_member_cluster_raise_alarms_and_keep_serving() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(2, &["--verify-interval", "off"]).await).await;
@@ -98,6 +100,7 @@ async fn diverged_replicas_in_a_two_member_cluster_raise_alarms_and_keep_serving
     keeps_serving(&cluster.nodes[1 - victim], "equal").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_diverged_replica_and_its_snapshot_recipient_do_not_outvote_the_intact_member_and_can_be_replaced() {
     let flags = ["--verify-interval", "off", "--snapshot-log-bytes", "256KiB"];

@@ -55,6 +55,7 @@ fn truncate(node: &Member) {
     fs::File::options().write(true).open(node.dir.join("state/1/values/1")).unwrap().set_len(100).unwrap();
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_truncated_shared_file_is_repaired_by_a_refill_or_else_by_a_rejoin() {
     let mut cluster = with_shared_snapshots(3, &["--encryption-key-from", &source(1)]).await;
@@ -100,6 +101,7 @@ async fn a_shared_snapshot_is_saved_as_one_file_and_rebuilds_a_sole_voter_with_a
     serves(node, KEY, &value()).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_sole_voters_garbage_collection_does_not_wait_for_a_download_of_its_snapshot() {
     const MIB: u64 = 1024 * 1024;
@@ -125,6 +127,7 @@ async fn a_sole_voters_garbage_collection_does_not_wait_for_a_download_of_its_sn
     assert_eq!(download.status(), 200);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_read_of_a_truncated_value_starts_a_repair_whose_report_names_the_file() {
     for members in [1, 3] {

@@ -52,6 +52,7 @@ async fn three_encrypted_members_with_different_corrupt_values_repair_each_other
     assert_eq!(code, 0, "{output}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_sole_voter_repairs_a_value_from_its_snapshot_or_its_log() {
     let mut short_lived = cluster_of(1, &[]).await;
@@ -74,6 +75,7 @@ async fn a_sole_voter_repairs_a_value_from_its_snapshot_or_its_log() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_write_waits_across_a_restart_for_the_only_member_with_an_intact_copy() {
     let mut cluster = with_shared_snapshots(3, &[]).await;
@@ -126,6 +128,7 @@ async fn a_lost_value_fails_alone_is_named_and_needs_a_salvage_to_be_recovered()
     assert_eq!((stale_read(node, "").await.unwrap().0, quorate(node, "", "verify").await.0), (404, 0));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_corrupt_old_version_does_not_stop_a_recovery_unless_a_later_write_has_kept_it() {
     for (is_kept, is_compared) in [(false, false), (false, true), (true, false)] {

@@ -2,6 +2,7 @@
 
 use super::*;
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_quarantined_member_does_not_serve_with_the_witness_and_is_repaired_when_the_other_returns() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(2, &[]).await).await;

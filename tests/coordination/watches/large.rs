@@ -38,6 +38,7 @@ async fn pages_are_bounded_by_their_encoded_size_and_a_mirror_copies_them() {
     until("all keys are copied", async || (copy.list("count_only").await.count == 3).then_some(())).await;
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn json_escaping_pushes_neither_a_transaction_nor_its_watch_message_over_the_size_limit() {
     let node = support::single_node().await;

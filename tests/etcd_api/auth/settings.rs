@@ -125,6 +125,7 @@ async fn below_format_level_10_an_empty_password_does_not_lock_out_root() {
     token(client, "root", PASSWORD).await.unwrap();
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn with_stale_permissions_the_last_member_serves_serializable_reads_and_snapshots_to_authorized_users() {
     let mut stale = EtcdConfig::default();

@@ -46,6 +46,7 @@ async fn a_member_applies_a_transaction_that_its_own_limit_refuses() {
     assert_eq!((count(&high).await, count(&low).await), (5_000, 5_000));
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn the_largest_value_is_replicated_watched_snapshotted_mirrored_and_returned_by_a_write() {
     // On a busy machine, unoptimized code spends longer on this value than the default timers allow.

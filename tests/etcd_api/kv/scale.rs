@@ -57,6 +57,7 @@ async fn list_while_writing(clients: &[Client]) {
 }
 
 // If every page counted the rest of the range, these lists would read 30 rows for each key.
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_paged_list_reads_each_key_a_few_times_also_if_its_pages_go_to_different_members() {
     for (members, rows_per_key) in [(1, 3), (3, 7)] {

@@ -107,6 +107,7 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn large_responses_wait_for_memory_on_every_path_and_all_arrive() {
     let setup = Setup::start(2_048).await;

@@ -25,6 +25,7 @@ fn run_at(rtt: u64) -> Measures {
     run_through(&Plan { clients_from: SETTLED.start - 1_000, ..plan }).measures
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn requests_take_one_round_trip_at_every_member_without_a_setting() {
     for rtt in [16, 100] {

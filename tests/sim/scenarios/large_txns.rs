@@ -22,6 +22,7 @@ fn large_transactions_are_applied_once_across_a_snapshot_and_a_power_cut_of_the_
     assert!(measures.writes.iter().any(|write| write.sent > cut));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn no_large_transaction_is_applied_at_format_level_9() {
     let writes = |writer_operations| {

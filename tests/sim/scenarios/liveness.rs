@@ -162,11 +162,13 @@ fn check(timers: Duration, voters: usize, targets: &[&'static [MachineIndex]], s
     assert!(failed.is_empty(), "{failed:?}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn three_voters_serve_within_three_seconds_of_a_half_failure() {
     check(SERVE, 3, &[&[0], &[1]], &[BlockedInbound, SlowLink, HangingDisk, HungServing]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn voters_with_etcds_timers_serve_soon_after_a_half_failure() {
     check(ETCD, 3, &[&[0], &[1]], &[BlockedInbound, SlowLink]);
@@ -175,11 +177,13 @@ fn voters_with_etcds_timers_serve_soon_after_a_half_failure() {
     check(ETCD, 4, &[&[0, 2]], &[SlowDisk]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn three_sites_serve_within_three_seconds_of_a_half_failure() {
     check(SERVE, 5, &[&[0, 3], &[1, 4], &[0], &[1], &[2], &[3]], &[BlockedInbound]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_blocked_leader_yields_although_it_hears_from_only_two_of_four_followers() {
     assert!(
@@ -188,11 +192,13 @@ fn a_blocked_leader_yields_although_it_hears_from_only_two_of_four_followers() {
     );
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn two_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
     check(SERVE, 2, &[&[0], &[1]], &[HangingDisk, SlowDisk]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_follower_that_cannot_call_the_leader_does_not_depose_it_with_the_witness() {
     let (faulty, steps) = (&[1], 20_000);
@@ -202,6 +208,7 @@ fn a_follower_that_cannot_call_the_leader_does_not_depose_it_with_the_witness() 
     assert!(measures.longest_outage_at(0, ARMED..ARMED + steps) < 1_000);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn four_voters_with_a_witness_serve_within_ten_seconds_of_a_half_failure() {
     check(SERVE, 4, &[&[0, 2], &[1, 3], &[0], &[1], &[2]], &[HangingDisk]);

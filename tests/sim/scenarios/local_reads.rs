@@ -63,6 +63,7 @@ fn a_write_at_the_leader_takes_one_round_trip_and_delays_reads_by_half_of_one() 
     assert!((0..3).all(|place| latency(&measures.reads, place, calm.clone(), 100) < RTT * 2 / 3));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_write_at_a_follower_takes_one_and_a_half_round_trips() {
     let calm = GRANTED..GRANTED + 1_000;
@@ -173,6 +174,7 @@ fn a_planned_restart_of_a_reader_stalls_no_write() {
     assert!(measures.longest_outage(GRANTED..GRANTED + 2_500) < 3 * RTT);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn reads_take_the_round_trip_without_read_leases_or_at_format_level_9() {
     let scenario = || Scenario::far(3, &[0], &[1]).with_local_reads();

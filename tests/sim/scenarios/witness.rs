@@ -57,6 +57,7 @@ fn cut(at: u64, steps: u64) -> (u64, Fault) {
     (at, Fault::Partition { side: site(1, MACHINES), steps })
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn one_site_is_lost_and_after_its_return_the_other() {
     let second = ENGAGED + 4_000;
@@ -69,6 +70,7 @@ fn one_site_is_lost_and_after_its_return_the_other() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_leaders_site_alone_serves_while_the_link_is_cut() {
     let healed = ARMED + FAILOVER;
@@ -93,6 +95,7 @@ fn a_site_that_fails_two_seconds_after_its_link_does_not_engage_the_witness() {
     assert_eq!(serving(&run(2, ARMED + FAILOVER, faults), ARMED + 100..ARMED + FAILOVER), [1]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_healthy_cluster_serves_and_purges_its_log_without_the_store() {
     let (steps, end) = (7_000, ARMED + 7_000);
@@ -116,6 +119,7 @@ fn an_engagement_without_a_response_is_not_counted_and_fails_when_it_lands() {
     assert_eq!(serving(&run(2, end, faults), ARMED + 100..end), [1]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_late_engagement_does_not_block_the_next_failover() {
     let (late, lost) = (Fault::LateWrites { place: 0, delay: 6_000, steps: 3_600 }, ENGAGED + 3_000);
@@ -131,6 +135,7 @@ fn a_release_without_a_response_ends_the_engagement_before_it_lands() {
 }
 
 /// Each request takes longer than openraft waits for a vote.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn two_sites_without_a_leader_agree_through_a_slow_store() {
     let (behaviour, end) = (StoreBehaviour { delay: (400, 500), refused: 0, unanswered: 0 }, ARMED + 18_000);
@@ -141,6 +146,7 @@ fn two_sites_without_a_leader_agree_through_a_slow_store() {
 }
 
 /// The first run finds the election. In the second, the winner loses the store for a moment before it can engage it.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_other_site_leaves_a_new_leader_time_to_engage_the_witness() {
     let end = ARMED + 9_000;
@@ -232,6 +238,7 @@ fn a_member_that_was_replaced_while_it_was_cut_off_gets_no_vote() {
     assert_eq!(measures.voters_at(ENGAGED + 3_000), Some(4));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_rolling_restart_stalls_writes_for_less_than_two_seconds() {
     let restart = |place| Fault::Restart { place, back_after: 2_500 };
@@ -239,12 +246,14 @@ fn a_rolling_restart_stalls_writes_for_less_than_two_seconds() {
     assert!(measures.longest_outage(ARMED..ARMED + 13_000) < 2_000);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_planned_stop_of_the_leaders_site_stalls_writes_for_less_than_two_seconds() {
     let stops = [0, 2].map(|place| (ARMED, Fault::Restart { place, back_after: 4_000 }));
     assert!(run(4, ARMED + 4_000, stops.into()).longest_outage(ARMED..ARMED + 4_000) < 2_000);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
     let end = ARMED + FAILOVER;
@@ -257,6 +266,7 @@ fn an_idle_cluster_serves_after_its_link_became_too_slow_for_heartbeats() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_flapping_link_stops_stalling_writes() {
     for (down, up, settled) in [(4_000, 3_000, 14_000), (2_000, 2_000, 24_000)] {
@@ -269,6 +279,7 @@ fn a_flapping_link_stops_stalling_writes() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_returning_reader_stalls_no_write_while_it_catches_up() {
     let (back, end) = (ENGAGED + 500, ENGAGED + 4_000);
@@ -277,6 +288,7 @@ fn a_returning_reader_stalls_no_write_while_it_catches_up() {
 }
 
 /// Machine 1 is no replica, and has entries that the replica at machine 2 lacks.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn one_member_of_each_site_elects_the_longer_log_if_the_other_is_a_replica() {
     let (lost, end) = (ENGAGED + 2_000, ENGAGED + 2_000 + FAILOVER);
@@ -291,6 +303,7 @@ fn one_member_of_each_site_elects_the_longer_log_if_the_other_is_a_replica() {
     assert_eq!((measures.leader_at(end), serving(&measures, lost + 200..end)), (Some(1), vec![1]));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_engaged_site_without_the_store_keeps_its_leader() {
     let end = ENGAGED + 3_000;
@@ -300,6 +313,7 @@ fn an_engaged_site_without_the_store_keeps_its_leader() {
     assert!(run(4, end, faults).longest_outage(ENGAGED..end) < 3 * RTT);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn leadership_moves_within_the_engaged_site() {
     let end = ENGAGED + 1_500;
@@ -330,6 +344,7 @@ fn a_new_leader_does_not_count_the_engagement_of_its_predecessor() {
     assert_eq!(serving(&run(2, end, faults), second + 100..end), [1]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
     let lost = ARMED + 2_500;
@@ -339,6 +354,7 @@ fn a_replaced_witness_decides_the_next_failover_of_an_archived_cluster() {
     assert_eq!(serving(&measure(&plan), lost + 100..lost + FAILOVER), [1]);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_invariants_hold_in_random_runs_with_a_witness() {
     let engagements =

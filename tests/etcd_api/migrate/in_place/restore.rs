@@ -226,6 +226,7 @@ async fn only_a_fresh_directory_is_adopted_and_changes_by_etcd_take_precedence()
     assert!(!machine.run("member list").exits_with(0).0.to_string().contains("localhost"));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_repeated_restore_waits_for_all_members_and_ignores_a_leftover_force_new_cluster() {
     let all = [1, 2].map(Machine::new);
@@ -245,6 +246,7 @@ async fn a_repeated_restore_waits_for_all_members_and_ignores_a_leftover_force_n
     assert_eq!(get(&all[0].ready().await, "late").await.unwrap().count, 0);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn force_new_cluster_acts_only_if_the_last_start_lacked_it() {
     const FORCE: &[&str] = &["--force-new-cluster"];

@@ -137,7 +137,6 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_reveals_a_key_or_a_
     }
 }
 
-#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_changes_nothing() {
     let mut cluster = Cluster::prepare(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;

@@ -140,7 +140,6 @@ async fn check_full_disks(small: usize, data: Data) -> usize {
     writes * WRITE_BYTES
 }
 
-#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_compaction() {
     let bytes = check_full_disks(3, Data::LongValue).await;

@@ -205,7 +205,6 @@ impl Drop for Drill {
 }
 
 #[cfg(target_os = "linux")]
-#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     let site = lost().await;

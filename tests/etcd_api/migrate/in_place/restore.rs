@@ -246,7 +246,6 @@ async fn a_repeated_restore_waits_for_all_members_and_ignores_a_leftover_force_n
     assert_eq!(get(&all[0].ready().await, "late").await.unwrap().count, 0);
 }
 
-#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn force_new_cluster_acts_only_if_the_last_start_lacked_it() {
     const FORCE: &[&str] = &["--force-new-cluster"];

@@ -350,6 +350,7 @@ async fn listings_are_complete_and_ordered_at_one_revision() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn an_ndjson_stream_returns_the_whole_range() {
     let node = support::single_node().await;

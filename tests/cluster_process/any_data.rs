@@ -188,6 +188,7 @@ async fn arbitrary_keys_and_values_survive_a_restore_drill_restores_an_export_an
     check("switchover", &node, &data).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn revisions_rise_across_recoveries_restores_of_earlier_states_and_a_promotion() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;

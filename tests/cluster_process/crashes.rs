@@ -21,6 +21,7 @@ pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(3);
 /// less.
 pub(crate) const RESUME_SLACK: Duration = Duration::from_secs(5);
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_killed_leader_loses_no_acknowledged_write_and_writes_resume() {
     let mut cluster = Cluster::start(&Settings::default()).await;

@@ -111,6 +111,7 @@ async fn write_at_the_cut(cluster: &Cluster, at: usize, outcomes: &mut Outcomes)
 
 /// The hardest cut: the leader's heartbeats still arrive, so that its followers see no reason to elect, but no answer
 /// comes back to it (openraft issue 2080).
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_that_receives_no_responses_is_replaced() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;

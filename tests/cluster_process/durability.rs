@@ -206,6 +206,7 @@ async fn a_write_waits_for_the_fsyncs_of_a_quorum_but_not_for_the_remaining_disk
 }
 
 /// Shows that the durability check can fail.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn the_durability_check_detects_skipped_fsyncs() {
     let (cluster, disks) = start().await;

@@ -185,6 +185,7 @@ async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_chan
     outcomes.check(&cluster).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_is_recovered_from_a_surviving_member_a_snapshot_or_an_archive() {
     let mut archived = Archived::start("", &[FLAG, &source(1)]).await;

@@ -34,6 +34,7 @@ async fn refused(node: &mut Member, expected: &str) {
     assert!(logs.starts_with("quorate: ") && logs.contains(expected), "{logs}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_bootstraps_in_any_order_and_only_once() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

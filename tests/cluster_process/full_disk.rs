@@ -406,6 +406,7 @@ async fn a_single_voter_whose_disk_fills_up_with_long_keys_keeps_running() {
     assert!(bytes >= DISK_BYTES / 24, "only {bytes} bytes fit");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_member_whose_disk_other_files_have_filled_stops_leading_and_lags_while_the_cluster_writes() {
     let mut cluster = start(1).await;

@@ -54,6 +54,7 @@ pub(crate) async fn admin_request(at: &Member, method: &str, path: &str, body: &
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
     without_elections(None, add_and_remove_members).await;

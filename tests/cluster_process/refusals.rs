@@ -16,6 +16,7 @@ async fn refused(node: &mut Member, code: i32, expected: &str) {
     assert!(!logs.contains("panicked"), "{logs}");
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_refused_start_prints_one_clear_line() {
     let mut cluster = Cluster::start(&Settings::default()).await;

@@ -191,6 +191,7 @@ async fn a_joining_member_learns_the_declared_targets_from_the_snapshot() {
     assert_eq!((info.origin, info.declared), (BackupOrigin::Api, Some(block)));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_invalid_target_is_rejected_with_the_reason_and_not_stored() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;

@@ -91,6 +91,7 @@ async fn restart_each(cluster: &mut Cluster, load: &mut Registers, settings: imp
     load.acknowledged(50).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_cluster_is_moved_to_tls_while_it_serves() {
     let (ca, mut cluster) = (TestCa::new(), Cluster::start(&Settings::default()).await);

@@ -102,6 +102,7 @@ async fn a_lost_site_is_replaced_while_the_other_serves_and_archives() {
     until(&cluster.nodes[1], "get kept", "yes").await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_site_that_lacks_writes_stays_down_and_is_recovered_without_the_witness() {
     let mut cluster = with_witness().await;

@@ -177,6 +177,7 @@ async fn repeated_switchovers_under_load_lose_no_write() {
     assert_eq!(found, written);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_mirror_survives_a_failover_and_reports_loops() {
     let source = support::single_node().await;

@@ -109,6 +109,7 @@ async fn a_lock_waiter_keeps_its_queue_position_across_a_failover() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_lock_waiter_gets_unavailable_when_its_member_loses_the_quorum() {
     let mut cluster = support::cluster(2).await;

@@ -432,6 +432,7 @@ async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order()
     assert_eq!(shown(&watches.next().await.events), format!("a/1=after@{}", before + 2));
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_stream_refuses_watches_beyond_the_limit_of_the_node_and_goes_on() {
     let node = support::single_node().await;

@@ -343,6 +343,7 @@ fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_across_the_upgr
 }
 
 /// In this seed, a paused leader resumes with a slow disk, and applies an entry before Raft's metrics show it.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_reported_end_of_the_log_is_never_before_the_commit_index() {
     run_through(&Plan::draw(7_255, 8_000));

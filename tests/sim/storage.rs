@@ -365,6 +365,7 @@ fn a_member_without_space_for_its_state_votes_and_loads_it_later() {
 }
 
 /// Only the load shows how large the state is, because these values compress well.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn the_load_of_a_received_snapshot_stops_before_it_fills_the_disk() {
     run_through(&scripted(1, |world| {

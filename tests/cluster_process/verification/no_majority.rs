@@ -51,6 +51,7 @@ async fn purge_log(writer: &Member, node: &Member) {
     until("the purge", is_purged).await;
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_leader_that_detects_local_corruption_stops_serving_although_another_member_is_down() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(3, &["--snapshot-log-bytes", "256KiB"]).await).await;

@@ -36,6 +36,7 @@ fn recover_with(node: &Member, flags: &[&str]) -> (i32, Value, String) {
     (output.status.code().unwrap(), report, String::from_utf8(output.stderr).unwrap())
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn three_encrypted_members_with_different_corrupt_values_repair_each_other_without_a_quarantine() {
     let cluster = with_shared_snapshots(3, &["--encryption-key-from", &source(1)]).await;

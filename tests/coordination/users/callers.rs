@@ -121,6 +121,7 @@ async fn a_user_cannot_get_the_stored_idempotent_response_of_another_user() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn a_retried_revocation_of_a_large_lease_does_not_revoke_a_newer_lease_with_the_same_id() {
     let node = support::single_node().await;

@@ -23,6 +23,7 @@ async fn first_changes(http: &Http, from: u64) -> Vec<WatchEvent> {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn pages_are_bounded_by_their_encoded_size_and_a_mirror_copies_them() {
     let (source, mirror) = (support::single_node().await, support::single_node().await);
@@ -55,6 +56,7 @@ async fn json_escaping_pushes_neither_a_transaction_nor_its_watch_message_over_t
     }
 }
 
+#[apply(long_tier!)]
 #[apply(current_thread_test!)]
 async fn previous_values_that_do_not_fit_in_a_message_are_marked_as_missing() {
     let node = support::single_node().await;

@@ -91,6 +91,7 @@ async fn a_large_write_is_not_proposed_below_its_format_level() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn a_range_above_the_limit_of_a_transaction_is_deleted_in_parts() {
     let (node, keys) = (single_node().await, TXN_KEYS_MAX as i64 + 1);

@@ -36,6 +36,7 @@ fn requests_take_one_round_trip_at_every_member_without_a_setting() {
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_cluster_with_etcds_election_timeout_starts_and_keeps_its_leader_at_a_round_trip_of_600_ms() {
     // A write that is forwarded on a new connection takes longer than the simulated clients wait.
@@ -50,6 +51,7 @@ fn a_cluster_with_etcds_election_timeout_starts_and_keeps_its_leader_at_a_round_
 }
 
 /// etcd's flags set no zones. Machines 0 and 3 share a site, as do 1 and 4.
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn five_voters_without_zones_commit_early_and_send_no_flush_notice_that_would_come_too_late() {
     let mut scenario = Scenario::far(5, &[1, 2], &[]).without_leases();

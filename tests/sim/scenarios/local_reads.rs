@@ -167,6 +167,7 @@ fn a_read_asks_the_leader_if_the_last_entry_is_slow_to_commit() {
     assert!(first_write(&measures) > slow.end && latency(&measures.reads, 2, slow, 100) < 150);
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_planned_restart_of_a_reader_stalls_no_write() {
     let restart = vec![(GRANTED + 100, Fault::Restart { place: 2, back_after: 300 })];

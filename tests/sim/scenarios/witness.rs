@@ -158,6 +158,7 @@ fn the_other_site_leaves_a_new_leader_time_to_engage_the_witness() {
     assert_eq!((serving(&measures, at..end), measures.elections_in(ARMED..end)), (vec![place], 1));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_idle_engaged_site_resumes_after_a_cut_between_its_members() {
     let end = ENGAGED + 3_500;
@@ -321,6 +322,7 @@ fn leadership_moves_within_the_engaged_site() {
     assert_eq!((measures.leader_at(ENGAGED + 500), serving(&measures, end - 300..end)), (Some(2), vec![0]));
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn a_leader_is_elected_again_if_the_target_of_its_transfer_is_lost() {
     let end = ARMED + 10_000;

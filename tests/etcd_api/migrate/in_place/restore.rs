@@ -155,6 +155,7 @@ async fn readers_accept_a_snapshot_in_etcds_format_only_if_all_of_it_is_intact()
     }
 }
 
+#[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn restore_takes_snapshots_of_etcd_and_gzipped_files() {
     let (_node, _all, client) = serving(&store_after(3)).await;

@@ -44,7 +44,7 @@ pub(crate) struct LongTier(pub(crate) &'static str);
 
 inventory::collect!(LongTier);
 
-/// Leaves a variant or a sweep for `scripts/check long`. It stands above the attribute that registers the test.
+/// Leaves a variant or a sweep for `scripts/check long`. Put it above the attribute that registers the test.
 macro_rules! long_tier {
     (@mark $name:ident) => {
         inventory::submit! { crate::harness::LongTier(concat!(module_path!(), "::", stringify!($name))) }

@@ -1,0 +1,133 @@
+"""Cases that check the formula of docs/operate/disk.md: a disk of six times the data is enough."""
+
+import contextlib
+import functools
+import os
+import re
+import secrets
+import shutil
+import signal
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+from cluster import Failure
+
+from baddays.case import Case, Violation
+from baddays.lab import MIB, Lab
+from baddays.load import DataSet
+
+VALUE_BYTES = {"24b": 24, "500b": 500, "4kb": 4000, "1mb": 1_000_000}
+FOLDERS = ("state", "log", "snapshots", "drill")
+# With a tenth of an update per key as history, the data stays below a sixth of the disk.
+LIVE_SHARE = 0.85 / 6
+UPDATES_PER_KEY = 10
+# A drill is due each minute.
+DRILL_SECONDS_MAX = 150
+
+
+def folder_bytes(folder: Path) -> int:
+    """A file with several links counts in each folder that has one."""
+    sizes = {}
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                status = os.lstat(os.path.join(parent, name))
+                sizes[status.st_ino] = status.st_blocks * 512
+    return sum(sizes.values())
+
+
+class DiskSampler:
+    """Records the lowest free space of any member, and the largest size of each folder."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab, self.free_min = lab, lab.settings.formula_disk_mib * MIB
+        self.sizes_max = dict.fromkeys(FOLDERS, 0)
+        threading.Thread(target=self.sample, daemon=True).start()
+
+    def sample(self) -> None:
+        while True:
+            for name, node in self.lab.nodes.items():
+                self.free_min = min(self.free_min, shutil.disk_usage(self.lab.disk(name)).free)
+                for folder in FOLDERS:
+                    self.sizes_max[folder] = max(self.sizes_max[folder], folder_bytes(node.data / folder))
+            time.sleep(0.2)
+
+    def __str__(self) -> str:
+        sizes = ", ".join(f"{folder}/ {size / MIB:.0f}" for folder, size in self.sizes_max.items())
+        return f"MiB: lowest free {self.free_min / MIB:.0f}, largest {sizes}"
+
+
+def configure(lab: Lab, encrypted: bool) -> None:
+    lab.resize_disks(lab.settings.formula_disk_mib)
+    settings = ['drill = "* * * * *"']
+    if encrypted:
+        key, identity = lab.mount("keys", 1) / "data.key", lab.disk("keys") / "archive.key"
+        key.touch(0o600)
+        key.write_text(secrets.token_hex(32))
+        lab.flags += ["--encryption-key-from", key]
+        recipient = re.findall(r"age1\w+", lab.require_cli("backup", "keys", "generate", identity, endpoint=lab.urls["n1"]))[0]
+        settings += [f'recipients = ["{recipient}"]', f'identity_file = "{identity}"']
+    # The archive gets all updates, which can be more than the memory holds.
+    archive = lab.folder / "scratch" / "archive"
+    archive.mkdir(parents=True)
+    lab.archive_to(str(archive), *settings)
+
+
+def expect_drill(lab: Lab, after: float) -> None:
+    """A scheduled drill must pass after this time, when the disks have their garbage and their log."""
+    def proofs() -> Any:
+        return lab.client("n1").get("/v1/backups")["backups"][0].get("proofs") or {}
+
+    try:
+        lab.expect("a scheduled drill has passed", lambda: (proofs().get("drilled_unix_ms") or 0) > after * 1000, DRILL_SECONDS_MAX)
+    except Violation as error:
+        lab.require_no_exit()
+        raise Violation(f"{error}: {proofs().get('drill_error')}") from error
+
+
+def expect_catch_up_from_snapshot(lab: Lab, data: DataSet) -> None:
+    leader = lab.leader()
+    stopped = lab.others(leader)[0]
+    data.use(leader)
+    lab.stop(stopped, signal.SIGTERM)
+
+    def status(name: str) -> Any:
+        return lab.expect(f"{name} reports its status", functools.partial(lab.client(name).get, "/v1/status"))
+
+    last_index, limit = status(leader)["last_log_index"], data.updated + 2 * UPDATES_PER_KEY * data.count
+    while any((status(name)["purged_index"] or 0) <= last_index for name in lab.running):
+        if data.updated > limit:
+            raise Failure(f"the log that {stopped} needs was never purged, so it needs no snapshot")
+        data.update(0.1)
+    lab.relaunch(stopped)
+    lab.expect_caught_up(stopped)
+    data.update(0.2)
+    data.require_complete(stopped)
+
+
+def formula(lab: Lab, value_bytes: int, encrypted: bool) -> None:
+    configure(lab, encrypted)
+    lab.bootstrap()
+    data, sampler = DataSet(lab, LIVE_SHARE * lab.settings.formula_disk_mib * MIB, value_bytes), DiskSampler(lab)
+    try:
+        data.use(lab.leader())
+        data.fill()
+        data.update(1)
+        updated_once = time.time()
+        data.update(UPDATES_PER_KEY - 1)
+        expect_drill(lab, updated_once)
+        expect_catch_up_from_snapshot(lab, data)
+    finally:
+        lab.notes += [f"{data.count} keys", str(sampler)]
+        data.note_retries()
+
+
+CASES = [
+    Case(f"formula-{size}{'-encrypted' if encrypted else ''}", "formula",
+         f"Ten updates per key of {value_bytes:,} bytes{', encrypted' if encrypted else ''}, with an archive, a drill and a catch-up.",
+         functools.partial(formula, value_bytes=value_bytes, encrypted=encrypted), has_control=False, is_busy=True, seconds_max=3600)
+    for size, value_bytes in VALUE_BYTES.items()
+    for encrypted in (False, True)
+]

@@ -1,0 +1,118 @@
+"""Cases with small disks: updates, an outage of the archive, and another program's files."""
+
+import functools
+import re
+import signal
+import time
+
+from baddays.case import Case, Violation
+from baddays.disk_faults import ForeignFiles
+from baddays.lab import MIB, Lab
+from baddays.load import DataSet
+from baddays.network import BUCKET_PORT, BUCKET_URL
+
+# etcd preallocates 128 MB of log, so its cases need more than the smallest disk.
+DISK_MIB, SMALL_DISK_MIB = 512, 256
+# Members measure their disks twice a second, and then report to the leader.
+NOTICE_SECONDS = 2
+STAY_UP_SECONDS = 10
+LOG_PATTERNS = {"inodes": r"inode", "bytes": r"disk space|[Nn]o space|disk is (nearly )?full"}
+
+
+def filled(lab: Lab, disk_mib: int, share: float, value_bytes: int) -> DataSet:
+    """Starts a cluster whose live data takes this share of each disk."""
+    lab.resize_disks(disk_mib)
+    lab.bootstrap()
+    data = DataSet(lab, share * disk_mib * MIB, value_bytes)
+    data.use(lab.leader())
+    data.fill()
+    return data
+
+
+def updates(lab: Lab) -> None:
+    data = filled(lab, DISK_MIB, 0.16, 500)
+    data.update(1.5)
+    data.note_retries()
+
+
+def archive_outage(lab: Lab) -> None:
+    lab.network.start_bucket()
+    lab.archive_to(f"{BUCKET_URL}/archive")
+    data = filled(lab, SMALL_DISK_MIB, 1 / 7, 4000)
+    put_offsite = functools.partial(lab.client("n1").request, "PUT", "/v1/kv/archived?durability=offsite", b"1")
+    lab.expect("a write is archived", put_offsite, 60)
+    for name in lab.nodes:
+        lab.network.spaces.filter(name, [f"tcp sport {BUCKET_PORT} drop"])
+    # More log than the whole disk holds.
+    data.update(8)
+    for name in lab.nodes:
+        lab.network.spaces.filter(name, [])
+    started = time.monotonic()
+    lab.expect("archiving has resumed", put_offsite, 120)
+    lab.notes.append(f"archiving resumed after {time.monotonic() - started:.0f} s")
+    lab.notes.append("with backup_gap" if "backup_gap" in lab.alarms("n1") else "without backup_gap")
+    data.note_retries()
+
+
+def foreign_file(lab: Lab, at_leader: bool) -> None:
+    data = filled(lab, DISK_MIB, 0.12, 500)
+    # A refusal during these updates is not the file's fault.
+    data.update(0.8)
+    leader = lab.leader()
+    victim = leader if at_leader else lab.others(leader)[0]
+    files = ForeignFiles(lab.disk(victim))
+    data.use(lab.others(victim)[0])
+    for percent in (32, 1, 0):
+        files.leave_free(percent / 100)
+        time.sleep(NOTICE_SECONDS)
+        try:
+            data.update(0.3)
+        except Violation as error:
+            raise Violation(f"with {percent} % free: {error}") from error
+    files.remove()
+    data.note_retries()
+    if lab.is_quorate:
+        lab.expect_caught_up(victim)
+
+
+def exhausted(lab: Lab, resource: str, restart: bool) -> None:
+    data = filled(lab, DISK_MIB, 0.02, 4000)
+    victim = lab.others(lab.leader())[0]
+    files = ForeignFiles(lab.disk(victim))
+    take_all = files.take_all_inodes if resource == "inodes" else functools.partial(files.leave_free, 0)
+    if restart:
+        lab.stop(victim, signal.SIGTERM)
+    log_start = len(lab.log(victim))
+    take_all()
+    if restart:
+        lab.relaunch(victim)
+    # Enough log for a new chunk and a snapshot, which need new files. The other program takes what the member frees.
+    for _ in range(STAY_UP_SECONDS):
+        data.update(0.7)
+        take_all()
+        time.sleep(1)
+    lab.require_no_exit()
+    data.note_retries()
+    if lab.is_quorate:
+        pattern = LOG_PATTERNS[resource]
+        lab.expect(f"the log of {victim} matches /{pattern}/", lambda: re.search(pattern, lab.log(victim)[log_start:]))
+        files.remove()
+        lab.expect_caught_up(victim)
+
+
+STAYS_UP = "Writes go on. Quorate's member stays up, logs what it lacks, and catches up later."
+CASES = [
+    Case("updates", "disks", "Values of 500 bytes take 16 % of the disk, and are updated and compacted. No put is refused.", updates, is_busy=True),
+    Case("archive-outage", "disks", "The archive is unreachable, on disks with seven times the data. No put is refused, and archiving resumes.",
+         archive_outage, has_control=False, is_busy=True),
+    Case("foreign-follower", "disks", "Another program's file leaves 32 %, 1 % and 0 % of a follower's disk free. No put is refused.",
+         functools.partial(foreign_file, at_leader=False), is_busy=True),
+    Case("foreign-leader", "disks", "The same on the leader's disk.", functools.partial(foreign_file, at_leader=True), is_busy=True),
+    *(
+        Case(f"no-{resource}{'-restart' if restart else ''}", "disks",
+             f"A follower {'restarts' if restart else 'runs'} without free {resource}. {STAYS_UP}",
+             functools.partial(exhausted, resource=resource, restart=restart))
+        for resource in LOG_PATTERNS
+        for restart in (False, True)
+    ),
+]

@@ -77,14 +77,15 @@ def configure(lab: Lab, encrypted: bool) -> None:
 
 def expect_drill(lab: Lab, after: float) -> None:
     """A scheduled drill must pass after this time, when the disks have their garbage and their log."""
-    def proofs() -> Any:
-        return lab.client("n1").get("/v1/backups")["backups"][0].get("proofs") or {}
+    def has_drilled() -> bool:
+        if failure := re.search(r"restore drill could not run.*error=(.*)", "".join(map(lab.log, lab.nodes))):
+            raise Violation(f"a drill could not run: {failure[1].replace(f'{lab.folder}/', '')}")
+        proofs = lab.client("n1").get("/v1/backups")["backups"][0].get("proofs") or {}
+        if proofs.get("failed"):
+            raise Violation(f"a drill failed: {proofs['failed']}")
+        return (proofs.get("drilled_unix_ms") or 0) > after * 1000
 
-    try:
-        lab.expect("a scheduled drill has passed", lambda: (proofs().get("drilled_unix_ms") or 0) > after * 1000, DRILL_SECONDS_MAX)
-    except Violation as error:
-        lab.require_no_exit()
-        raise Violation(f"{error}: {proofs().get('drill_error')}") from error
+    lab.expect("a scheduled drill has passed", has_drilled, DRILL_SECONDS_MAX)
 
 
 def expect_catch_up_from_snapshot(lab: Lab, data: DataSet) -> None:
@@ -117,8 +118,9 @@ def formula(lab: Lab, value_bytes: int, encrypted: bool) -> None:
         data.update(1)
         updated_once = time.time()
         data.update(UPDATES_PER_KEY - 1)
-        expect_drill(lab, updated_once)
+        lab.notes.append(f"{UPDATES_PER_KEY} updates per key")
         expect_catch_up_from_snapshot(lab, data)
+        expect_drill(lab, updated_once)
     finally:
         lab.notes += [f"{data.count} keys", str(sampler)]
         data.note_retries()

@@ -157,7 +157,9 @@ class Lab(Launcher):
         for name in names or list(self.running):
             put = functools.partial(self.client(name, 6).put, "probe", b"1")
             self.expect(f"{name} accepts a write {event}", put, round(max(0, started + seconds - time.monotonic())))
-        self.notes.append(f"writes {time.monotonic() - started:.1f} s {event}")
+        if (taken := time.monotonic() - started) > seconds:
+            raise Violation(f"the members accepted writes only {taken:.1f} s {event}; the limit is {seconds:g} s")
+        self.notes.append(f"writes {taken:.1f} s {event}")
 
     def expect_caught_up(self, name: str) -> None:
         started, value = time.monotonic(), os.urandom(8)

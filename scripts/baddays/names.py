@@ -15,7 +15,7 @@ from baddays.network import BUCKET_URL, CLIENT_PORT, PEER_PORT, SUBNET, host_nam
 QUIET_SECONDS = 65
 STALE_SECONDS = 10
 # A member that tries addresses in turn takes longer, because its calls time out and its first leader steps down.
-BOOTSTRAP_SECONDS_MAX = 8
+BOOTSTRAP_SECONDS_MAX = 10
 # A lookup waits 5 s for the silent name server, and a new process needs several lookups.
 SLOW_LOOKUPS_SECONDS_MAX = 45
 
@@ -135,9 +135,9 @@ def bootstrap_behind_firewall(lab: Lab, dropped: str, more_addresses: Sequence[s
     lab.expect_writes("after the start", seconds=BOOTSTRAP_SECONDS_MAX)
 
 
-def dropped_first_address(lab: Lab) -> None:
-    # A resolver sorts by the prefix in common with the caller's address, which keeps the new address second.
-    bootstrap_behind_firewall(lab, f"ip daddr {SUBNET}.{{0}}", [f"{SUBNET}.10{{0}}/24"])
+def dropped_first_addresses(lab: Lab) -> None:
+    # A resolver sorts by the prefix in common with the caller's address, which keeps the working address last.
+    bootstrap_behind_firewall(lab, f"ip daddr != {SUBNET}.10{{0}}", [f"{SUBNET}.{tens}{{0}}/24" for tens in (1, 2, 10)])
 
 
 def dropped_family(lab: Lab) -> None:
@@ -160,9 +160,9 @@ CASES = [
     case("dns-stale-two", "The followers restart with each other's addresses, and DNS is stale for 10 s. All members serve again.",
          functools.partial(swapped_addresses, count=2)),
     case("dns-stale-all", "The same with all three members.", functools.partial(swapped_addresses, count=3)),
-    case("drop-first", "Each name has two addresses, and a firewall drops the first. The cluster bootstraps within 8 s.",
-         dropped_first_address),
-    case("drop-ipv6", "Each name has addresses of both families, and a firewall drops IPv6. The cluster bootstraps within 8 s.",
+    case("drop-first", "Each name has four addresses, and a firewall drops the first three. The cluster bootstraps within 10 s.",
+         dropped_first_addresses),
+    case("drop-ipv6", "Each name has addresses of both families, and a firewall drops IPv6. The cluster bootstraps within 10 s.",
          dropped_family),
     case("drop-ipv6-serve", "The same with the shorter timers of `quorate serve`.", dropped_family, False),
 ]

@@ -55,18 +55,20 @@ def archive_outage(lab: Lab) -> None:
 
 
 def foreign_file(lab: Lab, at_leader: bool) -> None:
-    data = filled(lab, DISK_MIB, 0.12, 500)
-    # A refusal during these updates is not the file's fault.
-    data.update(0.8)
+    data = filled(lab, DISK_MIB, 0.13, 500)
+    data.update(0.25)
+    time.sleep(NOTICE_SECONDS)
+    # A refusal up to here is not the file's fault.
+    data.update(0.05)
     leader = lab.leader()
     victim = leader if at_leader else lab.others(leader)[0]
     files = ForeignFiles(lab.disk(victim))
     data.use(lab.others(victim)[0])
-    for percent in (32, 1, 0):
+    for percent, per_key in ((32, 0.05), (1, 0.3), (0, 0.3)):
         files.leave_free(percent / 100)
         time.sleep(NOTICE_SECONDS)
         try:
-            data.update(0.3)
+            data.update(per_key)
         except Violation as error:
             raise Violation(f"with {percent} % free: {error}") from error
     files.remove()

@@ -46,7 +46,6 @@ pub(crate) async fn read(
         return Err(HttpError::BodyTooLarge { limit }.into());
     }
     let claimed = declared.lower() as usize;
-    admission.writes.check_capacity(claimed)?;
     admission.bytes.check_capacity(claimed)?;
     let first = declared
         .exact()

@@ -12,6 +12,13 @@ use crate::service::{Access, Caller, Request, RequestKind, ResponseBudget, Servi
 use crate::state::{KeySpan, Permission, Txn, TxnReply};
 use crate::types::Revision;
 
+/// etcd's timeout for a call without a deadline.
+const DEFAULT_TIMEOUT_MIN: Duration = Duration::from_secs(7);
+
+pub(super) fn default_deadline(service: &Service) -> Instant {
+    service.deadline(None).max(service.deadline(Some(DEFAULT_TIMEOUT_MIN)))
+}
+
 /// One call of a method. A stream keeps it while it is open.
 pub(super) struct Call {
     pub(super) service: Arc<Service>,
@@ -39,7 +46,7 @@ impl Call {
 
     /// An operation for one message of a stream, with a deadline of its own.
     pub(super) fn stream_request<O>(&self, operation: O) -> Request<O> {
-        Request { caller: self.caller.clone(), deadline: self.service.deadline(None), operation }
+        Request { caller: self.caller.clone(), deadline: default_deadline(&self.service), operation }
     }
 
     /// Audits a denial that does not end the stream, such as that of one watcher.

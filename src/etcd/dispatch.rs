@@ -18,7 +18,7 @@ use futures::{FutureExt, StreamExt, stream};
 use http::request::Parts;
 use tonic::Code;
 
-use super::call::Call;
+use super::call::{Call, default_deadline};
 use super::context::FrontEndState;
 use super::error::Error;
 use super::framing::message_bytes_max;
@@ -200,7 +200,7 @@ impl Dispatcher {
     /// The deadline of a step that starts now. The default timeout does not include the time that the request took to
     /// arrive, or waited for memory or a leader.
     fn deadline(&self, options: &CallOptions) -> Instant {
-        options.deadline.map_or_else(|| self.service().deadline(None), |own| own.min(clock::now() + TIMEOUT_MAX))
+        options.deadline.map_or_else(|| default_deadline(self.service()), |own| own.min(clock::now() + TIMEOUT_MAX))
     }
 
     /// See [`LeaderWait::wait_to_retry`]. A node that stops does not wait.

@@ -23,11 +23,12 @@ use rand::TryRngCore;
 use rand::rngs::OsRng;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::extension::SessionExtender;
 use super::context::Context;
 use super::jwt::{JwtCheck, JwtRejection};
+use super::limits::queue_deadline;
 use super::{Caller, Credentials, EtcdConfig, EventThrottle, Freshness, JwtKeys, OverloadReason, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;
@@ -51,8 +52,8 @@ const EXTENSION_TIME: Duration = Duration::from_secs(1);
 /// How many passwords are hashed at a time: each takes 19 MiB and some tens of milliseconds.
 const CONCURRENT_HASHES_MAX: usize = 2;
 
-/// How many passwords may wait to be hashed. The limit keeps a flood of passwords from delaying other requests.
-const WAITING_MAX: usize = 16;
+/// How many passwords may wait to be hashed. A flood of passwords thus leaves most request slots to other requests.
+const WAITING_MAX: usize = 512;
 
 /// After this many wrong passwords in a row, the next attempt must wait. The wait doubles each time.
 const FREE_FAILURES: u32 = 3;
@@ -77,7 +78,7 @@ pub(super) const CACHE_ENTRIES_MAX: usize = 1_000;
 const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 
 /// Verifies passwords, with a cache and limits on attempts.
-pub(super) struct Passwords {
+struct Passwords {
     hashers: Arc<Semaphore>,
     queue: Limiter<OverloadReason>,
     verified: Mutex<HashMap<[u8; 32], Instant>>,
@@ -88,7 +89,7 @@ pub(super) struct Passwords {
 impl Default for Passwords {
     fn default() -> Self {
         let hashers = Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX));
-        let queue = Limiter::new(CONCURRENT_HASHES_MAX + WAITING_MAX, OverloadReason::SignIns);
+        let queue = Limiter::new(WAITING_MAX, OverloadReason::SignIns);
         let address_failures = KeyedRateLimiter::new(ADDRESS_FAILURE_INTERVAL, ADDRESS_FAILURE_BURST);
         Self { hashers, queue, verified: Mutex::default(), failures: Mutex::default(), address_failures }
     }
@@ -192,19 +193,11 @@ fn password_matches(password: &str, hash: &str) -> bool {
 }
 
 impl Passwords {
-    /// Runs a hash computation on a blocking thread, within the concurrency limit.
-    pub(super) async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, ServiceError> {
-        let internal = |error: &dyn std::fmt::Display| ServiceError::Internal(error.to_string());
+    /// Waits for the permit to compute a hash.
+    async fn hasher(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, OverloadReason> {
         let _queued = self.queue.enter(1)?;
-        let permit = Arc::clone(&self.hashers).acquire_owned().await.map_err(|error| internal(&error))?;
-        let working = host::spawn_blocking(move || {
-            let _permit = permit;
-            work()
-        });
-        working.await.map_err(|error| internal(&error))
+        let permit = tokio::time::timeout_at(queue_deadline(deadline), Arc::clone(&self.hashers).acquire_owned()).await;
+        permit.ok().and_then(Result::ok).ok_or(OverloadReason::SignIns)
     }
 
     /// Whether a password is the user's. Failures count against the user and the client's address.
@@ -214,25 +207,27 @@ impl Passwords {
         users: &Users,
         user: &str,
         password: String,
+        deadline: Instant,
     ) -> Result<bool, ServiceError> {
         if UserName::of_etcd(user).is_err() {
             return Ok(false);
         }
         let stored = users.user(user).and_then(|user| user.password.clone()).filter(|hash| !hash.is_empty());
         let digest = cache_key(user, &password, stored.as_deref());
-        let now = clock::now();
-        if self.verified.lock().get(&digest).is_some_and(|until| now < *until) {
+        let client = client.map(client_network);
+        if self.is_verified(&digest, user, client)? {
             return Ok(true);
         }
-        let client = client.map(client_network);
-        let must_wait = self.failures.lock().get(user).is_some_and(|(_, until)| now < *until);
-        if must_wait || client.is_some_and(|client| !self.address_failures.allows(&client)) {
-            return Err(OverloadReason::SignIns.into());
+        let hasher = self.hasher(deadline).await?;
+        // Earlier requests in the queue may have had the same password, or too many wrong ones.
+        if self.is_verified(&digest, user, client)? {
+            return Ok(true);
         }
         let has_password = stored.is_some();
         let stored = stored.or_else(|| dummy_bcrypt_hash(users.user("root")?.password.as_deref()?));
         let matches = move || password_matches(&password, &stored.unwrap_or_else(|| DUMMY_HASH.clone()));
-        let is_correct = self.run(matches).await? && has_password;
+        let (is_match, _hasher) = run_hasher(hasher, matches).await?;
+        let (is_correct, now) = (is_match && has_password, clock::now());
         if is_correct {
             self.failures.lock().remove(user);
             insert_bounded(&mut self.verified.lock(), CACHE_ENTRIES_MAX, digest, now + CACHE_TTL, |until| *until > now);
@@ -246,6 +241,27 @@ impl Passwords {
         }
         Ok(is_correct)
     }
+
+    /// Whether the cache has this password. Otherwise fails if the user or the address must wait.
+    fn is_verified(&self, digest: &[u8; 32], user: &str, client: Option<IpAddr>) -> Result<bool, OverloadReason> {
+        let now = clock::now();
+        if self.verified.lock().get(digest).is_some_and(|until| now < *until) {
+            return Ok(true);
+        }
+        let must_wait = self.failures.lock().get(user).is_some_and(|(_, until)| now < *until);
+        if must_wait || client.is_some_and(|client| !self.address_failures.allows(&client)) {
+            return Err(OverloadReason::SignIns);
+        }
+        Ok(false)
+    }
+}
+
+/// Runs a hash computation on a blocking thread. That thread holds the permit, because the request may be cancelled.
+async fn run_hasher<T: Send + 'static>(
+    hasher: OwnedSemaphorePermit,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<(T, OwnedSemaphorePermit), ServiceError> {
+    host::spawn_blocking(move || (work(), hasher)).await.map_err(|error| ServiceError::Internal(error.to_string()))
 }
 
 /// Inserts into a map of at most `entries_max` entries. Evicts expired entries first, then an arbitrary one.
@@ -267,7 +283,7 @@ pub(super) fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
 /// Verifies tokens, JWTs and passwords.
 pub(crate) struct Authenticator {
     context: Arc<Context>,
-    pub(super) passwords: Passwords,
+    passwords: Passwords,
     /// `None` unless use extends session tokens.
     pub(super) extender: Option<Arc<SessionExtender>>,
     jwts: OnceLock<JwtKeys>,
@@ -327,7 +343,7 @@ impl Authenticator {
                 Ok(Principal::authenticated(user, Credential::Certificate))
             }
             Credentials::Password { user, password } => {
-                let is_correct = Box::pin(self.passwords.check(client, &users, &user, password)).await?;
+                let is_correct = Box::pin(self.passwords.check(client, &users, &user, password, deadline)).await?;
                 let stored = users.user(&user).and_then(|user| user.password.as_deref()).filter(|_| is_correct);
                 let credential = Credential::password(stored.ok_or(Denial::NotSignedIn)?);
                 Ok(Principal::authenticated(user, credential))
@@ -414,7 +430,16 @@ impl Authenticator {
         bcrypt_cost: Option<u32>,
     ) -> Result<String, ServiceError> {
         let hashing = move || bcrypt_cost.map_or_else(|| hash(&password), |cost| hash_for_etcd(&password, cost));
-        self.passwords.run(hashing).await?.map_err(ServiceError::Internal)
+        self.compute_hash(hashing).await?.map_err(ServiceError::Internal)
+    }
+
+    /// Runs a hash computation within the concurrency limit.
+    pub(super) async fn compute_hash<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        let hasher = self.passwords.hasher(self.context.deadline(None)).await?;
+        Ok(run_hasher(hasher, work).await?.0)
     }
 
     /// Also authenticates users by JWTs signed with these keys.
@@ -434,17 +459,30 @@ mod tests {
         assert!(!bcrypt::verify("secret", &dummy).unwrap());
     }
 
+    fn later() -> Instant {
+        clock::now() + Duration::from_secs(600)
+    }
+
+    #[tokio::test]
+    async fn many_password_checks_at_once_wait_for_each_other() {
+        let passwords = Passwords::default();
+        let checks = (0..100).map(async |_| passwords.hasher(later()).await.map(drop));
+        let running = [passwords.hasher(later()).await.unwrap(), passwords.hasher(later()).await.unwrap()];
+        let (results, ()) = tokio::join!(biased; futures::future::join_all(checks), async { drop(running) });
+        assert_eq!(results, [Ok(()); 100]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn repeated_wrong_passwords_block_only_that_user_for_a_while() {
         let (passwords, users) = (Passwords::default(), Users::default());
         for _ in 0..FREE_FAILURES {
-            assert!(!passwords.check(None, &users, "ada", "wrong".into()).await.unwrap());
+            assert!(!passwords.check(None, &users, "ada", "wrong".into(), later()).await.unwrap());
         }
-        let busy = passwords.check(None, &users, "ada", "right".into()).await;
+        let busy = passwords.check(None, &users, "ada", "right".into(), later()).await;
         assert!(matches!(busy, Err(ServiceError::Busy(OverloadReason::SignIns))));
-        assert!(!passwords.check(None, &users, "bob", "wrong".into()).await.unwrap(), "others are served");
+        assert!(!passwords.check(None, &users, "bob", "wrong".into(), later()).await.unwrap(), "others are served");
         tokio::time::sleep(PAUSE_MAX).await;
-        assert!(!passwords.check(None, &users, "ada", "wrong".into()).await.unwrap());
+        assert!(!passwords.check(None, &users, "ada", "wrong".into(), later()).await.unwrap());
     }
 
     #[tokio::test(start_paused = true)]
@@ -452,7 +490,7 @@ mod tests {
         let (passwords, users) = (Passwords::default(), Users::default());
         let tried = async |client: [u8; 4], user: u32| {
             let (client, user) = (Some(client.into()), format!("user-{user}"));
-            let tried = passwords.check(client, &users, &user, "12345678".into()).await;
+            let tried = passwords.check(client, &users, &user, "12345678".into(), later()).await;
             tried.map_err(|error| matches!(error, ServiceError::Busy(OverloadReason::SignIns)))
         };
         for user in 0..ADDRESS_FAILURE_BURST {

@@ -1,21 +1,26 @@
 //! Admission control: limits on the requests and bytes in flight.
 //!
-//! A request over a limit is rejected at once. Only large writes (`write_limit`) and large responses
-//! (`response_memory`) are queued. Dropping a permit releases it, also when the request is cancelled.
+//! A request over a limit is rejected at once, if its client retries. Writes (`write_limit`), large responses
+//! (`response_memory`) and calls of etcd's API are queued. Dropping a permit releases it, also when the request is
+//! cancelled.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use super::limits::{Limits, WATCHES_MAX};
+use super::limits::{Limits, WATCHES_MAX, queue_deadline};
 use super::overload::Limiter;
 pub(super) use super::overload::{OverloadReason, Permit};
 use super::response_memory::{ResponseBudget, ResponseMemory, ResponseReservation, Share, is_counted};
-use super::write_limit::{WRITE_OVERHEAD_BYTES, WriteLimiter};
+use super::write_limit::WriteLimiter;
 use crate::clock::Instant;
+
+/// How often the first queued request checks for a free slot.
+const SLOT_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
     /// Set during [`polling_ahead`].
@@ -37,8 +42,10 @@ async fn not_polled_ahead() {
 /// The limits of one node.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    /// Requests in flight, and those that wait for memory.
+    /// Requests in flight, and those that wait for memory or in the write queue.
     requests: Limiter,
+    /// Held by the first request that waits for a slot.
+    request_queue: Mutex<()>,
     in_flight_max: usize,
     /// Bytes of request bodies.
     pub(crate) bytes: Limiter,
@@ -62,10 +69,9 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(limits: &Limits) -> Self {
-        let writes_max =
-            limits.in_flight_bytes_max.saturating_add(limits.in_flight_max.saturating_mul(WRITE_OVERHEAD_BYTES));
         Self {
             requests: Limiter::new(2 * limits.in_flight_max, OverloadReason::Requests),
+            request_queue: Mutex::new(()),
             in_flight_max: limits.in_flight_max,
             bytes: Limiter::new(limits.in_flight_bytes_max, OverloadReason::BodyBytes),
             responses: Arc::new(ResponseMemory::new(limits)),
@@ -73,18 +79,39 @@ impl Admission {
             watches: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             watch_requests: Limiter::new(limits.in_flight_bytes_max / 8, OverloadReason::BodyBytes),
             leader_waits: Limiter::new(limits.in_flight_max.div_ceil(2), OverloadReason::Requests),
-            writes: WriteLimiter::new(writes_max, limits.write_time_target),
+            writes: WriteLimiter::new(limits),
             scans: Arc::new(Semaphore::new(limits.scans_max)),
             history_scans: Arc::new(Semaphore::new(limits.scans_max.div_ceil(2))),
             listings: Limiter::new(limits.scans_max, OverloadReason::Streams),
         }
     }
 
-    /// Admits a request. Requests that wait for memory do not count, so that slow readers cannot shut out the others.
+    /// Admits a request. Queued requests do not count, so that slow readers and writers cannot shut out the others.
     pub(super) fn request(&self) -> Result<Permit, OverloadReason> {
         let permit = self.requests.enter(1)?;
-        let in_flight = self.requests.taken().saturating_sub(self.waiting_requests());
+        let in_flight = self.requests.taken().saturating_sub(self.waiting_requests() + self.writes.queued());
         if in_flight <= self.in_flight_max { Ok(permit) } else { Err(OverloadReason::Requests) }
+    }
+
+    /// Waits for [`Self::request`] to succeed. The limit on connections bounds this queue.
+    pub(super) async fn await_request(&self, deadline: Instant) -> Result<Permit, OverloadReason> {
+        let waiting = async {
+            let _front = self.request_queue.lock().await;
+            loop {
+                match self.request() {
+                    Ok(permit) => return permit,
+                    Err(_) => tokio::time::sleep(SLOT_CHECK_INTERVAL).await,
+                }
+            }
+        };
+        tokio::time::timeout_at(queue_deadline(deadline), waiting).await.map_err(|_| OverloadReason::Requests)
+    }
+
+    /// Waits for the permit of a streamed response.
+    pub(super) async fn await_stream(&self, deadline: Instant) -> Result<Permit, OverloadReason> {
+        tokio::time::timeout_at(queue_deadline(deadline), self.streams.wait(1))
+            .await
+            .map_err(|_| OverloadReason::Streams)
     }
 
     /// Waits for a permit to scan a range. The limit on requests in flight bounds this queue.
@@ -148,7 +175,6 @@ impl Admission {
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::time::Duration;
 
     use futures::{FutureExt, poll};
 
@@ -195,6 +221,21 @@ mod tests {
         assert!(poll!(&mut waiting).is_pending());
         let _writer = admission.request().unwrap();
         assert!(admission.request().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_queued_write_leaves_its_slot_to_a_request_that_waits_for_one() {
+        let (admission, deadline) = (admission(), clock::now() + Duration::from_secs(10));
+        let _writer = admission.request().unwrap();
+        assert_eq!(
+            admission.await_request(clock::now() + Duration::from_secs(1)).await.err(),
+            Some(OverloadReason::Requests)
+        );
+        let mut reader = pin!(admission.await_request(deadline));
+        assert!(poll!(&mut reader).is_pending());
+        let mut write = pin!(admission.writes.begin(1, || 100, true, deadline));
+        assert!(poll!(&mut write).is_pending());
+        assert!(reader.await.is_ok());
     }
 
     #[tokio::test]

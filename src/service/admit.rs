@@ -101,7 +101,11 @@ impl Admitter {
         credentials: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
-        let permit = kind.is_limited().then(|| self.context.admission.request()).transpose()?;
+        let admission = &self.context.admission;
+        let permit = match kind.is_limited().then(|| admission.request()).transpose() {
+            Err(_) if !caller.retries => Some(Box::pin(admission.await_request(deadline)).await?),
+            permit => permit?,
+        };
         match kind {
             RequestKind::Probe | RequestKind::SignIn => {}
             // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
@@ -114,8 +118,7 @@ impl Admitter {
         Ok(permit)
     }
 
-    /// As [`Self::admit`], for a client of etcd's API. That API requires format level 9. Its clients do not retry a
-    /// rejected write, so their writes wait under overload.
+    /// As [`Self::admit`], for a client of etcd's API. That API requires format level 9.
     pub(crate) async fn admit_etcd(
         &self,
         kind: RequestKind,
@@ -125,8 +128,8 @@ impl Admitter {
     ) -> Result<Option<Permit>, ServiceError> {
         // Monitors call etcd's `Status`, `MemberList` and `Alarm` with a certificate for which no user exists.
         caller.needs_no_account = kind == RequestKind::Monitoring && self.context.etcd.health_checks;
+        caller.retries = false;
         let permit = self.admit(kind, caller, credentials, deadline).await?;
-        caller.queues_writes = true;
         if kind != RequestKind::Probe && self.context.node.require_level(Level::CHECKED_APPLY).is_err() {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
         }

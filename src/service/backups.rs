@@ -94,7 +94,7 @@ impl BackupService {
     /// The time grows with the store, so the request's deadline does not limit the build.
     pub(crate) async fn snapshot(&self, request: Request<SnapshotOptions>) -> Result<SnapshotExport, ServiceError> {
         let SnapshotOptions { built_by, must_be_current } = request.operation;
-        let permit = self.context.admission.streams.enter(1)?;
+        let permit = self.context.admission.await_stream(request.deadline).await?;
         self.authorize_snapshot(&request.caller, request.deadline).await?;
         let may_be_stale = match self.catch_up(request.deadline).await {
             Ok(()) => false,

@@ -31,8 +31,8 @@ pub(crate) struct Caller {
     client: Option<IpAddr>,
     /// Collects what the audit log may have to record.
     pub(super) trail: Option<Arc<AuditTrail>>,
-    /// Whether its writes wait under overload, because its client does not retry them.
-    pub(super) queues_writes: bool,
+    /// Whether its client retries a request that was rejected under overload. Those of etcd's API do not, so they wait.
+    pub(super) retries: bool,
     /// Keeps the caller's session token from expiring while the request or its stream is open.
     pub(super) session: Option<SessionUse>,
     /// Whether a verified certificate is enough, even if its user does not exist. It gives no permission.
@@ -45,21 +45,14 @@ impl Caller {
         principal: Principal::System,
         client: None,
         trail: None,
-        queues_writes: false,
+        retries: true,
         session: None,
         needs_no_account: false,
     };
 
     /// A caller that is not authenticated yet.
     pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self {
-            principal: Principal::Anonymous,
-            client,
-            trail,
-            queues_writes: false,
-            session: None,
-            needs_no_account: false,
-        }
+        Self { principal: Principal::Anonymous, client, trail, retries: true, session: None, needs_no_account: false }
     }
 
     /// When the caller's credential expires, if it does.

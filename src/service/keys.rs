@@ -76,10 +76,7 @@ impl KeyService {
         let node = &self.context.node;
         let backlog =
             || node.apply_backlog_percent().max(super::write_limit::garbage_backlog(node.excess_garbage_lag(bytes)));
-        let write_permit = match caller.queues_writes {
-            true => self.context.admission.writes.begin_by(bytes, backlog, deadline).await?,
-            false => self.context.admission.writes.begin_queued(bytes, backlog, deadline).await?,
-        };
+        let write_permit = self.context.admission.writes.begin(bytes, backlog, caller.retries, deadline).await?;
         let outcome = match self.context.etcd.ordering {
             true => node.write_in_order(txn, caller.principal, idempotency_key, deadline).await,
             false => node.write(txn, caller.principal, idempotency_key, deadline).await,

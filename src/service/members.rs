@@ -11,8 +11,7 @@ use super::monitoring::MonitoringService;
 use super::{Caller, Freshness, Request, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{
-    Change, ChangeOptions, ChangeOutcome, LAG_ENTRIES_MAX, MemberError, MemberPatch, TransferError, TransferOutcome,
-    TransferPreview,
+    Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, TransferError, TransferOutcome, TransferPreview,
 };
 use crate::state::Level;
 use crate::types::{DesiredRole, Member, NodeId};
@@ -135,9 +134,10 @@ impl MemberService {
             Some(listed) if !listed.is_learner => return Ok(Err(PromoteError::AlreadyVoter)),
             Some(_) => {}
         }
+        let due_index = self.context.node.due_index();
         let cluster = self.monitoring.cluster(&caller).await?;
         let learner = cluster.members.iter().find(|status| status.id == id && status.reachable);
-        if learner.and_then(|status| status.lag_entries).is_none_or(|lag| lag > LAG_ENTRIES_MAX) {
+        if !learner.is_some_and(|status| status.has_reached(due_index)) {
             return Ok(Err(PromoteError::Behind));
         }
         let operation = Change::Update(id, MemberPatch { votes: Some(true), ..MemberPatch::default() });
@@ -168,8 +168,9 @@ impl MemberService {
     /// Checks a leadership transfer, and changes nothing.
     pub(crate) async fn preview_transfer(&self, request: Request<NodeId>) -> Result<TransferPreview, ServiceError> {
         let Request { caller, deadline, operation: target } = request;
+        let due_index = self.context.node.due_index();
         let cluster = self.context.authorize_change(&caller, deadline).await?.cluster().await;
-        Ok(cluster.map_err(TransferError::NotReady)?.preview_transfer(target)?)
+        Ok(cluster.map_err(TransferError::NotReady)?.preview_transfer(target, due_index)?)
     }
 
     /// Raises the format level. Returns the level that the cluster is at.

@@ -9,10 +9,9 @@
 //! stop when that memory is full. The leader slows writes down first (`replica::throttle`). If the memory still
 //! fills, the limit shrinks too, and reaches its minimum before it is full.
 //!
-//! A few large writes can fill the limit at once, so they are queued: a short queue waits through a disk stall, and a
-//! long one up to the target. Small writes over the limit are rejected at once, unless their client would not retry
-//! them ([`WriteLimiter::begin_by`]). At least one write is admitted, however
-//! large, unless the disk lags far behind. Acquiring and releasing cost a few atomic operations and no allocation.
+//! A write over the limit waits for nearly all of its time. Large and small writes have a queue each, and the large
+//! ones can't take the whole limit. At least one write of each kind is admitted, however large, unless the disk lags far
+//! behind. Acquiring and releasing cost a few atomic operations and no allocation.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,7 +19,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{timeout, timeout_at};
 
-use super::admission::OverloadReason;
+use super::limits::{Limits, queue_deadline};
+use super::overload::OverloadReason;
 use crate::clock::{self, Instant};
 use crate::net::Limiter;
 
@@ -31,17 +31,17 @@ pub(crate) const WRITE_OVERHEAD_BYTES: usize = 2 * 1024;
 /// ones.
 const INITIAL_LIMIT: usize = 2 * 1024 * 1024;
 
-/// The lowest limit, in bytes. Fewer small writes in flight would not lower the latency.
-const LIMIT_MIN: usize = 32 * WRITE_OVERHEAD_BYTES;
+/// The lowest limit, in bytes. On a slow disk every write is late, and fewer in flight would only lower the throughput.
+const LIMIT_MIN: usize = 256 * WRITE_OVERHEAD_BYTES;
 
-/// A write of at least this size is queued instead of rejected.
+/// The lowest that a backlog makes the limit, in bytes.
+const BACKLOG_LIMIT_MIN: usize = 32 * WRITE_OVERHEAD_BYTES;
+
+/// A write of at least this size is large.
 const LARGE_BYTES: usize = 64 * 1024;
 
-/// A queue with fewer bytes than this counts as short.
-const SHORT_QUEUE_BYTES: usize = 8 * 1024 * 1024;
-
-/// In a short queue, a write waits up to this multiple of the latency target.
-const SHORT_QUEUE_TARGETS: u32 = 5;
+/// Large writes leave the limit divided by this to small ones.
+const SMALL_SHARE_DIVISOR: usize = 4;
 
 /// How often a queued write checks whether the disk has caught up.
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -79,7 +79,8 @@ pub(super) fn garbage_backlog(excess_lag: u32) -> usize {
 /// The adaptive limit, and the bytes in flight.
 #[derive(Debug)]
 pub(crate) struct WriteLimiter {
-    taken: AtomicUsize,
+    small: Lane,
+    large: Lane,
     limit: AtomicUsize,
     limit_max: usize,
     target: Duration,
@@ -87,10 +88,18 @@ pub(crate) struct WriteLimiter {
     /// When the limit was last adjusted, in microseconds since `epoch`.
     adjusted_at: AtomicU64,
     window: Window,
+    /// The number of queued writes, and the bytes of the large ones.
+    queued_writes: Limiter,
+    queued_bytes: Limiter,
+}
+
+/// The writes of one kind.
+#[derive(Debug, Default)]
+struct Lane {
+    /// The bytes in flight.
+    taken: AtomicUsize,
     /// Held by the write at the front of the queue.
     queue_front: Mutex<()>,
-    /// The bytes of all queued writes.
-    queue: Limiter,
     released: Notify,
 }
 
@@ -110,120 +119,102 @@ struct Window {
 #[must_use]
 pub(crate) struct WritePermit<'a> {
     limiter: &'a WriteLimiter,
+    lane: &'a Lane,
     bytes: usize,
     began: Instant,
 }
 
 impl WriteLimiter {
-    /// A limit of at most `limit_max` bytes that keeps the write latency below `target`.
-    pub(crate) fn new(limit_max: usize, target: Duration) -> Self {
+    /// A limit that keeps the write latency below the target. Its queues leave half of the requests and of the bytes in
+    /// flight to other requests.
+    pub(crate) fn new(limits: &Limits) -> Self {
+        let overhead = limits.in_flight_max.saturating_mul(WRITE_OVERHEAD_BYTES);
+        let limit_max = limits.in_flight_bytes_max.saturating_add(overhead);
         Self {
-            taken: AtomicUsize::new(0),
+            small: Lane::default(),
+            large: Lane::default(),
             limit: AtomicUsize::new(INITIAL_LIMIT.min(limit_max)),
             limit_max,
-            target,
+            target: limits.write_time_target,
             epoch: clock::now(),
             adjusted_at: AtomicU64::new(0),
             window: Window::default(),
-            queue_front: Mutex::default(),
-            queue: Limiter::new(usize::MAX, ()),
-            released: Notify::new(),
+            queued_writes: Limiter::new(limits.in_flight_max.div_ceil(2), ()),
+            queued_bytes: Limiter::new(limits.in_flight_bytes_max / 2, ()),
         }
     }
 
-    /// Admits a write of this size, or rejects it at once. `backlog` is the lag of the disk, in percent of the lag that
+    fn lane(&self, bytes: usize) -> &Lane {
+        if bytes < LARGE_BYTES { &self.small } else { &self.large }
+    }
+
+    /// Admits a write of this size if there is capacity. `backlog` is the lag of the disk, in percent of the lag that
     /// stops all writes.
-    pub(crate) fn begin(&self, bytes: usize, backlog: usize) -> Result<WritePermit<'_>, OverloadReason> {
-        let bytes = bytes.saturating_add(WRITE_OVERHEAD_BYTES);
+    fn try_begin(&self, bytes: usize, backlog: usize) -> Option<WritePermit<'_>> {
         let limit = self.limit.load(Relaxed);
         let span = BACKLOG_FULL - BACKLOG_HIGH;
         let left = BACKLOG_FULL.saturating_sub(backlog.max(BACKLOG_HIGH));
-        let allowed = (limit - limit / span * (span - left)).clamp(LIMIT_MIN.min(limit), limit);
-        let fits = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= allowed || taken == 0 && left > 0);
-        match self.taken.fetch_update(Relaxed, Relaxed, fits) {
-            Ok(others) => {
-                self.window.peak.fetch_max(others + bytes, Relaxed);
-                Ok(WritePermit { limiter: self, bytes, began: clock::now() })
-            }
-            Err(_) => Err(self.refuse(limit)),
-        }
+        let allowed = (limit - limit / span * (span - left)).clamp(BACKLOG_LIMIT_MIN.min(limit), limit);
+        let (other_lane, reserved) = match bytes < LARGE_BYTES {
+            true => (self.large.taken.load(Relaxed), allowed / SMALL_SHARE_DIVISOR),
+            false => (self.small.taken.load(Relaxed), 0),
+        };
+        let share = allowed.saturating_sub(other_lane).max(reserved);
+        let lane = self.lane(bytes);
+        let bytes = bytes.saturating_add(WRITE_OVERHEAD_BYTES);
+        let fits = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= share || taken == 0 && left > 0);
+        let admitted = lane.taken.fetch_update(Relaxed, Relaxed, fits).ok();
+        // Without capacity, the demand has reached the limit.
+        self.window.peak.fetch_max(admitted.map_or(limit, |taken| other_lane + taken + bytes), Relaxed);
+        admitted.map(|_| WritePermit { limiter: self, lane, bytes, began: clock::now() })
     }
 
-    /// As [`Self::begin`], but a large write waits for capacity in arrival order. It waits for the latency target, or
-    /// several times that if the queue is short and half of its time would remain, and never beyond `deadline`.
-    pub(crate) async fn begin_queued(
+    /// Waits for capacity in arrival order. A full queue rejects the write at once, if its client retries.
+    pub(crate) async fn begin(
         &self,
         bytes: usize,
         backlog: impl Fn() -> usize,
+        client_retries: bool,
         deadline: Instant,
     ) -> Result<WritePermit<'_>, OverloadReason> {
-        if bytes < LARGE_BYTES {
-            return self.begin(bytes, backlog());
-        }
-        let (now, is_short) = (clock::now(), self.queue.taken() < SHORT_QUEUE_BYTES);
-        let wait_max = if is_short { self.target * SHORT_QUEUE_TARGETS } else { self.target };
-        let wait = (deadline.saturating_duration_since(now) / 2).clamp(self.target, wait_max);
-        self.wait_in_queue(bytes, backlog, deadline.min(now + wait)).await
-    }
-
-    /// As [`Self::begin`], but every write waits for capacity in arrival order. The wait ends with a tenth of the time
-    /// left, so that the client learns that nothing was changed.
-    pub(crate) async fn begin_by(
-        &self,
-        bytes: usize,
-        backlog: impl Fn() -> usize,
-        deadline: Instant,
-    ) -> Result<WritePermit<'_>, OverloadReason> {
-        if let Some(permit) = self.queue_front.try_lock().ok().and_then(|_front| self.begin(bytes, backlog()).ok()) {
+        let front = self.lane(bytes).queue_front.try_lock().ok();
+        if let Some(permit) = front.and_then(|_front| self.try_begin(bytes, backlog())) {
             return Ok(permit);
         }
-        let until = deadline - deadline.saturating_duration_since(clock::now()) / 10;
-        Box::pin(self.wait_in_queue(bytes, backlog, until)).await
+        let large_bytes = (bytes >= LARGE_BYTES).then(|| self.queued_bytes.enter(bytes)).transpose();
+        let queued = large_bytes.and_then(|large_bytes| Ok((large_bytes, self.queued_writes.enter(1)?)));
+        if queued.is_err() && client_retries {
+            return Err(OverloadReason::WriteTime);
+        }
+        let waiting = Box::pin(timeout_at(queue_deadline(deadline), self.wait_in_queue(bytes, backlog)));
+        waiting.await.map_err(|_| OverloadReason::WriteTime)
     }
 
-    async fn wait_in_queue(
-        &self,
-        bytes: usize,
-        backlog: impl Fn() -> usize,
-        until: Instant,
-    ) -> Result<WritePermit<'_>, OverloadReason> {
-        let _queued = self.queue.enter(bytes);
-        let waiting = async {
-            let _front = self.queue_front.lock().await;
-            loop {
-                if let Ok(permit) = self.begin(bytes, backlog()) {
-                    return permit;
-                }
-                // `Notify` stores a wakeup, so a release since the last attempt is not missed.
-                let _ = timeout(BACKLOG_CHECK_INTERVAL, self.released.notified()).await;
+    async fn wait_in_queue(&self, bytes: usize, backlog: impl Fn() -> usize) -> WritePermit<'_> {
+        let lane = self.lane(bytes);
+        let _front = lane.queue_front.lock().await;
+        loop {
+            if let Some(permit) = self.try_begin(bytes, backlog()) {
+                return permit;
             }
-        };
-        timeout_at(until, waiting).await.map_err(|_| OverloadReason::WriteTime)
-    }
-
-    /// Checks that a write of this size could be admitted soon. Reserves nothing.
-    pub(crate) fn check_capacity(&self, bytes: usize) -> Result<(), OverloadReason> {
-        let (taken, limit) = (self.taken.load(Relaxed), self.limit.load(Relaxed));
-        let fits = taken == 0
-            || bytes >= LARGE_BYTES
-            || taken.saturating_add(bytes).saturating_add(WRITE_OVERHEAD_BYTES) <= limit;
-        if fits { Ok(()) } else { Err(self.refuse(limit)) }
+            // `Notify` stores a wakeup, so a release since the last attempt is not missed.
+            let _ = timeout(BACKLOG_CHECK_INTERVAL, lane.released.notified()).await;
+        }
     }
 
     /// The bytes in flight.
     pub(crate) fn taken(&self) -> usize {
-        self.taken.load(Relaxed)
+        self.small.taken.load(Relaxed) + self.large.taken.load(Relaxed)
+    }
+
+    /// The number of writes in the bounded part of the queue.
+    pub(super) fn queued(&self) -> usize {
+        self.queued_writes.taken()
     }
 
     /// The current limit, in bytes.
     pub(crate) fn limit(&self) -> usize {
         self.limit.load(Relaxed)
-    }
-
-    fn refuse(&self, limit: usize) -> OverloadReason {
-        // A rejection means that the demand has reached the limit.
-        self.window.peak.fetch_max(limit, Relaxed);
-        OverloadReason::WriteTime
     }
 
     fn micros(&self, at: Instant) -> u64 {
@@ -280,17 +271,38 @@ impl WritePermit<'_> {
 
 impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
-        self.limiter.taken.fetch_sub(self.bytes, Relaxed);
-        self.limiter.released.notify_one();
+        self.lane.taken.fetch_sub(self.bytes, Relaxed);
+        self.limiter.small.released.notify_one();
+        self.limiter.large.released.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     const MIB: usize = 1024 * 1024;
     const TARGET: Duration = Duration::from_millis(500);
+    const IN_FLIGHT_MAX: usize = 16;
+
+    fn limiter(in_flight_bytes_max: usize) -> WriteLimiter {
+        WriteLimiter::new(&Limits {
+            in_flight_max: IN_FLIGHT_MAX,
+            in_flight_bytes_max,
+            answer_bytes_max: 0,
+            write_time_target: TARGET,
+            scans_max: 0,
+            streams_max: 0,
+            default_timeout: Duration::ZERO,
+        })
+    }
+
+    /// Admits writes of one size until there is no capacity.
+    fn fill(limiter: &WriteLimiter, bytes: usize, backlog: usize) -> Vec<WritePermit<'_>> {
+        std::iter::from_fn(|| limiter.try_begin(bytes, backlog)).collect()
+    }
 
     /// Simulates a server that processes writes one at a time at `bytes_per_second`, and clients that saturate it.
     /// Returns the limits over `seconds`, and the latencies of the writes that began in the second half.
@@ -304,7 +316,7 @@ mod tests {
         let mut queue = std::collections::VecDeque::new();
         let settled = now + Duration::from_secs(seconds) / 2;
         while now < limiter.epoch + Duration::from_secs(seconds) {
-            while let Ok(mut permit) = limiter.begin(write_bytes, 0) {
+            while let Some(mut permit) = limiter.try_begin(write_bytes, 0) {
                 permit.began = now;
                 queue.push_back(permit);
             }
@@ -324,7 +336,7 @@ mod tests {
     fn latency_stays_near_the_target_at_any_throughput_and_write_size() {
         for (rate, write_bytes) in [(100 * MIB, 256), (100 * MIB, MIB), (20 * MIB, MIB), (8 * MIB, 4 * MIB), (MIB, 256)]
         {
-            let limiter = WriteLimiter::new(128 * MIB, TARGET);
+            let limiter = limiter(128 * MIB);
             let (limits, mut times) = saturate(&limiter, rate, write_bytes, 40);
             times.sort();
             let p99 = times[times.len() * 99 / 100];
@@ -337,7 +349,7 @@ mod tests {
 
     #[test]
     fn an_unused_limit_does_not_grow_and_a_shrunk_one_recovers() {
-        let limiter = WriteLimiter::new(128 * MIB, TARGET);
+        let limiter = limiter(128 * MIB);
         let record = |at: Instant, took: Duration| limiter.record_latency(at, at + took);
         let mut now = limiter.epoch;
         let mut run = |times: usize, took: Duration| {
@@ -357,30 +369,27 @@ mod tests {
 
     #[test]
     fn the_limit_shrinks_as_the_disk_backlog_grows() {
-        let admitted = |backlog| {
-            let limiter = WriteLimiter::new(128 * MIB, TARGET);
-            let mut permits = Vec::new();
-            while let Ok(more) = limiter.begin(0, backlog) {
-                permits.push(more);
-            }
-            permits.len() * WRITE_OVERHEAD_BYTES
-        };
+        let admitted = |backlog| fill(&limiter(128 * MIB), 0, backlog).len() * WRITE_OVERHEAD_BYTES;
         assert_eq!((admitted(0), admitted(BACKLOG_HIGH)), (INITIAL_LIMIT, INITIAL_LIMIT));
         let half = admitted((BACKLOG_HIGH + BACKLOG_FULL) / 2);
         assert!((INITIAL_LIMIT * 4 / 10..=INITIAL_LIMIT * 6 / 10).contains(&half), "{half}");
-        assert_eq!((admitted(BACKLOG_FULL), admitted(150)), (LIMIT_MIN, LIMIT_MIN), "small writes are still admitted");
-        let limiter = WriteLimiter::new(128 * MIB, TARGET);
-        assert!(limiter.begin(MIB, BACKLOG_FULL - 1).is_ok());
-        assert!(limiter.begin(MIB, BACKLOG_FULL).is_err(), "a large write would stall");
+        assert_eq!(
+            (admitted(BACKLOG_FULL), admitted(150)),
+            (BACKLOG_LIMIT_MIN, BACKLOG_LIMIT_MIN),
+            "small writes are still admitted"
+        );
+        let limiter = limiter(128 * MIB);
+        assert!(limiter.try_begin(MIB, BACKLOG_FULL - 1).is_some());
+        assert!(limiter.try_begin(MIB, BACKLOG_FULL).is_none(), "a large write would stall");
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_writes_of_a_few_clients_are_queued_and_never_rejected() {
-        let (limiter, disk) = (WriteLimiter::new(128 * MIB, TARGET), Mutex::new(()));
+        let (limiter, disk) = (limiter(128 * MIB), Mutex::new(()));
         let client = async || {
             for _ in 0..50 {
                 let deadline = clock::now() + Duration::from_secs(10);
-                let permit = limiter.begin_queued(MIB, || 0, deadline).await.expect("the disk keeps up");
+                let permit = limiter.begin(MIB, || 0, true, deadline).await.expect("the disk keeps up");
                 let _busy = disk.lock().await;
                 // 40 MiB a second.
                 tokio::time::sleep(Duration::from_millis(25)).await;
@@ -392,66 +401,58 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_writes_wait_longer_in_a_short_queue_and_small_writes_never_wait() {
-        let limiter = WriteLimiter::new(128 * MIB, TARGET);
-        let stuck = limiter.begin(4 * MIB, 0).unwrap();
-        let began = clock::now();
-        let deadline = began + Duration::from_secs(10);
-        assert!(limiter.begin_queued(1, || 0, deadline).await.is_err());
-        assert_eq!(clock::now(), began);
-        let refused_after =
-            async || limiter.begin_queued(MIB, || 0, deadline).await.err().map(|_| clock::now() - began);
-        let waited = futures::future::join_all((0..9).map(|_| refused_after())).await;
-        assert_eq!(waited[..8], [Some(5 * TARGET); 8]);
-        assert_eq!(waited[8], Some(TARGET));
-        let soon = clock::now() + TARGET / 5;
-        assert!(limiter.begin_queued(MIB, || 0, soon).await.is_err());
-        assert_eq!(clock::now(), soon);
-        drop(stuck);
-        assert!(limiter.begin_queued(MIB, || 0, deadline).await.is_ok());
-        // The disk is far behind, and catches up meanwhile.
-        let behind = AtomicUsize::new(BACKLOG_FULL);
-        let catches_up = async {
-            tokio::time::sleep(TARGET / 2).await;
-            behind.store(0, Relaxed);
-        };
-        let (permit, ()) = tokio::join!(limiter.begin_queued(MIB, || behind.load(Relaxed), deadline), catches_up);
-        assert!(permit.is_ok());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_write_whose_client_does_not_retry_is_queued_until_shortly_before_its_deadline() {
-        let limiter = WriteLimiter::new(128 * MIB, TARGET);
-        let (stuck, began) = (limiter.begin(4 * MIB, 0).unwrap(), clock::now());
-        let deadline = began + Duration::from_secs(30);
-        assert!(limiter.begin_by(1, || 0, began + Duration::from_secs(10)).await.is_err());
+    async fn a_write_waits_in_arrival_order_until_shortly_before_its_deadline() {
+        let (limiter, began) = (limiter(128 * MIB), clock::now());
+        let (stuck, deadline) = (fill(&limiter, 1, 0), began + Duration::from_secs(30));
+        assert!(limiter.begin(1, || 0, true, began + Duration::from_secs(10)).await.is_err());
         assert_eq!(clock::now() - began, Duration::from_secs(9));
-        let mut first = Box::pin(limiter.begin_by(1, || 0, deadline));
+        let mut first = Box::pin(limiter.begin(1, || 0, true, deadline));
         assert!(futures::poll!(&mut first).is_pending());
         drop(stuck);
-        let mut second = Box::pin(limiter.begin_by(1, || 0, deadline));
+        let mut second = Box::pin(limiter.begin(1, || 0, true, deadline));
         assert!(futures::poll!(&mut second).is_pending(), "there is capacity, but another write was first");
         assert!(first.await.is_ok() && second.await.is_ok());
     }
 
-    #[test]
-    fn a_write_larger_than_the_limit_is_admitted_alone() {
-        let limiter = WriteLimiter::new(4 * MIB, TARGET);
-        assert!(limiter.check_capacity(16 * MIB).is_ok());
-        let large = limiter.begin(16 * MIB, 0).unwrap();
-        assert!(limiter.check_capacity(1).is_err() && limiter.begin(1, 0).is_err());
-        assert!(limiter.check_capacity(LARGE_BYTES).is_ok(), "a large write can be queued");
-        assert_eq!(limiter.taken(), 16 * MIB + WRITE_OVERHEAD_BYTES);
-        large.end();
-        assert_eq!(limiter.taken(), 0);
-        assert!(limiter.begin(1, 0).is_ok());
+    #[tokio::test(start_paused = true)]
+    async fn a_large_write_waits_for_a_disk_that_is_far_behind() {
+        let (limiter, behind) = (limiter(128 * MIB), AtomicUsize::new(BACKLOG_FULL));
+        let mut waiting = Box::pin(limiter.begin(MIB, || behind.load(Relaxed), true, clock::now() + TARGET * 10));
+        assert!(futures::poll!(&mut waiting).is_pending());
+        behind.store(0, Relaxed);
+        assert!(waiting.await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_and_small_writes_do_not_shut_each_other_out() {
+        let (limiter, deadline) = (limiter(128 * MIB), clock::now() + Duration::from_secs(10));
+        let large = limiter.try_begin(16 * MIB, 0).expect("one write is admitted, however large");
+        let mut queued = Box::pin(limiter.begin(MIB, || 0, true, deadline));
+        assert!(futures::poll!(&mut queued).is_pending());
+        assert!(limiter.begin(1, || 0, true, deadline).now_or_never().is_some_and(|permit| permit.is_ok()));
+        assert_eq!(fill(&limiter, 0, 0).len() * WRITE_OVERHEAD_BYTES, INITIAL_LIMIT / SMALL_SHARE_DIVISOR);
+        drop(large);
+        let _small = fill(&limiter, 0, 0);
+        assert!(queued.await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_queue_rejects_only_writes_whose_clients_retry() {
+        for (bytes, places) in [(1, IN_FLIGHT_MAX / 2), (MIB, 4)] {
+            let (limiter, deadline) = (limiter(8 * MIB), clock::now() + Duration::from_secs(10));
+            let _stuck = fill(&limiter, bytes, 0);
+            let mut queued: Vec<_> =
+                (0..places).map(|_| Box::pin(limiter.begin(bytes, || 0, true, deadline))).collect();
+            assert!(queued.iter_mut().all(|write| write.now_or_never().is_none()));
+            assert!(limiter.begin(bytes, || 0, true, deadline).now_or_never().is_some_and(|permit| permit.is_err()));
+            assert!(limiter.begin(bytes, || 0, false, deadline).now_or_never().is_none());
+        }
     }
 
     #[tokio::test]
     async fn a_growing_garbage_lag_admits_fewer_large_writes_but_always_one() {
-        let limiter = WriteLimiter::new(INITIAL_LIMIT, Duration::from_secs(1));
-        let admitted =
-            |lag| std::iter::from_fn(|| limiter.begin(200_000, garbage_backlog(lag)).ok()).collect::<Vec<_>>().len();
+        let limiter = limiter(INITIAL_LIMIT);
+        let admitted = |lag| fill(&limiter, 200_000, garbage_backlog(lag)).len();
         assert_eq!([0, 88, u32::MAX].map(admitted), [10, 5, 1]);
     }
 }

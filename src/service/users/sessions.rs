@@ -141,8 +141,7 @@ impl UserService {
         };
         let secret = self
             .authenticator
-            .passwords
-            .run(derive)
+            .compute_hash(derive)
             .await?
             .map_err(|error| ServiceError::Internal(error.to_string()))?;
         Ok(derived.insert((id.to_owned(), URL_SAFE_NO_PAD.encode(secret))).1.clone())

@@ -71,6 +71,11 @@ pub trait SimulatedDisk: fmt::Debug + Send + Sync {
 
     /// Whether a bad sector holds one of these bytes.
     fn is_unreadable(&self, file: &File, bytes: Range<u64>) -> bool;
+
+    /// Whether writes to the state store hang.
+    fn is_state_hanging(&self) -> bool {
+        false
+    }
 }
 
 /// Restores the thread's previous host when dropped. It is not `Send`.
@@ -198,6 +203,12 @@ pub fn disk_space(path: &Path) -> Option<DiskSpace> {
     let disk = rustix::fs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     Some(DiskSpace { free: bytes(disk.f_bavail), size: bytes(disk.f_blocks - disk.f_bfree + disk.f_bavail) })
+}
+
+/// The inodes that are available on the file system that contains `path`; `None` if it has no limit.
+pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
+    let disk = (!is_simulated()).then(|| rustix::fs::statvfs(path).ok())??;
+    (disk.f_files > 0).then_some(disk.f_favail)
 }
 
 /// The variable with the service manager's socket. Child processes must not inherit it.

@@ -58,8 +58,8 @@ const MODULES: &[Module] = &[
     Module { name: "codec", may_use: &["types"], crates: &[] },
     Module { name: "host", may_use: &["types"], crates: &[] },
     Module { name: "latest_value", may_use: &[], crates: &[] },
-    Module { name: "net", may_use: &["host"], crates: &[] },
     Module { name: "clock", may_use: &["types", "host"], crates: &[] },
+    Module { name: "net", may_use: &["host", "clock"], crates: &["dns_lookup"] },
     Module { name: "rate_limit", may_use: &["clock"], crates: &[] },
     Module { name: "audit", may_use: &["types", "host", "clock"], crates: &[] },
     Module { name: "encryption", may_use: &["codec", "host"], crates: &[] },
@@ -70,7 +70,7 @@ const MODULES: &[Module] = &[
     },
     Module {
         name: "tls",
-        may_use: &["types", "codec", "host", "clock", "rate_limit"],
+        may_use: &["types", "codec", "host", "net::names", "clock", "rate_limit"],
         crates: &[
             "rustls",
             "tokio_rustls",
@@ -120,6 +120,7 @@ const MODULES: &[Module] = &[
             "codec",
             "host",
             "latest_value",
+            "net::names",
             "clock",
             "rate_limit",
             "encryption",
@@ -194,7 +195,7 @@ const MODULES: &[Module] = &[
     Module { name: "listener", may_use: &["host", "net", "tls", "api", "etcd", "console"], crates: &["axum", "http"] },
     Module {
         name: "client",
-        may_use: &["types", "codec", "host", "clock", "tls", "wire"],
+        may_use: &["types", "codec", "host", "net::names", "clock", "tls", "wire"],
         crates: &["reqwest", "http"],
     },
     Module {
@@ -202,6 +203,7 @@ const MODULES: &[Module] = &[
         may_use: &[
             "types",
             "codec",
+            "net::names",
             "clock",
             "encryption::DataFile",
             "tls",
@@ -216,7 +218,7 @@ const MODULES: &[Module] = &[
     },
     Module {
         name: "workload",
-        may_use: &["types", "clock", "tls", "client", "wire", "etcd_proto"],
+        may_use: &["types", "net::names", "clock", "tls", "client", "wire", "etcd_proto"],
         crates: &["hdrhistogram", "http", "tonic"],
     },
     Module {

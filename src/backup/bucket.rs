@@ -6,18 +6,22 @@
 //! Every request has a timeout. An `http://` endpoint needs no further setting and no certificates; all others use TLS.
 //! Uploads to AWS carry a checksum, which buckets with a default object lock require.
 
+use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::client::{DnsFuture, DnsResolver};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use rand::seq::SliceRandom as _;
 use url::Url;
 
 use super::target::Options;
 use super::{aws_profile, text_file};
+use crate::net::names::{Names, Server};
 use crate::tls;
 use crate::types::redact_urls;
 
@@ -204,7 +208,13 @@ impl Cloud {
     }
 
     fn build_client(self, bucket: &str, settings: Options) -> object_store::Result<Arc<dyn ObjectStore>> {
+        let is_plain = settings.get("allow_http").is_some_and(|value| is_true(value));
+        let resolver = Resolver {
+            server: if is_plain { Server::Unverified } else { Server::Verified },
+            shuffles: settings.get("randomize_addresses").is_none_or(|value| is_true(value)),
+        };
         let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(REQUEST_TIMEOUT);
+        let client = client.with_dns_resolver(Arc::new(resolver));
         let retry =
             RetryConfig { backoff: BackoffConfig::default(), max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
         Ok(match self {
@@ -229,6 +239,28 @@ impl Cloud {
                 }
                 Arc::new(builder.with_retry(retry).build()?)
             }
+        })
+    }
+}
+
+/// Resolves a store's name as the rest of the process does. A lookup that outlasts the connect timeout serves the retry.
+#[derive(Debug)]
+struct Resolver {
+    server: Server,
+    /// Whether connections are spread over the store's servers, as the store client does by default.
+    shuffles: bool,
+}
+
+impl DnsResolver for Resolver {
+    fn resolve(&self, host: &str) -> DnsFuture {
+        let Self { server, shuffles } = *self;
+        let host = host.to_owned();
+        Box::pin(async move {
+            let mut addresses = Names::system().resolve(&host, server).await?;
+            if shuffles {
+                addresses.shuffle(&mut rand::rng());
+            }
+            Ok(addresses.iter().map(SocketAddr::ip).collect())
         })
     }
 }

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
 use super::credentials::Credentials;
-use super::{Client, Error, Response, legacy};
+use super::{Client, Error, Response, legacy, resolver};
 use crate::clock::{self, Instant};
 use crate::tls;
 use crate::types::Revision;
@@ -401,6 +401,12 @@ impl Client {
         until: Instant,
         collect: bool,
     ) -> Result<RawResponse, AttemptError> {
+        // With several endpoints, the connect timeout moves on to the next one, and the lookup continues.
+        if self.inner.endpoints.len() == 1 && self.inner.network.is_none() {
+            let prepared = Box::pin(tokio::time::timeout_at(until, resolver::prepare(endpoint))).await;
+            let prepared = prepared.map_err(|_| AttemptError::Unsent("no name server responded in time".into()))?;
+            prepared.map_err(|error| AttemptError::Unsent(error.to_string()))?;
+        }
         let left = until.saturating_duration_since(clock::now());
         let budget = match call.effect {
             // A write that was sent must be waited for: giving up on it early would only make its outcome unknown.

@@ -19,6 +19,7 @@ mod leases;
 mod legacy;
 mod options;
 mod quotas;
+mod resolver;
 mod series;
 mod snapshot;
 mod syncs;
@@ -59,6 +60,7 @@ use endpoints::Endpoints;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 
+use crate::net::names::Server;
 use crate::tls;
 use crate::types::{Revision, UserName};
 
@@ -285,6 +287,7 @@ pub(crate) fn http_client(
     };
     http.default_headers(headers)
         .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
+        .dns_resolver(resolver::Resolver(if is_encrypted { Server::Verified } else { Server::Unverified }))
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE_TIMEOUT)
         .tcp_nodelay(true)

@@ -1,10 +1,12 @@
-//! Code shared by the client and peer listeners: binding, accepting, connection limits and idle timeouts.
+//! Code shared by the client and peer listeners: binding, accepting, connection limits and idle timeouts. Outgoing
+//! connections use `names`.
 //!
 //! Connections are limited in total, per address and by the file limit of the process.
 
 mod activity;
 mod limiter;
 mod listener;
+pub(crate) mod names;
 mod slots;
 mod stalls;
 mod unix;

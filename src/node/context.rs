@@ -67,6 +67,8 @@ pub(super) struct Context {
     pub(super) split_guard: SplitGuard,
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
+    /// What the disk lacks, while the start waits for that.
+    pub(super) start_obstacle: Mutex<Option<String>>,
     raft: OnceLock<RaftNode>,
     /// The calls that wait for Raft to start. `set_raft` holds the lock, so that a concurrent one is not lost.
     raft_settings: Mutex<Vec<RaftSetting>>,
@@ -94,6 +96,7 @@ impl Context {
             unreached: Unreached::default(),
             no_space: NoSpaceAlarm::default(),
             waits_for_peers_since: Mutex::default(),
+            start_obstacle: Mutex::default(),
             raft: OnceLock::new(),
             raft_settings: Mutex::default(),
         }
@@ -153,7 +156,10 @@ impl Context {
             return Err(why.clone());
         }
         self.started().ok_or_else(|| match self.local.identity() {
-            Some(_) => "it is starting".into(),
+            Some(_) => match &*self.start_obstacle.lock() {
+                Some(lack) => format!("its start waits for disk space: {lack}"),
+                None => "it is starting".into(),
+            },
             None if self.local.is_rejoining() => {
                 "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
             }

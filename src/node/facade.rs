@@ -317,6 +317,11 @@ impl Node {
         self.0.view.status().await
     }
 
+    /// A member whose log reaches this index is caught up. Call it before [`Self::cluster`].
+    pub(crate) fn due_index(&self) -> u64 {
+        self.0.context.started().map_or(0, |raft| raft.due_index())
+    }
+
     /// The witness, as the members that responded for `cluster` see it.
     pub(crate) async fn witness(&self, cluster: &ClusterStatus) -> Option<WitnessStatus> {
         let responding =

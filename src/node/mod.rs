@@ -50,7 +50,6 @@ pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
 pub(crate) use changes::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot, SetUpdate, WatchSet};
 pub use cluster::format_level::FormatLevels;
-pub(crate) use cluster::leader_transfer::LAG_ENTRIES_MAX;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
 pub(crate) use cluster::security::SecuritySettings;

@@ -25,6 +25,7 @@ use super::peer_call::MessageType;
 use super::peer_query::PeerQueries;
 use super::trends::exchange::SeriesExchange;
 use super::verify::Verifier;
+use crate::raft::RaftNode;
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 use crate::types::ClusterId;
 
@@ -127,7 +128,8 @@ impl PeerRouter {
             (Some(MessageType::Probe), running) => {
                 let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
                 let profile = self.context.local.profile();
-                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth, &profile)))
+                let id = self.context.started().map(RaftNode::id);
+                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth, &profile, id)))
             }
             (Some(MessageType::View), Some(running)) => Box::pin(std::future::ready(running.view.handle(&request))),
             (Some(MessageType::Series), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),

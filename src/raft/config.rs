@@ -59,6 +59,9 @@ const SILENCE_ELECTIONS: u32 = 2;
 /// starts its election in about half that time.
 const CUT_OFF_ELECTIONS: u32 = 4;
 
+/// An election on slow disks may take this many longest election timeouts.
+const SLOW_ELECTION_TIMEOUTS: u32 = 8;
+
 /// [`Timers::failover_silence`] is counted in this many steps, so that time in which this process did not run does not
 /// count.
 pub(super) const SILENCE_STEPS: u32 = 14;
@@ -116,6 +119,17 @@ impl Timers {
         } else {
             self.election_max * CUT_OFF_ELECTIONS
         }
+    }
+
+    /// A member is caught up if it has what was committed this long ago. The target of a leadership transfer waits as
+    /// long for the rest.
+    pub(super) fn lag_max(&self) -> Duration {
+        self.election_min
+    }
+
+    /// How long a vote may take, and the longest pause between elections.
+    pub(super) fn election_time_max(&self) -> Duration {
+        self.election_max * SLOW_ELECTION_TIMEOUTS
     }
 
     /// How long a leader may be silent before a voter suspects that it has failed.

@@ -49,8 +49,8 @@ const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How old the proof of freshness may grow before it is renewed in the background.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long one renewal may take.
-const FRESHNESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one renewal may take. A member that steadily lags by more would never get a proof.
+const FRESHNESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Records that the member with this log rejects puts if its disk is too small for a catch-up. Returns whether it could.
 pub(crate) fn mark_catch_up_reserve(log_dir: &Path) -> bool {
@@ -152,6 +152,7 @@ impl StorageKeeper {
             purged,
             last: self.log.last().map(index),
             needed: by_members,
+            archived: None,
             has_other_members: members != 1,
         };
         // Read before the state, because a catch-up may end meanwhile.
@@ -161,7 +162,8 @@ impl StorageKeeper {
         snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
         let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;
         // Read last, because a transfer or an archive may have started meanwhile.
-        sizes.log.needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
+        sizes.log.needed = by_members.into_iter().chain(self.holds.lowest()).min();
+        sizes.log.archived = self.log.retained_after();
         sizes.awaits_refill = self.state.integrity.awaits_refill();
         sizes.is_stale = is_stale;
         Ok(sizes)

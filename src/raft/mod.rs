@@ -38,6 +38,7 @@ mod witness;
 
 pub use crate::host::background::lower_thread_priority;
 pub use crate::replica::clocks::{ClockError, ClockReading, Clocks};
+pub(crate) use crate::replica::disks::{lack_at_start, scarce_inodes};
 pub use crate::replica::fatal::Fatal;
 pub use crate::replica::generations::Engines;
 pub(crate) use crate::replica::integrity::{Integrity, IntegrityStatus, StateMark};

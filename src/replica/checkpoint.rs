@@ -1,7 +1,8 @@
 //! The background thread that checkpoints applied records to the state store and removes compacted versions.
 //!
 //! Each state machine has one thread, which stops when its handle is dropped ([`CheckpointThread::end`] waits for
-//! that). A failed flush or a panic is fatal. Tasks that wait for space in the overlay are woken after each checkpoint.
+//! that). Corruption ends it too, until the state is refilled. Any other failed write, or a panic, is fatal.
+//! Tasks that wait for space in the overlay are woken after each checkpoint.
 //! The work itself is in `state::Checkpointer`.
 
 use std::cell::Cell;
@@ -16,6 +17,7 @@ use tokio::sync::Notify;
 use tokio::task;
 
 use super::space::{DiskGauge, checkpoint_space, page_bytes};
+use super::state_writes::is_simulated_hang;
 use crate::clock;
 use crate::host;
 use crate::host::background::lower_thread_priority;
@@ -73,7 +75,7 @@ struct CheckpointWorker<C> {
     metrics: StateMetrics,
     fatal: Fatal,
     done: Arc<Notify>,
-    mark_corrupt: C,
+    report_failure: C,
     /// The most disk space that the steps of compaction since the last flush will take.
     unflushed_bytes: Cell<u64>,
     /// The size of the largest page. Measuring it examines every file of the engine, so only checkpoints do.
@@ -81,8 +83,8 @@ struct CheckpointWorker<C> {
     is_compaction_postponed: Cell<bool>,
 }
 
-impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
-    /// Runs a checkpoint or a compaction step. Returns `false` after a fatal failure.
+impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
+    /// Runs a checkpoint or a compaction step. Returns `false` after a failure.
     fn perform(&self, work: CheckpointWork) -> bool {
         // A panic must be fatal: without this thread the overlay fills up, and the writer waits for capacity forever.
         let (action, result) = match work {
@@ -93,10 +95,8 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         };
         match result {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                (self.mark_corrupt)(&error);
-                self.fatal.raise(&format!("{action} failed: {error}"));
-            }
+            Ok(Err(error)) if (self.report_failure)(&error) => return false,
+            Ok(Err(error)) => self.fatal.raise(&format!("{action} failed: {error}")),
             Err(_) => self.fatal.raise(&format!("{action} panicked; see the message above")),
         }
         self.done.notify_waiters();
@@ -218,13 +218,13 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
 }
 
 impl CheckpointThread {
-    /// Starts the thread. `mark_corrupt` is called with the failure that ends the process.
+    /// Starts the thread. `report_failure` gets the error that ends it, and returns whether a repair follows.
     pub(crate) fn spawn(
         checkpointer: Checkpointer,
         disk: CheckpointDisk,
         metrics: StateMetrics,
         fatal: Fatal,
-        mark_corrupt: impl Fn(&storage::Error) + Send + 'static,
+        report_failure: impl Fn(&storage::Error) -> bool + Send + 'static,
     ) -> io::Result<Self> {
         let done = Arc::new(Notify::new());
         let handle = checkpointer.clone();
@@ -235,7 +235,7 @@ impl CheckpointThread {
             metrics,
             fatal: fatal.clone(),
             done: done.clone(),
-            mark_corrupt,
+            report_failure,
             unflushed_bytes: Cell::new(0),
             is_compaction_postponed: Cell::new(false),
         };
@@ -303,9 +303,9 @@ fn compaction_pause(cpu: Duration, elapsed: Duration, lag_percent: u32) -> Durat
 }
 
 /// The thread's loop as a task for simulations, which polls instead of blocking.
-async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error)>) {
+async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error) -> bool>) {
     while let Some(work) = worker.checkpointer.poll_work() {
-        if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
+        if !is_simulated_hang() && (work.is_some_and(|work| !worker.perform(work)) || !worker.sweep()) {
             return;
         }
         tokio::time::sleep(SIMULATED_POLL_INTERVAL).await;
@@ -371,8 +371,10 @@ mod tests {
         machine.publish();
         let (metrics, fatal) = (StateMetrics::register(&mut Registry::default()), Fatal::default());
         let thread =
-            CheckpointThread::spawn(machine.checkpointer(), CheckpointDisk::default(), metrics, fatal.clone(), |_| ())
-                .unwrap();
+            CheckpointThread::spawn(machine.checkpointer(), CheckpointDisk::default(), metrics, fatal.clone(), |_| {
+                false
+            })
+            .unwrap();
         // A task that waits for overlay capacity must be woken, although the thread has stopped.
         tokio::time::timeout(Duration::from_secs(30), thread.wait_for_checkpoint()).await.unwrap();
         let reason = tokio::time::timeout(Duration::from_secs(30), fatal.raised()).await.unwrap();

@@ -16,6 +16,16 @@ const PARTS: [&str; 4] = ["", LOG, STATE, SNAPSHOTS];
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
+/// The inodes that count as no space. A new state store has about 90 files.
+const SPARE_INODES: u64 = 128;
+
+/// Each further inode counts as this many bytes, which is a quarter of a log chunk or a value file.
+const INODE_BYTES: u64 = 16 * 1024 * 1024;
+
+/// What opening the stores and saving a few votes takes.
+const START_BYTES: u64 = 16 * 1024;
+const START_INODES: u64 = 8;
+
 /// One file system of a data directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
@@ -24,13 +34,37 @@ pub(crate) struct Disk {
     pub(super) parts: Vec<&'static str>,
     /// The size of the node's files in those folders. Hard links count once.
     pub(super) own_bytes: u64,
-    /// The size of the complete snapshot files, and of those that are being written or received.
-    pub(super) snapshot_bytes: (u64, u64),
+    /// The size of the snapshot files that are being written or received.
+    pub(super) partial_snapshot_bytes: u64,
 }
 
-/// Returns `None` for file systems that report a size of zero.
+/// The space of a file system, which is also limited by its free inodes; `None` if it reports a size of zero.
 pub(super) fn disk_of(path: &Path) -> Option<DiskSpace> {
-    host::disk_space(path).filter(|disk| disk.size > 0)
+    let disk = host::disk_space(path).filter(|disk| disk.size > 0)?;
+    Some(DiskSpace { free: disk.free.min(host::free_inodes(path).map_or(u64::MAX, bytes_of_inodes)), ..disk })
+}
+
+fn bytes_of_inodes(free_inodes: u64) -> u64 {
+    free_inodes.saturating_sub(SPARE_INODES).saturating_mul(INODE_BYTES)
+}
+
+/// The free inodes of a data directory's disk on which they run out before the bytes do.
+pub(crate) fn scarce_inodes(data_dir: &Path) -> Option<u64> {
+    PARTS.into_iter().map(|part| data_dir.join(part)).find_map(|folder| {
+        let free_bytes = host::disk_space(&folder)?.free;
+        host::free_inodes(&folder).filter(|inodes| bytes_of_inodes(*inodes) < free_bytes)
+    })
+}
+
+/// What the disk of the log or of the state lacks for a start, if anything.
+pub(crate) fn lack_at_start(data_dir: &Path) -> Option<String> {
+    [LOG, STATE].into_iter().map(|part| data_dir.join(part)).find_map(|folder| {
+        let disk = host::disk_space(&folder).filter(|disk| disk.size > 0)?;
+        if host::free_inodes(&folder).is_some_and(|inodes| inodes < START_INODES) {
+            return Some(format!("the disk of {} has no free inodes; delete other files on it", folder.display()));
+        }
+        (disk.free < START_BYTES).then(|| format!("the disk of {} is full; free disk space", folder.display()))
+    })
 }
 
 pub(crate) fn smallest_disk_bytes(data_dir: &Path) -> Option<u64> {
@@ -50,9 +84,10 @@ fn measure_one(data_dir: &Path, parts: &[&'static str]) -> Option<Disk> {
     disk_of(&folder)?;
     let files = parts.iter().filter(|part| !part.is_empty()).flat_map(|part| entries(&data_dir.join(part)));
     let own_bytes = files.filter(is_own).map(|entry| unseen_bytes(&entry, &mut seen)).sum();
-    let snapshot_bytes = if parts.contains(&SNAPSHOTS) { snapshot_bytes(&data_dir.join(SNAPSHOTS)) } else { (0, 0) };
+    let partial_snapshot_bytes =
+        if parts.contains(&SNAPSHOTS) { partial_snapshot_bytes(&data_dir.join(SNAPSHOTS)) } else { 0 };
     // The free space comes last, so that a file that is removed meanwhile does not count as another program's.
-    Some(Disk { space: disk_of(&folder)?, parts: parts.to_vec(), own_bytes, snapshot_bytes })
+    Some(Disk { space: disk_of(&folder)?, parts: parts.to_vec(), own_bytes, partial_snapshot_bytes })
 }
 
 /// The entries of a folder; none if it can't be read.
@@ -75,16 +110,18 @@ fn unseen_bytes(entry: &DirEntry, seen: &mut BTreeSet<u64>) -> u64 {
     }
 }
 
-/// The bytes of the complete snapshots in a folder, and of those that are being written or received.
-pub(super) fn snapshot_bytes(folder: &Path) -> (u64, u64) {
-    let (mut complete, mut partial) = (0, 0);
-    for entry in entries(folder) {
-        let bytes = entry.metadata().map_or(0, |metadata| metadata.len());
-        match entry.path().extension().and_then(|extension| extension.to_str()) {
-            Some("snapshot") => complete += bytes,
-            Some("tmp" | "part") => partial += bytes,
-            _ => {}
-        }
+/// The bytes of the snapshots in a folder that are being written or received.
+pub(super) fn partial_snapshot_bytes(folder: &Path) -> u64 {
+    let is_partial = |entry: &DirEntry| entry.path().extension().is_some_and(|end| end == "tmp" || end == "part");
+    entries(folder).filter(is_partial).map(|entry| entry.metadata().map_or(0, |metadata| metadata.len())).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_free_inodes_count_as_little_free_space() {
+        assert_eq!([0, 128, 192, u64::MAX].map(bytes_of_inodes), [0, 0, 1 << 30, u64::MAX]);
     }
-    (complete, partial)
 }

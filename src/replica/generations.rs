@@ -19,6 +19,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::corrupt_values::CorruptValues;
+use super::state_writes::StateWrites;
 use crate::encryption;
 use crate::host;
 use crate::replica::integrity::Integrity;
@@ -81,8 +82,10 @@ pub(crate) struct Generation {
     quarantine: OnceLock<PathBuf>,
     /// Whether it was found corrupt.
     corruption_marker: AtomicBool,
-    /// Receives the first corruption that a read finds. The number is this state's count of replacements.
-    integrity: Mutex<Option<(Integrity, u64)>>,
+    /// Receives reports of corruption. The number is this state's count of replacements.
+    integrity: OnceLock<(Integrity, u64)>,
+    has_reported_read: AtomicBool,
+    writes: Arc<StateWrites>,
     pub(crate) corrupt_values: CorruptValues,
     /// The value files that were removed on purpose. A read of any other missing file has found corruption.
     removed_files: Mutex<BTreeSet<u64>>,
@@ -248,7 +251,9 @@ impl Generations {
             retired: AtomicBool::default(),
             quarantine: OnceLock::new(),
             corruption_marker: AtomicBool::default(),
-            integrity: Mutex::default(),
+            integrity: OnceLock::new(),
+            has_reported_read: AtomicBool::default(),
+            writes: Arc::default(),
             removed_files: Mutex::default(),
             engine: Some(engine),
             engines: self.engines.clone(),
@@ -400,17 +405,25 @@ impl Generation {
 
     /// Registers this generation as the present state, so that corruption which a read finds starts a repair.
     pub(crate) fn report_to(&self, integrity: &Integrity) {
-        integrity.set_store(&self.path, self.is_new, self.corrupt_values.clone());
-        *self.integrity.lock() = Some((integrity.clone(), integrity.status().replacements));
+        integrity.set_store(&self.path, self.is_new, self.corrupt_values.clone(), Arc::clone(&self.writes));
+        self.integrity.get_or_init(|| (integrity.clone(), integrity.status().replacements));
+    }
+
+    /// Reports an error of applying or of a checkpoint. Returns whether it is corruption, which a refill repairs.
+    pub(crate) fn report_failure(&self, error: &storage::Error) -> bool {
+        self.mark_corrupt(error);
+        let reported = self.integrity.get().filter(|_| matches!(error, storage::Error::Damaged(_)));
+        reported.inspect(|(integrity, replacements)| integrity.note_broken(*replacements, error)).is_some()
     }
 
     fn read_failed(&self, error: storage::Error) -> storage::Error {
         let error = error.on_read();
         self.mark_corrupt(&error);
         if matches!(error, storage::Error::Damaged(_))
-            && let Some((integrity, replacements)) = self.integrity.lock().take()
+            && let Some((integrity, replacements)) = self.integrity.get()
+            && !self.has_reported_read.swap(true, Ordering::AcqRel)
         {
-            integrity.note_corruption(replacements, &error);
+            integrity.note_corruption(*replacements, &error);
         }
         error
     }
@@ -467,15 +480,19 @@ impl Engine for Generation {
     }
 
     fn commit(&self, batch: Batch) -> Result<(), storage::Error> {
-        self.engine().commit(batch).inspect_err(|error| self.mark_corrupt(error))
+        self.writes.count(|| self.engine().commit(batch)).inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn flush(&self) -> Result<(), storage::Error> {
-        self.engine().flush().inspect_err(|error| self.mark_corrupt(error))
+        self.writes.count(|| self.engine().flush()).inspect_err(|error| self.mark_corrupt(error))
     }
 
     fn size_on_disk(&self) -> Result<u64, storage::Error> {
         self.engine().size_on_disk()
+    }
+
+    fn live_row_bytes(&self) -> Option<u64> {
+        self.engine().live_row_bytes()
     }
 
     fn drop_caches(&self) -> Result<(), storage::Error> {
@@ -512,7 +529,7 @@ impl Generation {
 
 impl Values for Generation {
     fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, storage::Error> {
-        self.with_values(|files| files.append(values))
+        self.with_values(|files| self.writes.count(|| files.append(values)))
     }
 
     fn begin_bulk_load(&self) {
@@ -520,7 +537,7 @@ impl Values for Generation {
     }
 
     fn link(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, storage::Error> {
-        self.with_values(|files| files.link(chunk, values))
+        self.with_values(|files| self.writes.count(|| files.link(chunk, values)))
     }
 
     fn linked(&self) -> Result<BTreeMap<u64, LinkedFile>, storage::Error> {

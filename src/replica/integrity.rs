@@ -1,8 +1,8 @@
 //! What replica verification needs from Raft: the state hash at recent log positions, and a fence.
 //!
 //! A fenced member still votes and stores the log, so fencing never costs a quorum or an acknowledged write. It sends
-//! no snapshot, and accepts no forwarded command. A member is fenced while `node::verify` has quarantined it, and while
-//! it has no disk space to load its state.
+//! no snapshot, and accepts no forwarded command. A member is fenced while `node::verify` has quarantined it, while
+//! its state store is broken, and while it has no disk space to load its state.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::corrupt_values::CorruptValues;
+use super::state_writes::StateWrites;
 use crate::latest_value;
 use crate::state::Applied;
 use crate::types::{LogIndex, Revision};
@@ -32,9 +33,11 @@ pub(crate) struct StateMark {
 /// What is known about the soundness of this replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IntegrityStatus {
-    /// Whether it is quarantined or unloaded.
+    /// Whether it is quarantined, broken or unloaded.
     pub(crate) is_fenced: bool,
     pub(crate) is_quarantined: bool,
+    /// Whether the present state can't apply entries any more, because it is corrupt. Only a refill ends that.
+    pub(crate) is_broken: bool,
     /// Whether the state is an empty placeholder, because there was no disk space to load it at startup.
     is_unloaded: bool,
     /// The value of `replacements` when the replica was last fenced.
@@ -50,6 +53,11 @@ pub(crate) struct IntegrityStatus {
 }
 
 impl IntegrityStatus {
+    /// Whether a new finding about the state would start no repair.
+    pub(crate) fn ignores_findings(&self) -> bool {
+        self.is_quarantined || self.is_unloaded
+    }
+
     /// Whether the replica still has the state for which it was fenced. No snapshot is taken of that state.
     pub(crate) fn has_fenced_state(&self) -> bool {
         self.is_fenced && self.replacements == self.fenced_state
@@ -67,6 +75,7 @@ struct IntegrityState {
     status: latest_value::Sender<IntegrityStatus>,
     state_dir: Mutex<PathBuf>,
     is_state_new: AtomicBool,
+    state_writes: Mutex<Arc<StateWrites>>,
     corrupt_values: Mutex<CorruptValues>,
     /// Sorted by index.
     marks: Mutex<VecDeque<StateMark>>,
@@ -106,9 +115,30 @@ impl Integrity {
     fn change_fence(&self, change: impl FnOnce(&mut IntegrityStatus)) {
         self.0.status.send_modify(|status| {
             change(status);
-            (status.is_fenced, status.fenced_state) =
-                (status.is_quarantined || status.is_unloaded, status.replacements);
-            self.0.is_fenced.store(status.is_fenced, Ordering::Release);
+            status.fenced_state = status.replacements;
+            self.update_fence(status);
+        });
+    }
+
+    fn update_fence(&self, status: &mut IntegrityStatus) {
+        status.is_fenced = status.is_quarantined || status.is_broken || status.is_unloaded;
+        self.0.is_fenced.store(status.is_fenced, Ordering::Release);
+    }
+
+    pub(crate) fn is_broken(&self) -> bool {
+        self.is_fenced() && self.0.status.borrow().is_broken
+    }
+
+    /// Like [`Self::note_corruption`], for corruption that stops applying or checkpoints. Fences the replica at once.
+    pub(crate) fn note_broken(&self, replacements: u64, error: &dyn std::fmt::Display) {
+        self.0.status.send_modify(|status| {
+            if status.replacements == replacements {
+                status.corruptions += 1;
+                status.corruption = error.to_string().into();
+                status.is_broken = true;
+                status.fenced_state = replacements;
+                self.update_fence(status);
+            }
         });
     }
 
@@ -166,6 +196,8 @@ impl Integrity {
         self.0.status.send_modify(|status| {
             status.replacements += 1;
             (status.corruptions, status.is_disputed) = (0, false);
+            status.is_broken = false;
+            self.update_fence(status);
         });
     }
 
@@ -186,7 +218,7 @@ impl Integrity {
         let known = counts(seen);
         self.wait_for(|now| {
             seen.clone_from(now);
-            !now.is_fenced && now.corruptions > 0 && counts(now) != known
+            !now.ignores_findings() && now.corruptions > 0 && counts(now) != known
         })
         .await;
         seen.corruption.to_string()
@@ -207,7 +239,13 @@ impl Integrity {
         self.0.corrupt_values.lock().clone()
     }
 
-    pub(super) fn set_store(&self, dir: &Path, is_new: bool, corrupt_values: CorruptValues) {
+    /// The number of the write to the present state store that is in progress.
+    pub(crate) fn pending_state_write(&self) -> Option<u64> {
+        self.0.state_writes.lock().pending()
+    }
+
+    pub(super) fn set_store(&self, dir: &Path, is_new: bool, corrupt_values: CorruptValues, writes: Arc<StateWrites>) {
+        *self.0.state_writes.lock() = writes;
         corrupt_values.start_serving();
         // Nothing repairs the previous store any more, so no task may wait for that.
         std::mem::replace(&mut *self.0.corrupt_values.lock(), corrupt_values).abandon();

@@ -20,4 +20,5 @@ pub(crate) mod retention;
 pub(crate) mod sizes;
 pub(crate) mod snapshot_store;
 pub(crate) mod space;
+mod state_writes;
 pub(crate) mod throttle;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::disks::{Disk, LOG, SNAPSHOTS, STATE};
 use super::retention::{self, LogActivity, LogView, Pressure};
 use super::sizes::{CompactionStatus, Measurements, SnapshotFileSizes};
-use super::space::{DataSizes, DiskUsage, RefillSpace, RepairSpace};
+use super::space::{DataSizes, DiskUsage, RefillSpace, RepairSpace, margin};
 use crate::clock::Instant;
 use crate::state::GarbageLimits;
 use crate::types::NodeId;
@@ -28,9 +28,6 @@ const SMALL_STATE_DIVISOR: u64 = 16;
 
 /// An archive or a backup may hold the space for a repair for this long without a warning.
 const REPAIR_WARNING_AFTER: Duration = Duration::from_secs(600);
-
-/// On a disk that is about to be full, a log above its size divided by this is purged at once, even if it is needed.
-const LARGE_LOG_DIVISOR: u64 = 16;
 
 /// A write during a refill is stored at once in the log and the old state, and later in the snapshot and the new state.
 const COPIES_AT_ONCE: u64 = 2;
@@ -77,8 +74,6 @@ pub(crate) struct Policy {
     log_at_startup: u64,
     /// The last entry of the newest snapshot.
     newest: Option<Option<u64>>,
-    /// Since when writes have been rejected without a new snapshot.
-    short_since: Instant,
     /// The log that the newest snapshot covers.
     covered: u64,
     written_at_newest: u64,
@@ -106,7 +101,6 @@ impl Policy {
             refill_budget: None,
             log_at_startup: log.bytes,
             newest: newest.map(|file| file.index),
-            short_since: now,
             covered,
             written_at_newest: covered,
             written_at_trigger: None,
@@ -118,11 +112,11 @@ impl Policy {
     }
 
     pub(crate) fn decide(&mut self, now: Instant, sizes: &Measurements) -> Decisions {
-        self.note_progress(now, sizes);
+        self.note_progress(sizes);
         let data = self.data_sizes(sizes);
         let working = DiskUsage::tightest(sizes.disks.iter().map(|disk| DiskUsage::of(disk, data)));
         let enforced = self.enforced_catch_up(now, sizes, data).or(working);
-        let pressure = working.map_or(Pressure::None, |disk| self.pressure(now, sizes, data, disk));
+        let pressure = working.map_or(Pressure::None, |disk| pressure(sizes, data, disk));
         // The reserve assumes that all of the uncovered log adds data, until a snapshot shows otherwise.
         let is_near_limit =
             working.zip(enforced).is_some_and(|(working, enforced)| enforced.spare() < working.reserve / 2);
@@ -130,17 +124,14 @@ impl Policy {
         let repair = state_disk.and_then(|disk| repair_space(sizes, disk, data));
         let state_disk = state_disk.map(|disk| DiskUsage::of(disk, data));
         let for_refill = self.refill_reserve(sizes, state_disk, repair);
-        let refill = RefillSpace {
-            is_pending: sizes.awaits_refill,
-            log_bytes: for_refill.map(|disk| disk.for_writes() / COPIES_IN_REFILL),
-        };
+        let refill = RefillSpace { log_bytes: for_refill.map(|disk| disk.for_writes() / COPIES_IN_REFILL) };
         let enforced = DiskUsage::tightest(enforced.into_iter().chain(for_refill.filter(|_| sizes.awaits_refill)));
         let files = FilePolicy { snapshot_log_bytes: self.snapshot_log_bytes, sizes, state_disk, repair, pressure };
 
         let is_idle = self.activity.is_idle(now, self.written, self.snapshot_log_bytes);
         let idle_max =
             is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, sizes.snapshots.next.rewrite));
-        let (purge, remove) = (self.purge(sizes, idle_max, pressure), files.removable());
+        let (purge, remove) = (self.purge(sizes, data, idle_max, pressure), files.removable());
         // A low disk rejects writes, so wait for one more measurement if space is about to be freed.
         self.was_freeing = !self.was_freeing && pressure > Pressure::None && (purge.is_some() || !remove.is_empty());
         let may_replace = now.saturating_duration_since(self.replacement_checked_at) >= REPLACE_INTERVAL;
@@ -191,13 +182,10 @@ impl Policy {
             || catch_up_disk(sizes, data, |disk| disk.own_bytes).is_some_and(|disk| disk.spare() == 0)
     }
 
-    fn note_progress(&mut self, now: Instant, sizes: &Measurements) {
+    fn note_progress(&mut self, sizes: &Measurements) {
         let written = self.log_at_startup + sizes.log.appended + sizes.log.copied;
         let before = std::mem::replace(&mut self.written, written);
         let newest = sizes.snapshots.files.first().map(|file| file.index);
-        if newest != self.newest || !sizes.is_short {
-            self.short_since = now;
-        }
         if newest != self.newest {
             (self.newest, self.written_at_newest) = (newest, written);
             self.covered = self.written_at_trigger.take().unwrap_or(before);
@@ -215,11 +203,13 @@ impl Policy {
 
     fn data_sizes(&self, sizes: &Measurements) -> DataSizes {
         let Measurements { log, state, snapshots, .. } = sizes;
-        let next_snapshot = snapshots.next.reserve + self.uncovered(sizes).min(log.bytes + log.copied);
+        // The log since the last snapshot may all be new data, but a snapshot holds no more than the state does.
+        let growth_max = (state.live_rows + state.values + state.overlay).saturating_sub(snapshots.next.reserve);
+        let next_snapshot = snapshots.next.reserve + self.uncovered(sizes).min(log.bytes + log.copied).min(growth_max);
         DataSizes {
-            log: log.bytes,
             state: state.bytes.unwrap_or(0) + snapshots.retained + snapshots.unfinished,
-            rows: state.rows,
+            rows: state.live_rows,
+            free_pages: state.rows.saturating_sub(state.live_rows),
             overlay: state.overlay,
             // Copies in progress already occupy some of the space reserved for them.
             next_snapshot: next_snapshot.saturating_sub(snapshots.unfinished),
@@ -243,33 +233,36 @@ impl Policy {
         disks[usize::from(data.is_sharing)].filter(|_| self.reserves_catch_up)
     }
 
-    fn pressure(&self, now: Instant, sizes: &Measurements, data: DataSizes, working: DiskUsage) -> Pressure {
-        let log_disk = sizes.disks.iter().find(|disk| disk.parts.contains(&LOG));
-        let takes_catch_up_space = sizes.is_catch_up_blocked
-            && log_disk.is_some_and(|disk| disk.parts.contains(&STATE) || disk.parts.contains(&SNAPSHOTS));
-        let log_disk = log_disk.map(|disk| DiskUsage::of(disk, data));
-        let would_purge_help = takes_catch_up_space || log_disk.is_some_and(|disk| disk.is_tight());
-        let has_waited = now.saturating_duration_since(self.short_since) >= retention::NEEDED_WHILE_SHORT;
-        let mut repairs = sizes.disks.iter().filter_map(|disk| repair_space(sizes, disk, data));
-        // Deletes are never rejected, so a log that is retained any longer could fill the disk.
-        let is_log_too_large =
-            log_disk.is_some_and(|disk| disk.is_exhausted() && data.log > disk.space.size / LARGE_LOG_DIVISOR);
-        if would_purge_help && sizes.is_short && (has_waited || is_log_too_large) {
-            Pressure::Overdue
-        } else if working.is_tight() || sizes.is_catch_up_blocked || repairs.any(|repair| repair.spare == 0) {
-            Pressure::Tight
-        } else {
-            Pressure::None
-        }
+    /// The entries that members and then archives need go last, just before the log's disk would reject writes.
+    fn purge(&self, sizes: &Measurements, data: DataSizes, idle_max: Option<u64>, pressure: Pressure) -> Option<u64> {
+        let log = sizes.log;
+        let purge = |needed| self.purge_before(needed, sizes, idle_max, pressure);
+        purge(log.needed.into_iter().chain(log.archived).min()).or_else(|| {
+            let disk = sizes.disks.iter().find(|disk| disk.parts.contains(&LOG))?;
+            let blocks_catch_up =
+                sizes.is_catch_up_blocked && (disk.parts.contains(&STATE) || disk.parts.contains(&SNAPSHOTS));
+            let spare = if blocks_catch_up { 0 } else { DiskUsage::of(disk, data).spare() };
+            let margin = margin(disk.space);
+            // Half a margin is two chunks. A member or an archive that keeps up holds less, and purging it frees little.
+            let is_worthwhile = log.bytes.saturating_sub(self.uncovered(sizes)) >= margin / 2;
+            (is_worthwhile && spare < margin).then_some(())?;
+            purge(log.archived).or_else(|| purge(None).filter(|_| spare < margin / 2))
+        })
     }
 
-    fn purge(&self, sizes: &Measurements, idle_bytes_max: Option<u64>, pressure: Pressure) -> Option<u64> {
+    fn purge_before(
+        &self,
+        needed: Option<u64>,
+        sizes: &Measurements,
+        idle_bytes_max: Option<u64>,
+        pressure: Pressure,
+    ) -> Option<u64> {
         let Measurements { log, snapshots, .. } = sizes;
         let due_bytes = |snapshot_bytes| retention::due_bytes(self.snapshot_log_bytes, snapshot_bytes, self.me);
         let view = LogView {
             purged: log.purged,
             snapshots: &snapshots.files.iter().rev().filter_map(|file| file.index).collect::<Vec<_>>(),
-            needed: log.needed,
+            needed,
             bytes: log.bytes,
             due_bytes: due_bytes(snapshots.next.rewrite),
             usual_due_bytes: due_bytes(snapshots.next.data.max(self.snapshot_log_bytes)),
@@ -312,6 +305,13 @@ impl Policy {
             SnapshotDecision::None
         }
     }
+}
+
+fn pressure(sizes: &Measurements, data: DataSizes, working: DiskUsage) -> Pressure {
+    let mut repairs = sizes.disks.iter().filter_map(|disk| repair_space(sizes, disk, data));
+    let is_tight = working.is_tight() || sizes.is_catch_up_blocked || repairs.any(|repair| repair.spare == 0);
+    // With a small reserve, a margin is more than half of it.
+    if is_tight || working.spare() < margin(working.space) { Pressure::Tight } else { Pressure::None }
 }
 
 /// The disk with the least space for a catch-up; `None` for a sole voter, which never needs one.

@@ -62,10 +62,6 @@ const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 /// With little disk space, the snapshot threshold is the last snapshot's size divided by this.
 const TIGHT_DIVISOR: u64 = 8;
 
-/// A node that rejects writes for lack of disk space keeps the log before a new snapshot this long for members and
-/// archives.
-pub(crate) const NEEDED_WHILE_SHORT: Duration = Duration::from_secs(60);
-
 /// Snapshots share the value files once their live values exceed the configured threshold divided by this.
 const SHARED_DIVISOR: u64 = 2;
 
@@ -86,8 +82,6 @@ pub(crate) enum Pressure {
     None,
     /// The log is purged up to the newest snapshot, unless a member or an archive needs it.
     Tight,
-    /// The log is purged even if a member or an archive needs it; see [`NEEDED_WHILE_SHORT`].
-    Overdue,
 }
 
 /// The inputs for deciding how far to purge the log. Entries are given by index.
@@ -128,7 +122,7 @@ impl LogView<'_> {
         // A complete log can still replace a corrupt snapshot.
         let unused = if self.is_large_and_alone && purged > 0 { self.snapshots[0] } else { 0 };
         let mut upto = if self.pressure == Pressure::None { by_count.max(by_size).max(unused) } else { newest };
-        if !over(LOG_SIZES_HELD, self.usual_due_bytes) && self.pressure < Pressure::Overdue {
+        if !over(LOG_SIZES_HELD, self.usual_due_bytes) {
             upto = upto.min(self.needed.unwrap_or(u64::MAX));
         }
         (upto > purged).then_some(upto)
@@ -190,7 +184,7 @@ pub(crate) fn retained_bytes_max(configured: u64, value_bytes: u64, pressure: Pr
     match pressure {
         // Steady overwrites free as many bytes as they log. That alone must not cause snapshots.
         Pressure::None => (value_bytes / RETAINED_DIVISORS.0).saturating_add(configured.saturating_mul(LOG_SIZES_KEPT)),
-        Pressure::Tight | Pressure::Overdue => value_bytes / RETAINED_DIVISORS.1,
+        Pressure::Tight => value_bytes / RETAINED_DIVISORS.1,
     }
 }
 
@@ -258,12 +252,11 @@ mod tests {
     }
 
     #[test]
-    fn low_disk_space_purges_unneeded_log_entries_first_and_needed_entries_if_it_persists() {
+    fn low_disk_space_purges_all_unneeded_log_entries() {
         let tight = LogView { bytes: MIB, pressure: Pressure::Tight, ..VIEW };
         assert_eq!(tight.removable(), Some(2_000_000));
         let needed = LogView { needed: Some(1_200_000), ..tight };
         assert_eq!(needed.removable(), Some(1_200_000));
-        assert_eq!(LogView { pressure: Pressure::Overdue, ..needed }.removable(), Some(2_000_000));
     }
 
     #[test]

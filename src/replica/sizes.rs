@@ -28,8 +28,10 @@ pub(crate) struct LogSizes {
     pub(crate) copied: u64,
     pub(crate) purged: Option<u64>,
     pub(crate) last: Option<u64>,
-    /// Members or archives need the entries after this one.
+    /// Members need the entries after this one.
     pub(crate) needed: Option<u64>,
+    /// Archives need the entries after this one.
+    pub(crate) archived: Option<u64>,
     pub(crate) has_other_members: bool,
 }
 
@@ -41,6 +43,8 @@ pub(crate) struct StateSizes {
     pub(crate) bytes: Option<u64>,
     /// The state store without them.
     pub(crate) rows: u64,
+    /// What those rows would take in a new state store, which has no free pages.
+    pub(crate) live_rows: u64,
     pub(crate) overlay: u64,
     /// The live values in files, and what collecting all those files would free.
     pub(crate) values: u64,

@@ -11,8 +11,8 @@
 //! With several voters, a catch-up must fit too ([`DiskUsage::with_catch_up`]). Its space is kept free for a repair
 //! ([`RepairSpace`]).
 //!
-//! `policy` frees what it can before the reserve is reached. `node::kv::space` rejects writes. A member
-//! that the cluster does not wait for, such as a learner, rejects entries and snapshots before it runs out ([`floor`]).
+//! `policy` frees what it can before the reserve is reached. `node::kv::space` rejects writes once no quorum has its
+//! reserve. A member in the minority rejects entries and snapshots before it runs out ([`floor`]).
 
 use std::fs;
 use std::io;
@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::disks::{Disk, LOG, SNAPSHOTS, STATE, disk_of, snapshot_bytes};
+use super::disks::{Disk, LOG, SNAPSHOTS, STATE, disk_of, partial_snapshot_bytes};
 use crate::host::{self, DiskSpace};
 use crate::state::StateReader;
 use crate::types::LogPosition;
@@ -39,13 +39,13 @@ const LOG_FLOOR_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// A checkpoint writes up to this multiple of the overlay, because sled pads its pages and copies them on write.
 const CHECKPOINT_TIMES: u64 = 2;
 
-/// Row bytes above this multiple of the snapshot size are assumed to be free pages that sled has not released yet.
+/// Rows take at most this multiple of their size in a snapshot, or of the overlay.
 const ROWS_TIMES_MAX: u64 = 8;
 
 /// A member that needs space frees its garbage and its log down to its data divided by this.
 const SLACK_DIVISOR: u64 = 8;
 
-fn margin(disk: DiskSpace) -> u64 {
+pub(super) fn margin(disk: DiskSpace) -> u64 {
     MARGIN_BYTES_MAX.min(disk.size / MARGIN_DIVISOR)
 }
 
@@ -65,11 +65,12 @@ pub(crate) fn no_space() -> io::Error {
 /// The sizes of a node's data, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DataSizes {
-    pub(crate) log: u64,
     /// Includes the value files that only snapshots still link.
     pub(crate) state: u64,
-    /// The state without its value files.
+    /// The state without its value files and its free pages.
     pub(crate) rows: u64,
+    /// The pages that sled will reuse or release.
+    pub(crate) free_pages: u64,
     pub(crate) overlay: u64,
     /// An upper estimate of the next snapshot's size.
     pub(crate) next_snapshot: u64,
@@ -84,25 +85,21 @@ pub(crate) struct DataSizes {
 pub(crate) struct DiskUsage {
     pub(crate) space: DiskSpace,
     pub(crate) reserve: u64,
-    /// The bytes of log, state and snapshots.
-    pub(crate) stored: u64,
 }
 
 impl DiskUsage {
     /// A disk with the reserve for checkpoints, snapshots and deletes.
     pub(super) fn of(disk: &Disk, sizes: DataSizes) -> Self {
         let on = |part, bytes| if disk.parts.contains(&part) { bytes } else { 0 };
-        let (complete, partial) = disk.snapshot_bytes;
         // Deleting every key writes as many rows again, and compaction rewrites some before it frees any.
         let deletes = (sizes.rows + sizes.rows / 2).min(sizes.next_snapshot * ROWS_TIMES_MAX);
+        // A free page can be reused only for one of the same size.
+        let deletes = deletes.saturating_sub(sizes.free_pages / 2);
         // Deletes and a snapshot share a part of the reserve, because compaction comes between them. A partly written
         // snapshot already occupies some of it.
-        let shared = on(STATE, deletes).max(on(SNAPSHOTS, sizes.next_snapshot)).saturating_sub(partial);
-        Self {
-            space: disk.space,
-            reserve: margin(disk.space) + on(STATE, sizes.overlay * CHECKPOINT_TIMES) + shared,
-            stored: on(LOG, sizes.log) + on(STATE, sizes.state) + complete + partial,
-        }
+        let shared =
+            on(STATE, deletes).max(on(SNAPSHOTS, sizes.next_snapshot)).saturating_sub(disk.partial_snapshot_bytes);
+        Self { space: disk.space, reserve: margin(disk.space) + on(STATE, sizes.overlay * CHECKPOINT_TIMES) + shared }
     }
 
     /// Like [`Self::of`], with space for the leader's snapshot and a second state beside this member's own. Up to
@@ -135,24 +132,14 @@ impl DiskUsage {
         Some(spare.saturating_sub(margin(self.space)) / 2)
     }
 
-    /// Whether not even the margin is free, so that this node should not lead: a leader can't reject entries.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.space.free < margin(self.space)
-    }
-
     /// Whether free space is so low that the node should remove older snapshots and purge its log early.
     pub(crate) const fn is_tight(&self) -> bool {
         self.space.free < self.reserve + self.reserve / 2
     }
 
     pub(super) fn report(&self, was_short: bool, measured_at: u64) -> DiskReport {
-        let (DiskSpace { free, size }, half_margin) = (self.space, margin(self.space) / 2);
-        DiskReport {
-            is_short: free < self.reserve + if was_short { half_margin } else { 0 },
-            is_own_data: self.stored >= size.saturating_sub(free) / 2,
-            spare: self.for_writes(),
-            measured_at,
-        }
+        let hysteresis = if was_short { margin(self.space) / 2 } else { 0 };
+        DiskReport { is_short: self.space.free < self.reserve + hysteresis, spare: self.for_writes(), measured_at }
     }
 }
 
@@ -203,7 +190,7 @@ impl RepairSpace {
     pub(super) fn of(disk: &Disk, sizes: DataSizes) -> Option<Self> {
         let (needed, usable) = (CatchUpSizes::of(disk, sizes), disk.space.free + disk.own_bytes);
         // A partial snapshot may be the repair's own download.
-        let free = disk.space.free + disk.snapshot_bytes.1;
+        let free = disk.space.free + disk.partial_snapshot_bytes;
         (usable + needed.margins >= needed.total()).then(|| Self {
             fits: free >= needed.new,
             for_writes: free.saturating_sub(needed.new + needed.margins / 2),
@@ -218,8 +205,6 @@ impl RepairSpace {
 pub(crate) struct DiskReport {
     /// Whether less than the reserve is free. It stays so until half a margin more is free.
     pub(crate) is_short: bool,
-    /// Whether the cluster's data is most of what is on the disk, so that deleting keys helps.
-    pub(crate) is_own_data: bool,
     /// The bytes that writes may take until the next report.
     pub(crate) spare: u64,
     /// The bytes that *this* node had added at the time of the measurement (`RaftNode::added_bytes`).
@@ -228,7 +213,7 @@ pub(crate) struct DiskReport {
 
 impl DiskReport {
     /// For a disk that was not measured.
-    pub(crate) const UNKNOWN: Self = Self { is_short: false, is_own_data: false, spare: u64::MAX, measured_at: 0 };
+    pub(crate) const UNKNOWN: Self = Self { is_short: false, spare: u64::MAX, measured_at: 0 };
 }
 
 /// The latest measurement of this node's disks. Clones share it.
@@ -256,7 +241,6 @@ struct Measurement {
 /// What a refill leaves of the disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RefillSpace {
-    pub(crate) is_pending: bool,
     /// The bytes of log that fit beside it; `None` if it does not fit anyway.
     pub(crate) log_bytes: Option<u64>,
 }
@@ -264,8 +248,6 @@ pub(crate) struct RefillSpace {
 impl DiskGauge {
     pub(crate) fn set(&self, usage: DiskUsage, sizes: DataSizes, refill: RefillSpace, measured_at: u64) {
         let report = usage.report(self.report().is_short, measured_at);
-        // Deleting keys frees nothing before a refill, so this member lags instead of stopping the cluster.
-        let report = DiskReport { is_own_data: report.is_own_data && !refill.is_pending, ..report };
         *self.latest.lock() = Some(Measurement { usage, report, sizes, refill });
     }
 
@@ -276,12 +258,12 @@ impl DiskGauge {
 
     pub(crate) fn report(&self) -> DiskReport {
         let report = self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report);
-        // This member then can't apply deletes. So report that deleting keys would not help.
-        if self.is_checkpoint_waiting() || self.is_catch_up_blocked() {
-            DiskReport { is_short: true, is_own_data: false, ..report }
-        } else {
-            report
-        }
+        DiskReport { is_short: report.is_short || self.is_checkpoint_waiting() || self.is_catch_up_blocked(), ..report }
+    }
+
+    /// Whether not even the margin is free.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_checkpoint_waiting() || self.usage().is_some_and(|usage| usage.space.free < margin(usage.space))
     }
 
     pub(crate) fn usage(&self) -> Option<DiskUsage> {
@@ -344,7 +326,8 @@ impl DiskGauge {
     /// Fails unless a snapshot from the leader fits, and so does the state store that it is loaded into.
     pub(crate) fn check_incoming(&self, folder: &Path, file_bytes: u64) -> io::Result<()> {
         let Some(Measurement { sizes, .. }) = *self.latest.lock() else { return Ok(()) };
-        let (file, state) = (file_bytes.saturating_sub(snapshot_bytes(folder).1), data_dir_of(folder).join(STATE));
+        let (file, state) =
+            (file_bytes.saturating_sub(partial_snapshot_bytes(folder)), data_dir_of(folder).join(STATE));
         let store = file_bytes.max(sizes.rows.min(file_bytes.saturating_mul(ROWS_TIMES_MAX)));
         let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
         let same_disk = if device(folder) == device(&state) { file } else { 0 };
@@ -407,19 +390,12 @@ mod tests {
         for (name, bytes) in [("1-5.snapshot", 400), ("1-9.snapshot.tmp", 30), ("notes.txt", 7)] {
             fs::write(dir.path().join(SNAPSHOTS).join(name), vec![0; bytes]).unwrap();
         }
-        let measure = |rows| {
-            let sizes = DataSizes {
-                log: 20_000,
-                state: 100_000,
-                rows,
-                overlay: 4_000,
-                next_snapshot: 500,
-                ..DataSizes::default()
-            };
+        let measure = |(rows, free_pages)| {
+            let sizes = DataSizes { rows, free_pages, overlay: 4_000, next_snapshot: 500, ..DataSizes::default() };
             let usage = DiskUsage::of(&super::super::disks::measure(dir.path())[0], sizes);
-            (usage.stored, usage.reserve - margin(usage.space))
+            usage.reserve - margin(usage.space)
         };
-        assert_eq!([100, 800, 100_000].map(measure), [(120_430, 8_470), (120_430, 9_170), (120_430, 11_970)]);
+        assert_eq!([(100, 0), (800, 0), (100_000, 0), (800, 800)].map(measure), [8_470, 9_170, 11_970, 8_770]);
     }
 
     #[test]
@@ -427,33 +403,20 @@ mod tests {
         let gauge = DiskGauge::default();
         let measure = |free: u64| {
             let space = DiskSpace { free: free * MIB, size: 320 * MIB };
-            gauge.set(
-                DiskUsage { space, reserve: 80 * MIB, stored: 121 * MIB },
-                DataSizes::default(),
-                RefillSpace::default(),
-                0,
-            );
+            gauge.set(DiskUsage { space, reserve: 80 * MIB }, DataSizes::default(), RefillSpace::default(), 0);
             let report = gauge.report();
-            (report.is_short, report.spare / MIB, report.is_own_data)
+            (report.is_short, report.spare / MIB)
         };
         assert_eq!(
             [100, 80, 79, 89, 90, 10].map(measure),
-            [
-                (false, 30, true),
-                (false, 10, true),
-                (true, 9, true),
-                (true, 19, true),
-                (false, 20, true),
-                (true, 0, false)
-            ]
+            [(false, 30), (false, 10), (true, 9), (true, 19), (false, 20), (true, 0)]
         );
     }
 
     #[test]
     fn garbage_may_take_half_of_the_space_beyond_the_reserve_and_a_margin() {
         let allowed = |(free, garbage): (u64, u64)| {
-            let usage =
-                DiskUsage { space: DiskSpace { free: free * MIB, size: 320 * MIB }, reserve: 80 * MIB, stored: 0 };
+            let usage = DiskUsage { space: DiskSpace { free: free * MIB, size: 320 * MIB }, reserve: 80 * MIB };
             usage.garbage_bytes_max(garbage * MIB).map(|bytes| bytes / MIB)
         };
         assert_eq!([(200, 0), (70, 130), (70, 20), (70, 9)].map(allowed), [Some(50), Some(50), Some(0), None]);
@@ -465,7 +428,7 @@ mod tests {
         let space = disk_of(dir.path()).unwrap();
         let check = |overlay| {
             let sizes = DataSizes { overlay, ..DataSizes::default() };
-            gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, sizes, RefillSpace::default(), 0);
+            gauge.set(DiskUsage { space, reserve: 0 }, sizes, RefillSpace::default(), 0);
             gauge.check_snapshot(dir.path(), 0).map_err(|error| error.kind())
         };
         assert_eq!([0, space.size].map(check), [Ok(()), Err(io::ErrorKind::StorageFull)]);
@@ -478,7 +441,7 @@ mod tests {
             fs::create_dir(dir.path().join(part)).unwrap();
         }
         let space = disk_of(dir.path()).unwrap();
-        gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, DataSizes::default(), RefillSpace::default(), 0);
+        gauge.set(DiskUsage { space, reserve: 0 }, DataSizes::default(), RefillSpace::default(), 0);
         let fits = |quarters| gauge.check_incoming(&dir.path().join(SNAPSHOTS), space.free / 4 * quarters).is_ok();
         assert_eq!([1, 3].map(fits), [true, false]);
     }

@@ -115,6 +115,11 @@ impl StateReader {
         Ok(self.store.engine.size_on_disk()?.saturating_sub(files.values().sum()))
     }
 
+    /// The size of the rows, without the free space inside the engine's files; `None` if the engine does not know it.
+    pub(crate) fn live_row_bytes(&self) -> Option<u64> {
+        self.store.engine.live_row_bytes()
+    }
+
     /// Whether versions of user keys are being removed, and no snapshot or watch holds that back.
     pub(crate) fn is_removing_versions(&self) -> bool {
         self.store.compaction.lock().can_remove_user_versions()

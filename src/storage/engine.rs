@@ -165,6 +165,11 @@ pub trait Engine: Send + Sync {
     /// [`Error`], local and fatal.
     fn size_on_disk(&self) -> Result<u64, Error>;
 
+    /// The size of the rows without the engine's free space, if the engine knows it.
+    fn live_row_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Makes the next reads come from the disk and not from memory, as far as the system allows. Other calls may wait
     /// meanwhile.
     ///

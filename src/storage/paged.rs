@@ -183,6 +183,11 @@ impl Engine for PagedEngine {
         }
     }
 
+    fn live_row_bytes(&self) -> Option<u64> {
+        let index = self.pages.index.read();
+        Some((index.page_bytes + index.pending_bytes) as u64)
+    }
+
     /// Pending writes stay in memory, so their stored copy is verified here.
     fn drop_caches(&self) -> Result<(), Error> {
         self.write(|writer| {

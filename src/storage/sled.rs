@@ -66,7 +66,7 @@ use super::stamps;
 use super::value_files::ValueFiles;
 use super::watchdog::Watchdog;
 use crate::clock;
-use crate::host::page_cache;
+use crate::host::{io_fault, page_cache};
 
 /// The zstd level of leaves on disk. Compared with level 1, it saves a fifth of the CPU time and takes 50 % more
 /// space.
@@ -90,6 +90,9 @@ const CUT_LENGTH_AT: u64 = CUT_SLOT_BYTES - 8;
 
 /// The unit of `st_blocks`, whatever the block size of the file system.
 const BLOCK_BYTES: u64 = 512;
+
+/// The action in the errors of a flush.
+const FLUSH: &str = "flush";
 
 /// How a sled directory is opened.
 #[derive(Debug, Clone)]
@@ -239,9 +242,15 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
         };
         match catch_unwind(AssertUnwindSafe(|| work(handles.db()))) {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(source)) => Err(self.mark_broken(classify(&self.path, action, source))),
+            Ok(Err(source)) => Err(self.mark_broken(self.classify_call(action, source))),
             Err(panic) => Err(self.mark_broken(panicked(&self.path, action, &panic_text(&*panic)))),
         }
+    }
+
+    /// Only a flush writes to sled's files.
+    fn classify_call(&self, action: &str, source: io::Error) -> Error {
+        let error = classify(&self.path, action, source);
+        if action == FLUSH { with_bad_sectors(&self.path, error) } else { error.on_read() }
     }
 
     /// Like [`Self::call`], under the watchdog. For calls that should be short.
@@ -269,9 +278,9 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
     /// Flushes, and checks that no leaf was truncated. [`Self::finish_flush`] or [`Self::reopen`] must follow.
     pub(super) fn flush_checked(&self) -> Result<::sled::FlushStats, Error> {
         self.before_flush()?;
-        let stats = self.call("flush", flush)?;
-        let cut =
-            has_truncated_leaf(&self.path).map_err(|source| classify(&self.path, "check the leaves of", source))?;
+        let stats = self.call(FLUSH, flush)?;
+        let cut = has_truncated_leaf(&self.path)
+            .map_err(|source| classify(&self.path, "check the leaves of", source).on_read())?;
         if cut {
             return Err(
                 self.mark_broken(Error::Damaged(format!("sled has truncated a leaf in {}", self.path.display())))
@@ -315,7 +324,8 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
         let _ = catch_unwind(AssertUnwindSafe(|| drop(old)));
         self.stamp(stamps::sync_and_record)?;
         let unverified = SledConfig { verify: false, ..self.config.clone() };
-        let db = open_with_retry(&self.path, &unverified, |_| Ok(())).map_err(|error| self.mark_broken(error))?;
+        let db = open_with_retry(&self.path, &unverified, |_| Ok(()))
+            .map_err(|error| self.mark_broken(with_bad_sectors(&self.path, error)))?;
         *handles = Some(Handles::new(db));
         tracing::debug!(seconds = started.elapsed().as_secs_f64(), "reopened the store to free memory");
         Ok(())
@@ -325,7 +335,7 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
 impl<const FANOUT: usize> Drop for SledStore<FANOUT> {
     /// Flushes and closes. If the flush fails, the next start replays the missing writes from the log.
     fn drop(&mut self) {
-        let flushed = self.before_flush().and_then(|()| self.call("flush", flush));
+        let flushed = self.before_flush().and_then(|()| self.call(FLUSH, flush));
         let handles = self.handles.get_mut().take();
         if flushed.is_err() {
             // Dropping sled after a failure waits forever or aborts the process.
@@ -437,6 +447,22 @@ fn classify(path: &Path, action: &str, source: io::Error) -> Error {
             let os_error = source.raw_os_error().is_none().then(|| parse_os_error(&source.to_string())).flatten();
             Error::Io { action: format!("{action} {}", path.display()), source: os_error.unwrap_or(source) }
         }
+    }
+}
+
+/// EIO is corruption if it came from a read, and fatal if it came from a write or an fsync. A flush of sled does all
+/// three, and does not say which has failed. So its files are read to find out.
+fn with_bad_sectors(path: &Path, error: Error) -> Error {
+    let is_unreadable = |file: std::fs::DirEntry| {
+        let read = File::open(file.path()).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
+        read.is_err_and(|error| io_fault::is_unreadable(&error))
+    };
+    let files = ["metadata", "slabs"].into_iter().flat_map(|folder| std::fs::read_dir(path.join(folder))).flatten();
+    match &error {
+        Error::Io { source, .. } if io_fault::is_unreadable(source) && files.flatten().any(is_unreadable) => {
+            error.on_read()
+        }
+        _ => error,
     }
 }
 

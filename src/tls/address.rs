@@ -8,6 +8,8 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -15,6 +17,7 @@ use super::leaf::Leaf;
 use super::names;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::net::names::{Names, Server};
 
 /// The most threads that wait for DNS. A lookup can't be cancelled.
 const LOOKUPS_MAX: usize = 8;
@@ -70,6 +73,9 @@ impl AddressCheck {
             return true;
         }
         let dns_names = names::dns_names(certificate);
+        if self.is_called_host(&dns_names, ip).await {
+            return true;
+        }
         let caller_permit = self.caller_limiter(ip).acquire_owned().await;
         let is_known = self.resolved.lock().iter().any(|(known, host, at)| {
             *known == ip && at.elapsed() < RESOLVED_TTL && dns_names.iter().any(|name| covers(name, host))
@@ -87,6 +93,20 @@ impl AddressCheck {
         host::blocking(lookup).await.unwrap_or(false)
     }
 
+    /// Whether one of the names covers a host at `ip` that this node calls. Those stay known while DNS is down.
+    async fn is_called_host(&self, dns_names: &[String], ip: IpAddr) -> bool {
+        let mut hosts = self.called.lock().clone();
+        hosts.retain(|host| dns_names.iter().any(|name| covers(name, host)));
+        let lookups = hosts.iter().map(|host| Names::system().resolve(host, Server::Unverified));
+        let mut lookups: FuturesUnordered<_> = lookups.collect();
+        while let Some(addresses) = lookups.next().await {
+            if addresses.is_ok_and(|all| all.iter().any(|one| one.ip().to_canonical() == ip)) {
+                return true;
+            }
+        }
+        false
+    }
+
     fn caller_limiter(&self, ip: IpAddr) -> Arc<Semaphore> {
         let mut callers = self.callers.lock();
         callers.retain(|_, limiter| Arc::strong_count(limiter) > 1);
@@ -99,11 +119,8 @@ impl AddressCheck {
         let is_at_ip = |host: &String| {
             (host.as_str(), 0).to_socket_addrs().is_ok_and(|mut all| all.any(|one| one.ip().to_canonical() == ip))
         };
-        let called = self.called.lock().clone();
-        let found = called.into_iter().find(|host| is_covered(host) && is_at_ip(host));
-        found
-            .or_else(|| dns_names.iter().find(|name| !name.starts_with('*') && is_at_ip(name)).cloned())
-            .or_else(|| dns_lookup::lookup_addr(&ip).ok().filter(is_covered))
+        let found = dns_names.iter().find(|name| !name.starts_with('*') && is_at_ip(name)).cloned();
+        found.or_else(|| dns_lookup::lookup_addr(&ip).ok().filter(is_covered))
     }
 }
 

@@ -8,17 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::Channel;
 use super::frames::FramedConnection;
 use super::handshake::{self, NOT_TRUSTED_THERE, SUPPORTED_VERSIONS};
-use crate::clock;
+use crate::net::names::{Names, Server, split_address};
 use crate::tls::{NodeTls, Stream, describe};
-
-/// Addresses of one name that are tried, each with an equal share of the time that is left.
-const ADDRESSES_MAX: usize = 8;
 
 /// Connection setup restarts after this many times [`Dialer::redial`], which is at least six round trips. TCP, TLS and
 /// the hello together take four.
@@ -40,10 +37,11 @@ pub(super) type PeerTls = (NodeTls, Option<String>);
 
 /// The settings for one new connection.
 pub(super) struct Dialer {
+    pub(super) names: Names,
     pub(super) address: String,
     pub(super) channel: Channel,
     pub(super) tls: Option<PeerTls>,
-    /// The timeout for the whole connection setup.
+    /// The timeout for the whole connection setup, without the first lookup of the name.
     pub(super) limit: Duration,
     /// The time after which a TCP connect is repeated.
     pub(super) redial: Duration,
@@ -54,21 +52,28 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub(super) async fn open(self) -> Result<FramedConnection, String> {
-        let opened = timeout(self.limit, async {
-            if self.is_socket_file {
-                return Box::pin(self.handshake(&[])).await;
-            }
-            let addresses = lookup_host(&self.address).await.map_err(|error| error.to_string())?;
-            let addresses: Vec<SocketAddr> = addresses.take(ADDRESSES_MAX).collect();
-            first_to_end(self.redial * HANDSHAKE_REDIALS, || Box::pin(self.handshake(&addresses))).await
-        });
+        if !self.is_socket_file {
+            let (host, _) = split_address(&self.address).map_err(|error| error.to_string())?;
+            self.names.prepare(host, Server::Verified).await.map_err(|error| error.to_string())?;
+        }
+        // Each attempt resolves the name again, and so finds a new address while the old one stays silent.
+        let opened = timeout(self.limit, first_to_end(self.redial * HANDSHAKE_REDIALS, || Box::pin(self.attempt())));
         opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {:?}", self.limit)))
     }
 
-    async fn handshake(&self, addresses: &[SocketAddr]) -> Result<FramedConnection, String> {
-        let stream = self.dial(addresses).await.map_err(|error| error.to_string())?;
+    async fn attempt(&self) -> Result<FramedConnection, String> {
+        let stream = self.dial().await.map_err(|error| error.to_string())?;
+        // Another address goes first from now on, unless this one completes the handshake.
+        let reached = stream.peer_addr();
+        let demotion = scopeguard::guard(reached, |reached| demote(&self.names, &self.address, reached));
+        let frames = self.handshake(stream).await?;
+        drop(scopeguard::ScopeGuard::into_inner(demotion));
+        Ok(frames)
+    }
+
+    async fn handshake(&self, stream: TcpStream) -> Result<FramedConnection, String> {
         let stream = match &self.tls {
-            Some(tls) => self.secure(stream, addresses, tls).await?,
+            Some(tls) => self.secure(stream, tls).await?,
             None => stream.into(),
         };
         let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
@@ -86,12 +91,7 @@ impl Dialer {
 
     /// Runs the TLS handshake and checks the peer's name. If plaintext is allowed and the peer does not use TLS yet, it
     /// reconnects without TLS.
-    async fn secure(
-        &self,
-        stream: TcpStream,
-        addresses: &[SocketAddr],
-        (tls, expected): &PeerTls,
-    ) -> Result<Stream, String> {
+    async fn secure(&self, stream: TcpStream, (tls, expected): &PeerTls) -> Result<Stream, String> {
         match tls.connect_to_peer(host_of(&self.address), stream).await {
             Ok((stream, name)) => match (expected, name) {
                 (Some(expected), Some(name)) if *expected != name => {
@@ -100,7 +100,7 @@ impl Dialer {
                 _ => Ok(stream),
             },
             Err(error) if tls.allows_plaintext() && NodeTls::is_plaintext_peer(&error) => {
-                self.dial(addresses).await.map(Stream::from).map_err(|error| error.to_string())
+                self.dial().await.map(Stream::from).map_err(|error| error.to_string())
             }
             Err(error) if NodeTls::is_plaintext_peer(&error) => {
                 Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
@@ -109,24 +109,13 @@ impl Dialer {
         }
     }
 
-    /// Connects to the first address that responds. One that drops packets must not use up the time of the others.
-    async fn dial(&self, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    async fn dial(&self) -> io::Result<TcpStream> {
         if self.is_socket_file {
             return crate::net::connect_to_socket_file(self.address.as_ref()).await;
         }
-        let deadline = clock::now() + self.limit;
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-        for (tried, address) in addresses.iter().enumerate() {
-            let left = deadline.saturating_duration_since(clock::now());
-            // At most ADDRESSES_MAX, so the cast and the division are exact enough.
-            let share = left / (addresses.len() - tried) as u32;
-            match timeout(share, first_to_end(self.redial, || connect(*address, self.source_ip))).await {
-                Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => last = error,
-                Err(_elapsed) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not respond")),
-            }
-        }
-        Err(last)
+        let (host, port) = split_address(&self.address)?;
+        let connect = |address| first_to_end(self.redial, move || connect(address, self.source_ip));
+        Ok(self.names.connect_to_peer(host, port, connect).await?.0)
     }
 }
 
@@ -140,6 +129,13 @@ async fn connect(address: SocketAddr, source_ip: Option<IpAddr>) -> io::Result<T
         io::Error::new(error.kind(), format!("can't connect from {ip} ({error}); check --peer-source-ip"))
     })?;
     socket.connect(address).await
+}
+
+/// Makes the next connection to `address` try the other IP addresses of its name first.
+pub(super) fn demote(names: &Names, address: &str, reached: io::Result<SocketAddr>) {
+    if let (Ok((host, _)), Ok(reached)) = (split_address(address), reached) {
+        names.demote(host, reached.ip());
+    }
 }
 
 /// The host in `HOST:PORT`, without the brackets and the zone of an IPv6 address.
@@ -178,6 +174,7 @@ async fn first_to_end<F: Future>(interval: Duration, mut attempt: impl FnMut() -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock;
 
     #[cfg(target_os = "linux")]
     #[tokio::test]

@@ -28,6 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::clock::Instant;
+pub use crate::net::names::{LookupCallback, LookupError, Names};
 
 /// The reason in the error of an abandoned call.
 const ABANDONED: &str = "it stopped responding";
@@ -174,7 +175,8 @@ pub trait Transport: Send + Sync + 'static {
         self.call(peer, channel, request, deadline)
     }
 
-    /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one.
+    /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one. It shares no
+    /// connection, because a pooled one may lead to a member that has since left that name.
     fn ask_anybody<'a>(
         &'a self,
         peer: &'a str,
@@ -229,6 +231,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Sets the member name that is expected at each address, if members have certificates. At other addresses, any
     /// member is accepted.
     fn expect(&self, _members: HashMap<String, String>) {}
+
+    /// Sets the test for a response from another node than the intended one. Its connection is not used again.
+    fn close_misdirected(&self, _is_misdirected: fn(&[u8]) -> bool) {}
 }
 
 /// Answers calls of other members.

@@ -101,6 +101,9 @@ impl TcpPipe {
             Ok(Err(error)) => return Err(self.broke(error)),
             Err(_elapsed) => return Err(self.fail("the deadline passed")),
         };
+        if self.peer.is_misdirected(&self.address, frames, &answer) {
+            self.frames = None;
+        }
         if let Some(InFlightRequest { at, bytes }) = self.sent.pop_front() {
             let ended = clock::now();
             let took: Duration = ended - at;

@@ -15,12 +15,13 @@
 //!
 //! [`CallError::Unreachable`] means that no byte of the request was sent. After the first byte, the result is a
 //! response or [`CallError::NoAnswer`]. Nothing is retried. With TLS, the peer's certificate must name the member
-//! expected at that address.
+//! expected at that address. Without it, only the response shows that another node was reached. That connection is
+//! closed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
@@ -29,13 +30,14 @@ use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::timeout_at;
 
-use super::dial::{Dialer, PeerTls};
+use super::dial::{Dialer, PeerTls, demote};
 use super::frames::{FramedConnection, WriteError};
 use super::metrics::TransportMetrics;
 use super::pipe::TcpPipe;
 use super::pool::{ChannelPool, Connection, FirstResponse, receive};
 use super::{ABANDONED, BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
 use crate::clock::{self, Instant};
+use crate::net::names::Names;
 use crate::tls::NodeTls;
 
 /// The most connections to one peer for one channel, in use or idle. Further calls wait for a free one.
@@ -76,14 +78,23 @@ pub struct TcpTransport {
     tls: Option<NodeTls>,
     /// The member name that is expected at each address.
     expected: RwLock<HashMap<String, String>>,
+    routing: Arc<Routing>,
     metrics: TransportMetrics,
     /// The origin of the timestamps in `Peer`.
     epoch: Instant,
 }
 
+/// How the addresses of peers are found, and how a wrong one is recognized.
+#[derive(Debug)]
+struct Routing {
+    names: Names,
+    is_misdirected: OnceLock<fn(&[u8]) -> bool>,
+}
+
 /// The connection pools and statistics of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
+    routing: Arc<Routing>,
     /// Two sets of per-channel pools. The second is for `reserved_thread`, and the first for all other threads.
     pools: [[ChannelPool; Channel::ALL.len()]; 2],
     reserved_thread: Option<ThreadId>,
@@ -146,6 +157,7 @@ impl TcpTransport {
             uses_socket_files: false,
             tls: None,
             expected: RwLock::default(),
+            routing: Arc::new(Routing { names: Names::system().clone(), is_misdirected: OnceLock::new() }),
             metrics,
             epoch: clock::now(),
         }
@@ -195,6 +207,12 @@ impl TcpTransport {
         self
     }
 
+    #[cfg(test)]
+    pub(super) fn with_names(mut self, names: Names) -> Self {
+        self.routing = Arc::new(Routing { names, is_misdirected: OnceLock::new() });
+        self
+    }
+
     pub(super) fn connect_timeout(&self) -> Duration {
         // TLS takes round trips of its own.
         let usual = CONNECT_TIMEOUT * if self.tls.is_some() { 2 } else { 1 };
@@ -204,6 +222,7 @@ impl TcpTransport {
     fn dialer(&self, address: &str, channel: Channel, tls: Option<PeerTls>) -> Dialer {
         let redial = REDIAL_MIN.max(self.rtt(address).unwrap_or(self.configured_rtt) * 2);
         Dialer {
+            names: self.routing.names.clone(),
             address: address.to_owned(),
             channel,
             tls,
@@ -262,7 +281,7 @@ impl TcpTransport {
                 self.metrics.forget(&silent);
             }
         }
-        let peer = Arc::new(Peer::new(address, &self.metrics, self.reserved_thread));
+        let peer = Arc::new(Peer::new(address, &self.metrics, self.reserved_thread, Arc::clone(&self.routing)));
         peers.insert(address.to_owned(), Arc::clone(&peer));
         peer
     }
@@ -366,20 +385,22 @@ impl TcpTransport {
             receive(frames).await
         };
         let response = response.map_err(broken)?;
-        pool.put_back(frames);
+        if !peer.is_misdirected(call.address, &frames, &response) {
+            pool.put_back(frames);
+        }
         Ok(response)
     }
 
     /// Calls any member at an address, on a separate connection.
     async fn ask_once(
         &self,
-        tls: NodeTls,
         address: &str,
         channel: Channel,
         request: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
-        let opened = timeout_at(deadline, self.dialer(address, channel, Some((tls, None))).open());
+        let tls = self.tls.clone().map(|tls| (tls, None));
+        let opened = timeout_at(deadline, self.dialer(address, channel, tls).open());
         let opened = opened.await.unwrap_or_else(|_elapsed| Err("no connection by the deadline".to_owned()));
         let mut frames = opened.map_err(|reason| ExchangeError::NotSent(reason).of(address))?;
         let exchange = async {
@@ -431,11 +452,17 @@ impl ExchangeError {
 }
 
 impl Peer {
-    fn new(address: &str, metrics: &TransportMetrics, reserved_thread: Option<ThreadId>) -> Self {
+    fn new(
+        address: &str,
+        metrics: &TransportMetrics,
+        reserved_thread: Option<ThreadId>,
+        routing: Arc<Routing>,
+    ) -> Self {
         let limit =
             |channel| if channel == Channel::Forward { FORWARD_CONNECTIONS_MAX } else { CONNECTIONS_PER_CHANNEL_MAX };
         let pool = |channel| ChannelPool::new(channel, limit(channel), metrics.pool(address, channel));
         Self {
+            routing,
             pools: [Channel::ALL.map(pool), Channel::ALL.map(pool)],
             reserved_thread,
             rtt_nanos: AtomicU64::new(0),
@@ -465,6 +492,15 @@ impl Peer {
     /// kept: a peer also closes a connection on an unknown query, which must not cost Raft its connections.
     pub(super) fn close_idle(&self) {
         self.own_pools().iter().for_each(ChannelPool::close_idle);
+    }
+
+    /// Whether a response came from another node. The next connection then tries the name's other addresses first.
+    pub(super) fn is_misdirected(&self, address: &str, frames: &FramedConnection, response: &[u8]) -> bool {
+        let is_misdirected = self.routing.is_misdirected.get().is_some_and(|test| test(response));
+        if is_misdirected {
+            demote(&self.routing.names, address, frames.peer_addr());
+        }
+        is_misdirected
     }
 
     /// Records the time of a response and, for a heartbeat, its round trip. Concurrent calls may lose a sample.
@@ -526,10 +562,7 @@ impl Transport for TcpTransport {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        match self.tls.clone() {
-            Some(tls) => Box::pin(self.ask_once(tls, peer, channel, request, deadline)),
-            None => self.call(peer, channel, request, deadline),
-        }
+        Box::pin(self.ask_once(peer, channel, request, deadline))
     }
 
     fn knows_names(&self) -> bool {
@@ -568,5 +601,9 @@ impl Transport for TcpTransport {
 
     fn expect(&self, members: HashMap<String, String>) {
         *self.expected.write() = members;
+    }
+
+    fn close_misdirected(&self, is_misdirected: fn(&[u8]) -> bool) {
+        self.routing.is_misdirected.get_or_init(|| is_misdirected);
     }
 }

@@ -13,9 +13,9 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 
 use super::plan::Endpoint;
+use crate::net::names::{Names, Server};
 use crate::tls::{self, Stream};
 
 /// The largest response that is accepted, in bytes.
@@ -55,7 +55,7 @@ pub(super) enum ExchangeError {
 
 impl Connection {
     pub(super) async fn open(endpoint: &Endpoint) -> std::io::Result<Self> {
-        let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+        let stream = Names::system().connect(&endpoint.host, endpoint.port, Server::Unverified).await?;
         stream.set_nodelay(true)?;
         let stream = match &endpoint.tls {
             Some(tls) => tls.connect(&endpoint.host, stream).await?,

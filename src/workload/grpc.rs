@@ -3,11 +3,11 @@
 use std::io;
 
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tonic::metadata::MetadataValue;
 
 use super::plan::Endpoint;
 use crate::etcd_proto::Client;
+use crate::net::names::{Names, Server};
 use crate::tls::{ClientTls, Stream};
 
 /// Connects at once. If the connection breaks, the next call opens a new one. A call is never retried.
@@ -17,7 +17,7 @@ pub(super) async fn connect(endpoint: &Endpoint) -> io::Result<Client> {
     let connector = tower::service_fn(move |_| {
         let (host, tls) = (host.clone(), tls.clone());
         async move {
-            let stream = TcpStream::connect((host.as_str(), port)).await?;
+            let stream = Names::system().connect(&host, port, Server::Unverified).await?;
             stream.set_nodelay(true)?;
             let stream: Stream = match tls {
                 Some(tls) => tls.connect(&host, stream).await?,

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cli::connect::Global;
 use crate::cli::connection::Connection;
 use crate::cli::fields::Field;
+use crate::net::names::{Names, Server, split_address};
 use crate::node::Survivor;
 use crate::raft::disputed_entry;
 use crate::types::{ClusterId, LogPosition, Member};
@@ -121,12 +121,19 @@ impl Preflight {
     }
 }
 
+async fn connect(address: &str) -> std::io::Result<()> {
+    let (host, port) = split_address(address)?;
+    // A slow name server must not make a running member look stopped.
+    Names::system().prepare(host, Server::Unverified).await?;
+    timeout(PROBE_TIMEOUT, Names::system().connect(host, port, Server::Unverified)).await?.map(drop)
+}
+
 /// Requests a member's status. If that fails, only tests whether its peer port is open.
 async fn probe(connection: &Connection, member: &Member, cluster: ClusterId) -> Option<RespondingMember> {
     let reported = reported_cluster(connection, &member.client_url).await;
     let responds = match reported {
         Some(id) => id == cluster.get(),
-        None => matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(member.peer_addr.as_str())).await, Ok(Ok(_))),
+        None => connect(&member.peer_addr).await.is_ok(),
     };
     responds.then(|| RespondingMember {
         name: member.name.clone(),

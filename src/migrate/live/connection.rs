@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use tokio::net::TcpStream;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -22,6 +21,7 @@ use crate::client::{self, root_cause};
 use crate::etcd_proto::Client;
 use crate::etcd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse};
 use crate::migrate::Error;
+use crate::net::names::{Names, Server};
 use crate::tls::{self, ClientTls, Stream};
 use crate::types::redact_url;
 
@@ -312,7 +312,7 @@ fn certificate_advice(cause: &(dyn std::error::Error + 'static)) -> Option<&'sta
 }
 
 async fn connect((host, port): (String, u16), tls: Option<ClientTls>) -> io::Result<TokioIo<Stream>> {
-    let stream = TcpStream::connect((host.as_str(), port)).await?;
+    let stream = Names::system().connect(&host, port, Server::Unverified).await?;
     stream.set_nodelay(true)?;
     Ok(TokioIo::new(match tls {
         Some(tls) => tls.connect(&host, stream).await?,

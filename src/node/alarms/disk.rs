@@ -16,7 +16,7 @@ use prometheus_client::registry::Unit;
 use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
-use crate::raft::{DiskGauge, DiskUsage, Integrity};
+use crate::raft::{DiskGauge, DiskUsage, Integrity, scarce_inodes};
 
 /// An alarm that is active while less than `percent` of the disk is free.
 struct Level {
@@ -31,7 +31,7 @@ const LEVELS: [Level; 2] = [
         percent: 5,
         name: "disk_nearly_full",
         action: "free disk space or enlarge the disk now, or delete keys and run 'quorate compact' at a later revision \
-         than the deletes: writes that add data are rejected once less than the reserve is free",
+         than the deletes: writes that add data are rejected once no majority of the voters has its reserve",
     },
     Level {
         percent: 20,
@@ -67,6 +67,12 @@ impl Disk {
     pub(super) fn causes(&mut self, gauge: &DiskGauge, integrity: &Integrity) -> Causes {
         let space = fullest_disk(&self.data_dir);
         let mut cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
+        if let Some(cause) = &mut cause
+            && let Some(inodes) = scarce_inodes(&self.data_dir)
+        {
+            cause.detail = format!("only {inodes} inodes are free on the file system of the data directory");
+            cause.action = "find the folder with many small files ('df -i', 'du --inodes'), and delete those files";
+        }
         if let Some(cause) = cause.as_mut().filter(|_| gauge.is_catch_up_blocked()) {
             cause.detail = format!("the leader's snapshot does not fit, so this member lags: {}", cause.detail);
             cause.action = "free disk space or enlarge the disk: a catch-up needs free space for up to twice the data";
@@ -165,7 +171,7 @@ mod tests {
         let mut disk = Disk::new(Path::new("/data"));
         let alarm = |free| {
             let space = DiskSpace { free, size: 1_000 };
-            let cause = disk.evaluate(space, Some(DiskUsage { space, reserve: 400, stored: 0 }), free < 400);
+            let cause = disk.evaluate(space, Some(DiskUsage { space, reserve: 400 }), free < 400);
             cause.map_or("", |cause| cause.name)
         };
         assert_eq!([500, 499, 399, 519, 520].map(alarm), ["", "disk_low", "disk_nearly_full", "disk_low", ""]);

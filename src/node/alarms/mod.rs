@@ -151,7 +151,8 @@ impl AlarmChecks {
             registry.register_collector(Box::new(disk.metrics()));
         });
         let mut witness = metrics.register(WitnessAlarms::register);
-        let (context, mut stall) = (self.context.clone(), StallAlarm::default());
+        let context = self.context.clone();
+        let [mut log_stall, mut state_stall] = ["log", "state"].map(StallAlarm::new);
         let restart = restart::watch(context.clone(), self.raft.clone(), board.clone(), data_dir.to_owned());
         context.tasks.spawn_until_stopped(restart);
         context.tasks.spawn_until_stopped(async move {
@@ -159,7 +160,8 @@ impl AlarmChecks {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
                 found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
                 found.extend(disk.causes(self.raft.disk(), self.raft.integrity()));
-                found.extend(stall.cause(self.raft.pending_flush()));
+                found.extend(log_stall.cause(self.raft.pending_flush()));
+                found.extend(state_stall.cause(self.raft.integrity().pending_state_write()));
                 found.extend(quotas.causes(&self.raft));
                 found.extend(self.quotas.history_cause(&self.raft));
                 found.extend(self.mirrors.alarm_causes());

@@ -354,6 +354,10 @@ impl Archiving {
         let needs =
             targets.iter().map(|target| LogNeed { log: target.settings.log, done: self.log_archived_until(target) });
         raft.retain_log_after(selection::purgeable_until(needs));
+        if raft.disk().usage().is_some_and(|usage| usage.is_tight()) {
+            // Unarchived entries may soon be purged, so they do not wait for the flush interval.
+            self.request_upload(raft.reader().applied().revision);
+        }
         // A target has no status only if the targets have just changed, which triggers another selection.
         let own_status_of = |target: &BackupTarget| own.targets.iter().find(|reported| target.matches(reported));
         for (target, reported) in targets.iter().filter_map(|target| Some((target, own_status_of(target)?))) {

@@ -25,9 +25,6 @@ use crate::raft::{Leader, LeaderTransferError, RaftStatus};
 use crate::transport::{CallError, Channel};
 use crate::types::{Member, NodeId, Term};
 
-/// The most entries by which a target may lag the leader. This covers the entries in flight under load, and a few more.
-pub(crate) const LAG_ENTRIES_MAX: u64 = 64;
-
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -78,8 +75,8 @@ pub enum TransferError {
     },
     /// The member's log is too far behind.
     #[error(
-        "{name} is {entries} log entries behind, and the limit is {LAG_ENTRIES_MAX}; leadership was not transferred. \
-         Wait until it has caught up"
+        "{name} is {entries} log entries behind, and has lagged for longer than an election timeout; leadership was not \
+         transferred. Wait until it has caught up"
     )]
     Behind {
         /// Its name.
@@ -163,12 +160,13 @@ impl Transfers {
             ));
         };
         let name = member.name;
+        let due_index = self.peers.raft.due_index();
         let Some(report) = view::ask(&self.peers, target, &member.peer_addr).await else {
             return Err(TransferError::Unreachable { name });
         };
-        let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
-        if lag > LAG_ENTRIES_MAX {
-            return Err(TransferError::Behind { name, entries: lag });
+        let last = report.last_log_index.map_or(0, |index| index.get());
+        if last < due_index {
+            return Err(TransferError::Behind { name, entries: lag(&self.peers.raft.status(), last) });
         }
         let leader = self.peers.raft.transfer_leadership(target, deadline).await.map_err(transfer_error)?;
         let term = self.peers.raft.term();

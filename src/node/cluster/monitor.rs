@@ -1,7 +1,7 @@
 //! The periodic task that probes the other members, and acts on the results.
 //!
-//! Each round also measures the local fsync latency, refreshes the data directory's reserves, raises the format
-//! level if that is due, and transfers the leadership away from a full disk.
+//! Each round also measures the local fsync latency, refreshes the data directory's reserves, and raises the format
+//! level if that is due. Beside the rounds, the leadership is transferred away from a full disk.
 
 use std::sync::Arc;
 
@@ -26,6 +26,17 @@ pub(in crate::node) struct Monitor {
 impl Monitor {
     /// Probes the other members periodically until this future is dropped.
     pub(in crate::node) async fn run(self) {
+        let transfers = self.transfers.clone();
+        let watch_disk = async {
+            loop {
+                tokio::time::sleep(transfers.peers.timers.heartbeat).await;
+                leave_full_disk(&transfers).await;
+            }
+        };
+        futures::future::join(self.probe(), watch_disk).await;
+    }
+
+    async fn probe(self) {
         let Self { transfers, level, submitter, datadir } = self;
         let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
         let (mut warned, mut supported_since) = (false, None);
@@ -33,7 +44,6 @@ impl Monitor {
             prober.measure_fsyncs(raft);
             datadir.refresh(raft);
             prober.probe_all(raft, None).await;
-            leave_full_disk(&transfers).await;
             warned = prober.warn_of_short_timers(warned);
             level.raise_when_due(&submitter, raft, &mut supported_since).await;
             let is_established = round >= QUICK_ROUNDS || !level.is_new_cluster();
@@ -45,15 +55,19 @@ impl Monitor {
 /// Transfers the leadership away from a full disk. A follower can reject entries and stay up, but a leader can't.
 async fn leave_full_disk(transfers: &Transfers) {
     let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
-    let is_full = raft.disk().is_checkpoint_waiting() || raft.disk().usage().is_some_and(|usage| usage.is_exhausted());
-    if !is_full || !raft.leads() {
+    if !raft.disk().report().is_short || !raft.leads() {
         return;
     }
     let (status, voters) = (raft.status(), raft.roster().voters);
     let has_space = |id: &_| prober.recent_reply(*id).is_some_and(|reply| !reply.disk.is_short);
+    // Equal disks fill up together, and their reports are seconds old.
+    if voters.iter().filter(|id| has_space(id)).count() * 2 <= voters.len() && !raft.disk().is_exhausted() {
+        return;
+    }
     let Some(target) = voters.into_iter().filter(has_space).max_by_key(|id| status.matched(*id)) else { return };
     match Box::pin(transfers.as_leader(target, clock::now() + INTERVAL)).await {
         Ok(_) => tracing::warn!(to = target.get(), "leadership transferred, because the disk is nearly full"),
         Err(error) => tracing::warn!(%error, "the disk is nearly full, and the leadership transfer failed"),
     }
+    tokio::time::sleep(INTERVAL).await;
 }

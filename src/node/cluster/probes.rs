@@ -6,15 +6,15 @@
 //!
 //! ```text
 //! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's
-//!                                         newest format level (1), whether its disk is nearly full (1), whether the
-//!                                         cluster's data is most of it (1), its spare bytes (8), and if authentication
+//!                                         newest format level (1), whether its disk is nearly full (1), a zero
+//!                                         (1), its spare bytes (8), and if authentication
 //!                                         is enabled its cluster (8) and applied index (8), or else zeros; then
-//!                                         its `Profile`; more may follow
+//!                                         its `Profile`, and from 0.4.0 on its member id; more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
 //! The first release echoes the zeros: its clock is unknown, and it supports only the first level. Up to 0.2.0, a
-//! reply ends after the first byte about the disk.
+//! reply ends after the first byte about the disk. 0.3.0 stops all puts for a full disk whose second byte is not zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -121,8 +121,8 @@ impl ProbeReply {
             let (time, rest) = answer.strip_prefix(&HEADER)?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
             let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
-            if let Some(&[is_own_data, ref spare @ ..]) = rest.first_chunk::<9>() {
-                (disk.is_own_data, disk.spare) = (is_own_data != 0, u64::from_le_bytes(*spare));
+            if let Some(&[_, ref spare @ ..]) = rest.first_chunk::<9>() {
+                disk.spare = u64::from_le_bytes(*spare);
             }
             let number =
                 |at: usize| rest.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
@@ -163,14 +163,27 @@ impl ProbeReplies {
 }
 
 /// The reply to a probe or an echo request; `None` for any other message.
-pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark, profile: &Profile) -> Option<Bytes> {
+pub(in crate::node) fn echo(
+    message: &Bytes,
+    disk: DiskReport,
+    auth: AuthMark,
+    profile: &Profile,
+    member: Option<NodeId>,
+) -> Option<Bytes> {
     if message == PROBE_REQUEST {
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
-        let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
-        return Some(profile.append_to(&[&HEADER[..], &time, &status, &spare, &auth.concat()].concat()));
+        let status = [Level::NEWEST.get(), disk.is_short.into(), 0];
+        let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
+        return postcard::to_io(&(profile, member), reply).ok().map(Bytes::from);
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
+}
+
+/// Whether a reply is known to come from another member than `expected`.
+fn is_from_other_member(reply: &[u8], expected: NodeId) -> bool {
+    let sender = postcard::from_bytes::<(Profile, Option<NodeId>)>(reply.get(PROFILE_OFFSET..).unwrap_or_default());
+    sender.is_ok_and(|(_, id)| id.is_some_and(|id| id != expected))
 }
 
 /// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
@@ -256,10 +269,16 @@ impl Prober {
             let (asked, added) = (clock::now(), raft.added_bytes());
             let request = Bytes::from_static(PROBE_REQUEST);
             // The transport records the round-trip time of this call.
-            let answer = transport.call(&member.peer_addr, Channel::Heartbeat, request, deadline).await.ok()?;
+            let mut answer =
+                transport.call(&member.peer_addr, Channel::Heartbeat, request.clone(), deadline).await.ok()?;
+            if is_from_other_member(&answer, *id) {
+                // Stale DNS has misled that connection. The next probe uses this new one.
+                answer = transport.call_fresh(&member.peer_addr, Channel::Heartbeat, request, deadline).await.ok()?;
+            }
             let profile = Profile::read(answer.get(PROFILE_OFFSET..).unwrap_or_default());
             let is_member = profile.cluster.is_none_or(|cluster| cluster == self.context.cluster_id());
             self.profiles.lock().insert(*id, profile);
+            let is_member = is_member && !is_from_other_member(&answer, *id);
             is_member.then(|| (*id, ProbeReply::read(&answer, added), asked, clock::now()))
         });
         let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
@@ -329,7 +348,7 @@ mod tests {
     #[test]
     fn only_echo_requests_are_echoed() {
         let back = |bytes: &'static [u8]| {
-            echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default(), &Profile::default())
+            echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default(), &Profile::default(), None)
         };
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
@@ -343,10 +362,12 @@ mod tests {
         assert_eq!(PROBE_REQUEST, b"\xF8\x01\0\0\0\0\0\0\0\0");
         let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
         for is_short in [false, true] {
-            let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
+            let disk = DiskReport { is_short, spare: 1 << 40, measured_at: 7 };
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
-            let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile).unwrap();
-            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0]);
+            let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile, Some(NodeId::new(2))).unwrap();
+            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2]);
+            assert_eq!([2, 3].map(|id| is_from_other_member(&answer, NodeId::new(id))), [false, true]);
+            assert!(!is_from_other_member(&answer[..answer.len() - 2], NodeId::new(3)), "0.3.0 sends no id");
             let reported = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));

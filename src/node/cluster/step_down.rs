@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::leader_transfer::{LAG_ENTRIES_MAX, Transfers, lag, name_of};
+use super::leader_transfer::{Transfers, lag, name_of};
 use super::view;
 use crate::clock::{self, Instant};
 use crate::raft::{Leader, LeaderTransferError};
 use crate::types::{Member, NodeId, Term};
 
-/// The minimum timeout of the transfer, for clusters with short election timeouts.
-const TRANSFER_TIME_MIN: Duration = Duration::from_secs(2);
+/// The minimum timeout of the transfer, as in etcd. It covers the fsyncs of two votes on slow disks.
+const TRANSFER_TIME_MIN: Duration = Duration::from_secs(7);
 
 /// The pause before the other members are asked again whether they know the new term.
 const ASK_PAUSE: Duration = Duration::from_millis(20);
@@ -32,13 +32,14 @@ struct TransferTarget {
     priority: u8,
     /// By how many entries it lags the leader.
     lag: u64,
+    is_caught_up: bool,
     is_impaired: bool,
 }
 
 /// Chooses the voter with the highest priority, then the least lag, then the lowest id; `None` if all lag too much.
 /// Voters with a nearly full disk, and unfit ones, come last.
 fn choose(targets: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
-    let able = targets.into_iter().filter(|target| target.lag <= LAG_ENTRIES_MAX);
+    let able = targets.into_iter().filter(|target| target.is_caught_up);
     able.min_by_key(|target| (target.is_impaired, Reverse(target.priority), target.lag, target.id))
         .map(|target| target.id)
 }
@@ -106,10 +107,17 @@ impl Transfers {
 
     /// Asks the voters for their last log index, and chooses the target.
     async fn choose_target(&self, others: &[(NodeId, Member, bool)]) -> Option<NodeId> {
+        let due_index = self.peers.raft.due_index();
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
             let report = view::ask(&self.peers, *id, &member.peer_addr).await?;
-            let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
-            Some(TransferTarget { id: *id, priority: member.priority, lag, is_impaired: self.is_impaired(*id) })
+            let last = report.last_log_index.map_or(0, |index| index.get());
+            Some(TransferTarget {
+                id: *id,
+                priority: member.priority,
+                lag: lag(&self.peers.raft.status(), last),
+                is_caught_up: last >= due_index,
+                is_impaired: self.is_impaired(*id),
+            })
         });
         let targets: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         // This node's whole site may be stopping. Only a leader in the other site can then engage a witness.
@@ -143,7 +151,14 @@ mod tests {
 
     #[test]
     fn the_next_leader_is_chosen_by_priority_and_then_by_lag() {
-        let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag, is_impaired: false };
+        let preferred = |id, lag, priority| TransferTarget {
+            id: NodeId::new(id),
+            priority,
+            lag,
+            is_caught_up: true,
+            is_impaired: false,
+        };
+        let late = |target| TransferTarget { is_caught_up: false, ..target };
         let full = TransferTarget { is_impaired: true, ..preferred(3, 0, 5) };
         let target = |id, lag| preferred(id, lag, 0);
         for (targets, expected) in [
@@ -152,10 +167,10 @@ mod tests {
             (vec![full], Some(3)),
             (vec![target(2, 3), target(3, 1)], Some(3)),
             (vec![target(3, 1), target(2, 1)], Some(2)),
-            (vec![target(2, LAG_ENTRIES_MAX), target(3, LAG_ENTRIES_MAX + 1)], Some(2)),
-            (vec![target(3, LAG_ENTRIES_MAX + 1)], None),
+            (vec![target(2, 5_000), late(target(3, 1))], Some(2)),
+            (vec![late(target(3, 1))], None),
             (vec![target(2, 1), preferred(3, 9, 5)], Some(3)),
-            (vec![target(2, 1), preferred(3, LAG_ENTRIES_MAX + 1, 5)], Some(2)),
+            (vec![target(2, 1), late(preferred(3, 1, 5))], Some(2)),
         ] {
             assert_eq!(choose(targets.clone()), expected.map(NodeId::new), "{targets:?}");
         }

@@ -2,7 +2,7 @@
 //!
 //! It sends no transfer request, so it is safe with a leader of any release.
 
-use super::leader_transfer::{LAG_ENTRIES_MAX, TransferError, eligible};
+use super::leader_transfer::{TransferError, eligible};
 use crate::node::status::{ClusterStatus, MemberStatus};
 use crate::types::{Member, NodeId, Term};
 
@@ -17,9 +17,15 @@ pub(crate) struct TransferPreview {
     pub(crate) warnings: Vec<String>,
 }
 
+impl MemberStatus {
+    pub(crate) fn has_reached(&self, index: u64) -> bool {
+        self.matched_index.is_some_and(|matched| matched.get() >= index)
+    }
+}
+
 impl ClusterStatus {
-    /// Checks a transfer to `target`. Fails as the transfer would.
-    pub(crate) fn preview_transfer(&self, target: NodeId) -> Result<TransferPreview, TransferError> {
+    /// Checks a transfer to `target`. Fails as the transfer would. `due_index` is from before this status.
+    pub(crate) fn preview_transfer(&self, target: NodeId, due_index: u64) -> Result<TransferPreview, TransferError> {
         let find = |id| self.members.iter().find(|status| status.id == id);
         let leader = self.leader.and_then(find).ok_or(TransferError::NoLeader)?;
         let members: Vec<_> = self.members.iter().map(|one| (one.id, one.member.clone(), one.voter)).collect();
@@ -31,7 +37,7 @@ impl ClusterStatus {
             let Some((status, lag)) = status.and_then(|status| Some((status, status.lag_entries?))) else {
                 return Err(TransferError::Unreachable { name });
             };
-            if lag > LAG_ENTRIES_MAX {
+            if !status.has_reached(due_index) {
                 return Err(TransferError::Behind { name, entries: lag });
             }
             (lag_entries, warnings) = (lag, self.transfer_warnings(leader, status));
@@ -64,7 +70,9 @@ impl ClusterStatus {
 mod tests {
     use super::*;
     use crate::node::ViewSource;
-    use crate::types::ClusterId;
+    use crate::types::{ClusterId, LogIndex};
+
+    const DUE_INDEX: u64 = 100;
 
     /// Three healthy voters in two zones. Member 1 leads.
     fn cluster() -> ClusterStatus {
@@ -73,7 +81,7 @@ mod tests {
             member: Member { name: format!("n{id}"), zone: format!("dc{}", id / 3), ..Member::default() },
             voter: true,
             reachable: true,
-            matched_index: None,
+            matched_index: Some(LogIndex::new(DUE_INDEX)),
             lag_entries: Some(0),
             rtt_ms: None,
             version: Some("1".into()),
@@ -85,13 +93,13 @@ mod tests {
     fn preview(target: u64, change: impl FnOnce(&mut ClusterStatus)) -> Result<Vec<String>, TransferError> {
         let mut cluster = cluster();
         change(&mut cluster);
-        cluster.preview_transfer(NodeId::new(target)).map(|preview| preview.warnings)
+        cluster.preview_transfer(NodeId::new(target), DUE_INDEX).map(|preview| preview.warnings)
     }
 
     #[test]
     fn a_dry_run_returns_the_same_errors_as_a_leadership_transfer() {
-        assert_eq!(preview(2, |cluster| cluster.members[1].lag_entries = Some(LAG_ENTRIES_MAX)), Ok(Vec::new()));
-        let lagging = preview(2, |cluster| cluster.members[1].lag_entries = Some(LAG_ENTRIES_MAX + 1));
+        assert_eq!(preview(2, |cluster| cluster.members[1].lag_entries = Some(5_000)), Ok(Vec::new()));
+        let lagging = preview(2, |cluster| cluster.members[1].matched_index = Some(LogIndex::new(DUE_INDEX - 1)));
         assert!(matches!(lagging, Err(TransferError::Behind { .. })));
         let down = preview(2, |cluster| cluster.members[1].reachable = false);
         assert!(matches!(down, Err(TransferError::Unreachable { .. })));

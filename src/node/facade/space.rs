@@ -27,7 +27,12 @@ impl Node {
         let queries = self.peer_queries()?;
         let (mut members, alarms) = futures::join!(queries.space_refusals(None, false), self.alarms());
         let (alarms, _silent) = alarms.map_err(|error| ReadError::NotReady(error.to_string()))?;
-        members.extend(alarms.iter().filter(|(_, alarm)| is_store_full(alarm)).map(|(member, _)| *member));
+        let full: BTreeSet<_> = alarms.iter().filter(|(_, alarm)| is_store_full(alarm)).map(|(id, _)| *id).collect();
+        // Any alarm makes `etcdctl endpoint health` fail at all members, and a minority's disks refuse no write.
+        let voters = self.0.context.started().map(|raft| raft.roster().voters).unwrap_or_default();
+        if full.intersection(&voters).count() * 2 >= voters.len() {
+            members.extend(full);
+        }
         Ok(members)
     }
 }

@@ -1,11 +1,8 @@
 //! Rejects commands that add data while disks are nearly full. Deletes, reads and compaction continue.
 //!
 //! A node exits if it can't write its log. So each member reports in its probe replies what its disk allows
-//! ([`DiskReport`]), and a command that adds data is rejected in two cases:
-//!
-//! - No majority of the voters is reachable and has space.
-//! - The cluster's own data has filled the disk of a reachable voter. Other files that fill the disks of a minority are
-//!   a fault of those hosts, which must not stop the cluster. Such members, and learners, reject entries and lag.
+//! ([`DiskReport`]), and a command that adds data is rejected if no majority of the voters is reachable and has space.
+//! A member in the minority transfers the leadership, rejects entries and lags.
 //!
 //! Reports are seconds old, so the bytes written since are subtracted from the reported free space. A command that may
 //! not fit for that reason waits for newer reports.
@@ -68,7 +65,7 @@ impl Demand {
         let mut lacking = voters.to_vec();
         lacking.retain(|(_, report)| report.is_none_or(|report| self.fit(report) >= fit));
         if lacking.len() * 2 < voters.len() {
-            lacking.retain(|(_, report)| report.is_some_and(|report| report.is_own_data));
+            return Vec::new();
         }
         lacking.into_iter().map(|(id, _)| id).collect()
     }
@@ -171,7 +168,10 @@ impl SpaceCheck {
         let voters: Vec<_> = roster.voters.iter().map(|id| (*id, report(*id))).collect();
         let full = demand.blockers(&voters, Fit::No);
         if worst < Fit::No || full.is_empty() {
-            return Ok(demand.blockers(&voters, Fit::Unknown).is_empty());
+            // A leader can't reject entries, so writes must not outrun the measurement at which it transfers leadership.
+            let leader = if raft.leads() { Some(raft.id()) } else { raft.status().leader() };
+            let outruns_leader = leader.and_then(report).is_some_and(|report| demand.fit(report) == Fit::Unknown);
+            return Ok(!outruns_leader && demand.blockers(&voters, Fit::Unknown).is_empty());
         }
         let names = full.iter().filter_map(|id| roster.members.get(id)).map(|member| member.name.clone());
         Err(WriteError::NoRoom { members: names.collect::<Vec<_>>().join(", ") })
@@ -186,7 +186,7 @@ mod tests {
     use crate::state::{MirrorProgress, Principal};
     use crate::types::WallTime;
 
-    const FREE: DiskReport = DiskReport { is_short: false, is_own_data: true, spare: 1_000, measured_at: 500 };
+    const FREE: DiskReport = DiskReport { is_short: false, spare: 1_000, measured_at: 500 };
     const DEMAND: Demand = Demand { own: 100, in_flight: 0, added: 500 };
 
     #[test]
@@ -198,15 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_blocks_writes_only_if_the_clusters_data_has_filled_its_disk() {
+    fn only_a_majority_of_full_or_unreachable_voters_blocks_writes() {
         let full = DiskReport { is_short: true, ..FREE };
-        let (free, full, filled_by_others) = (Some(FREE), Some(full), Some(DiskReport { is_own_data: false, ..full }));
+        let (free, full) = (Some(FREE), Some(full));
         for (reports, expected) in [
-            ([free, free, full], &[3][..]),
-            ([free, free, filled_by_others], &[]),
+            ([free, free, full], &[][..]),
             ([free, free, None], &[]),
-            ([free, filled_by_others, filled_by_others], &[2, 3]),
-            ([None, free, filled_by_others], &[1, 3]),
+            ([free, full, full], &[2, 3]),
+            ([None, free, full], &[1, 3]),
         ] {
             let voters: Vec<_> = (1..).map(NodeId::new).zip(reports).collect();
             let blockers: Vec<u64> = DEMAND.blockers(&voters, Fit::No).iter().map(|id| id.get()).collect();

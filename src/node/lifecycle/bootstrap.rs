@@ -46,6 +46,9 @@ use crate::types::{ClusterId, Member, NodeId};
 /// The timeout of one request.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The timeout of [`Request::Adopt`], which waits for three fsyncs.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The pause between attempts. It is short, because an attempt costs only one small call per member.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -594,7 +597,8 @@ pub(in crate::node) async fn ask_with_profile(
     introduction: Option<&Introduction>,
 ) -> Result<(Response, Profile), String> {
     let message = introduction.map_or_else(|| request.encode(()), |mine| Request::TYPE.encode(&(request, mine)));
-    let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + CALL_TIMEOUT).await;
+    let timeout = if matches!(request, Request::Adopt(_)) { ADOPT_TIMEOUT } else { CALL_TIMEOUT };
+    let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + timeout).await;
     let reply = reply.map_err(|error| error.to_string())?;
     let (response, rest) = Request::TYPE.decode(&reply).map_err(describe_decode_error)?;
     Ok((response, Profile::read(rest)))

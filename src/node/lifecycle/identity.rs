@@ -20,7 +20,7 @@ use crate::node::datadir::directory::Identity;
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::membership;
-use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode, mark_catch_up_reserve};
+use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode, lack_at_start, mark_catch_up_reserve};
 use crate::telemetry::Metrics;
 use crate::types::limits::FIRST_IDS;
 use crate::types::{ClusterId, Member, NodeId};
@@ -28,6 +28,10 @@ use crate::{clock, host};
 
 /// The pause before a node that has an identity asks to join again.
 const JOIN_PAUSE: Duration = Duration::from_secs(5);
+
+/// The first and the longest pause of a start that waits for disk space.
+const SPACE_PAUSE_MIN: Duration = Duration::from_secs(1);
+const SPACE_PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// A node that is starting.
 pub(super) struct Startup<'a> {
@@ -37,7 +41,7 @@ pub(super) struct Startup<'a> {
     pub(super) raft_runtime: Option<&'a Handle>,
 }
 
-/// Marks the start as waiting for other members, until it is dropped.
+/// Marks the start as waiting for other members or for an operator, until it is dropped.
 struct PeerWait<'a>(&'a Context);
 
 impl<'a> PeerWait<'a> {
@@ -100,7 +104,34 @@ impl Startup<'_> {
         }
     }
 
+    /// Waits for as long as the disk is too full to open the stores, because exiting would free nothing.
     pub(super) async fn open_raft(&self, metrics: &Metrics) -> Result<(Identity, RaftNode), StartError> {
+        let mut pause = SPACE_PAUSE_MIN;
+        let mut waiting = None;
+        loop {
+            let lack = match lack_at_start(&self.config.raft.data_dir) {
+                Some(lack) => lack,
+                None => match Box::pin(self.try_open_raft(metrics)).await {
+                    Err(StartError::Raft(error)) if error.is_no_space() => {
+                        // Each attempt reads the whole log.
+                        pause = (pause * 2).min(SPACE_PAUSE_MAX);
+                        error.to_string()
+                    }
+                    opened => {
+                        *self.context.start_obstacle.lock() = None;
+                        return opened;
+                    }
+                },
+            };
+            if self.context.start_obstacle.lock().replace(lack.clone()).as_ref() != Some(&lack) {
+                tracing::error!(reason = lack, "the start waits for disk space, and then continues by itself");
+            }
+            waiting.get_or_insert_with(|| PeerWait::begin(self.context));
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn try_open_raft(&self, metrics: &Metrics) -> Result<(Identity, RaftNode), StartError> {
         let identity = self.create_log().await?;
         let raft_identity = RaftIdentity {
             cluster: identity.cluster,

@@ -5,7 +5,7 @@
 //!
 //! If all members moved at once, there is no leader to make the change. Each node then probes the addresses that it was
 //! started with (`--initial-cluster`, `--join`). It calls a member where it found it, until the membership has a new
-//! address for that member.
+//! address for that member, or the member responds at its old one.
 //!
 //! No change is requested while another process runs as this member, for example from a copy of its directory. Two
 //! members can swap addresses.
@@ -111,9 +111,7 @@ impl Membership {
         let mut probes = Vec::new();
         for (id, member) in &roster.members {
             if *id != moving && roster.voters.contains(id) && !member.is_witness() {
-                probes.push(
-                    async move { self.member_at(&member.peer_addr).await.is_some_and(|(found, _)| found == *id) },
-                );
+                probes.push(self.responds_at(*id, &member.peer_addr));
             }
         }
         let (left, needed) =
@@ -209,25 +207,39 @@ impl Membership {
         }
     }
 
-    /// While there is no leader, searches for members that are not at their address in the membership.
+    /// While there is no leader, searches for members that are not at their address in the membership. Stale DNS can
+    /// mislead that search, so its results are checked again for as long as they are used.
     async fn find_moved_members(&self, addresses: &[String]) {
         let silence = self.peers.timers.leader_silence();
         loop {
             tokio::time::sleep(silence).await;
+            let members = self.raft().roster().members;
+            join_all(members.iter().map(|(id, member)| self.check_found_address(*id, &member.peer_addr))).await;
             if self.raft().leader_heard(silence) != Leader::None {
                 continue;
             }
-            let members = self.raft().roster().members;
             for address in addresses {
                 let Some((id, _)) = self.member_at(address).await.filter(|(id, _)| *id != self.raft().id()) else {
                     continue;
                 };
                 let Some(known) = members.get(&id).map(|member| &member.peer_addr) else { continue };
-                if known != address && self.member_at(known).await.is_none_or(|(other, _)| other != id) {
+                if known != address && !self.responds_at(id, known).await {
                     self.raft().found_at(id, address);
                 }
             }
         }
+    }
+
+    /// Calls a member at its `known` address in the membership again, once it responds there.
+    async fn check_found_address(&self, id: NodeId, known: &str) {
+        let is_overridden = self.raft().address_of(id).is_some_and(|address| address != known);
+        if is_overridden && self.responds_at(id, known).await {
+            self.raft().found_at(id, known);
+        }
+    }
+
+    async fn responds_at(&self, id: NodeId, address: &str) -> bool {
+        self.member_at(address).await.is_some_and(|(found, _)| found == id)
     }
 }
 

@@ -101,7 +101,7 @@ impl Membership {
             MemberProgress { reachable, silent, matched: status.matched(id), leaving, is_impaired }
         };
         let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, progress(*id))).collect();
-        let view = LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence, witness: None };
+        let view = LeaderView { me, due_index: self.raft().due_index(), others, silence, witness: None };
         LeaderView { witness: self.raft().witness_for(&view.reachable()), ..view }
     }
 

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::plan::{Change, Plan, Refusal};
-use crate::node::cluster::leader_transfer::LAG_ENTRIES_MAX;
 use crate::raft::Roster;
 use crate::types::{DesiredRole, LogPosition, Member, NodeId};
 
@@ -34,8 +33,8 @@ impl Default for MemberPolicy {
 pub(super) struct LeaderView {
     /// The leader's id.
     pub(super) me: NodeId,
-    /// The index of the leader's last entry.
-    pub(super) last: u64,
+    /// A member whose log reaches this index is caught up.
+    pub(super) due_index: u64,
     pub(super) others: BTreeMap<NodeId, MemberProgress>,
     /// A member that does not respond for this long counts as down.
     pub(super) silence: Duration,
@@ -75,8 +74,7 @@ impl LeaderView {
     /// Whether a member is reachable and caught up.
     fn is_up_to_date(&self, id: NodeId) -> bool {
         let progress = self.progress(id);
-        // After a migration the log is short, so a member that still waits for the snapshot lags by few entries.
-        let is_near = |matched: LogPosition| self.last.saturating_sub(matched.index.get()) <= LAG_ENTRIES_MAX;
+        let is_near = |matched: LogPosition| matched.index.get() >= self.due_index;
         id == self.me || (progress.reachable && progress.matched.is_some_and(is_near))
     }
 }

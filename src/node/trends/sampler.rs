@@ -190,7 +190,7 @@ mod tests {
     fn the_disk_full_forecast_counts_reserved_space_as_used() {
         let usage = |free| {
             let space = DiskSpace { free, size: 1_000 };
-            let tightest = Some(DiskUsage { space, reserve: 350, stored: 0 });
+            let tightest = Some(DiskUsage { space, reserve: 350 });
             let sizes = DiskSizes { state: None, log: 20, snapshots: 0, space: Some(space), tightest, has_log: true };
             sizes.usage().map(|usage| (usage.tracked, usage.free, usage.limit))
         };

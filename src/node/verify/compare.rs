@@ -128,7 +128,7 @@ impl Verifier {
 
     fn note_finding(&self, state: &mut State, finding: Finding, reason: String) {
         let status = self.raft.integrity().status();
-        if status.is_fenced || status.replacements != finding.replacements {
+        if status.ignores_findings() || status.replacements != finding.replacements {
             return;
         }
         let is_new =
@@ -145,7 +145,8 @@ impl Verifier {
             (state.needs_narrowing, state.needs_self_check) = (true, !is_proved);
             self.wake_worker.notify_one();
         }
-        if is_proved && self.config.repairs {
+        // A broken state serves nothing anyway.
+        if is_proved && (self.config.repairs || status.is_broken) {
             tracing::error!("this replica is corrupt; it is quarantined and will be refilled");
             self.fence(state);
         }

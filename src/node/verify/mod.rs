@@ -304,7 +304,7 @@ impl Verifier {
                 (state.pending, state.progress) = (requested, None);
                 requested
             };
-            if self.is_fenced() {
+            if self.is_quarantined() {
                 Box::pin(self.repair()).await;
                 tokio::select! {
                     biased;
@@ -335,7 +335,7 @@ impl Verifier {
 
     /// Returns once there is a job that interrupts a scrub.
     async fn urgent_work(&self) {
-        let is_urgent = |state: &State| state.requested.is_some() || state.needs_narrowing || self.is_fenced();
+        let is_urgent = |state: &State| state.requested.is_some() || state.needs_narrowing || self.is_quarantined();
         while !is_urgent(&self.state()) {
             self.wake_worker.notified().await;
         }

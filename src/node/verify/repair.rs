@@ -131,6 +131,7 @@ impl Verifier {
         }
         let source = sources.get(attempts.failures % sources.len().max(1)).copied();
         let (mut report, before) = (self.save_marker().await?, *self.raft.applied().borrow());
+        let was_broken = self.raft.integrity().is_broken();
         let (evidence, prepared) = (self.evidence.clone(), report.clone());
         let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
         let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
@@ -148,7 +149,9 @@ impl Verifier {
         }
         tracing::warn!(source = name, quarantine = %folder.display(), "the state of this replica was replaced");
         let after = *self.raft.applied().borrow();
-        if after.revision < before.revision || (after.position == before.position && after.hash != before.hash) {
+        // A broken state has skipped entries, so its hash is not that of its position.
+        let is_other_hash = !was_broken && after.position == before.position && after.hash != before.hash;
+        if after.revision < before.revision || is_other_hash {
             let (before, after) = (before.revision, after.revision);
             report.reason += "; writes had wrong outcomes here";
             if before != after {
@@ -192,7 +195,15 @@ impl Verifier {
         }
         let (path, reader) = (self.raft.refill_path(), self.raft.reader());
         // The garbage counts, because the replay may write those versions again.
-        host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await??;
+        let fits = host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await?;
+        if let Err(error) = &fits
+            && self.raft.integrity().is_broken()
+            && self.others().is_empty()
+        {
+            // No other member needs this vote, and a start can replace the state in its own space.
+            self.raft.fatal().raise(&format!("the corrupt state can only be rebuilt by a restart: {error}"));
+        }
+        fits?;
         self.state().is_rebuilt = false;
         self.raft.rebuild_state(quarantine).await
     }

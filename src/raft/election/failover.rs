@@ -250,6 +250,9 @@ impl Failover {
             tokio::time::sleep_until(next).await;
             self.votes.promise_ended().await;
             next = clock::now() + self.timers.heartbeat;
+            if self.log.progress().elections.is_pausing(self.timers) {
+                continue;
+            }
             if self.is_eligible() && self.wins_pre_vote(vote, None, None).await && self.is_eligible() {
                 if self.votes.campaign(&self.raft, vote).await.unwrap_or(false) {
                     tracing::info!("the last election has failed; starting another");

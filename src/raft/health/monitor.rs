@@ -7,7 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver as _;
+
 use super::calls::are_calls_blocked;
+use super::commits::CommitWatch;
 use super::disk::DiskWatch;
 use super::report::{DiskHealth, HealthReport, has_successor, infer_reports};
 use super::serving::ServingWatch;
@@ -26,6 +29,7 @@ use crate::types::NodeId;
 #[derive(Debug, Clone, Copy)]
 enum Impairment {
     StalledDisk,
+    StalledApply,
     /// Forwarded writes still commit, but lease keepalives and admin requests fail at all members.
     HungServingThreads,
     BlockedCalls,
@@ -34,6 +38,7 @@ enum Impairment {
 struct Monitor {
     node: Failover,
     disk: DiskWatch,
+    commits: CommitWatch,
     serving: ServingWatch,
     /// How long this node has been an unfit leader.
     unfit_for: Duration,
@@ -46,9 +51,9 @@ struct Monitor {
 }
 
 pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
-    let (disk, unfit_for, fit_for, yielding, suspension) = Default::default();
+    let (disk, commits, unfit_for, fit_for, yielding, suspension) = Default::default();
     let mut monitor =
-        Monitor { node, disk, serving: ServingWatch::new(serving), unfit_for, fit_for, yielding, suspension };
+        Monitor { node, disk, commits, serving: ServingWatch::new(serving), unfit_for, fit_for, yielding, suspension };
     loop {
         monitor.tick();
         tokio::time::sleep(TICK).await;
@@ -61,7 +66,10 @@ impl Monitor {
         let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
         let is_serving = self.serving.tick() < timers.election_min;
+        let committed = self.node.raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
+        let applied = self.node.state.applied().borrow().position.map_or(0, |position| position.index.get());
         let disk = self.disk.tick(log.progress().pending_flushes(), timers);
+        let disk = disk.max(self.commits.tick(committed, applied, timers));
         let reached = others.clone().filter(|id| contacts.responds_in_time(*id));
         let report = HealthReport {
             vote: Some(leadership.vote().leader_id),
@@ -96,6 +104,7 @@ impl Monitor {
         }
         let health = OwnHealth {
             distances,
+            due_index: self.commits.due_index(),
             is_unfit: impairment.is_some(),
             is_disk_hanging: self.disk.waited() >= timers.cut_off_after(false),
             yielding: self.yielding.map(|(vote, _)| vote),
@@ -109,6 +118,9 @@ impl Monitor {
         reports: &BTreeMap<NodeId, HealthReport>,
         membership: &StoredMembership,
     ) -> Option<Impairment> {
+        if self.commits.is_stalled(self.node.timers) {
+            return Some(Impairment::StalledApply);
+        }
         if own.disk == DiskHealth::Stalled {
             return Some(Impairment::StalledDisk);
         }
@@ -141,6 +153,7 @@ impl Monitor {
             (None, Some(impairment)) if is_due && !self.suspension.is_active() => {
                 let reason = match impairment {
                     Impairment::StalledDisk => "an fsync of the log has stalled; check this node's disk",
+                    Impairment::StalledApply => "applying the log has stalled; check the disk of state/",
                     Impairment::HungServingThreads => "the threads that serve clients hang; restart this node",
                     Impairment::BlockedCalls => {
                         "calls between this node and a quorum fail; check peer addresses, firewalls and the MTU"

@@ -9,14 +9,16 @@ use crate::raft::quorum::is_quorum;
 use crate::raft::types::{LeaderId, StoredMembership};
 use crate::types::NodeId;
 
-/// The state of a log disk. `Slow` lies between the other two, so that equal disks never get both of those.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The progress of log flushes and of apply. `Slow` lies between the other two, so that equal disks never get both of
+/// those.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::raft) enum DiskHealth {
     #[default]
     Fast,
-    /// A recent flush took more than a quarter of `Timers::failover_silence`, or the member rejects entries.
+    /// A recent flush took more than a quarter of `Timers::failover_silence`, applying took all of it, or the member
+    /// rejects entries.
     Slow,
-    /// A flush has been waiting for all of that time.
+    /// A flush has been waiting for all of that time, or applying for `Timers::leader_silence`.
     Stalled,
 }
 

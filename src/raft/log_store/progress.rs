@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::append_watch::AppendWatches;
 use crate::clock::{self, Instant};
+use crate::raft::election::backoff::ElectionBackoff;
 use crate::raft::pacing::RecentMin;
 use crate::telemetry::stages::{Stage, StageTimes};
 
@@ -44,6 +45,7 @@ pub(in crate::raft) struct LogProgress {
     pub(super) flushed: Milestones,
     pub(super) committed: Milestones,
     pub(in crate::raft) appends: AppendWatches,
+    pub(in crate::raft) elections: ElectionBackoff,
     /// The time from an append to its fsync.
     pub(in crate::raft) fastest_flush: Mutex<RecentMin>,
     /// How many flushes have started, and how many have ended.

@@ -15,6 +15,7 @@ use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
 use super::flush::Waiter;
 use super::wal::{Content, next_index};
 use super::{LogStore, READ_BYTES_MAX};
+use crate::clock;
 use crate::raft::types::{Entry, LogId, LogState, TypeConfig, Vote};
 use crate::types::LogPosition;
 
@@ -58,13 +59,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
+        let began = clock::now();
         self.inner
             .write_synced(RECORD_OVERHEAD_BYTES, move |wal| {
                 let end = wal.log.save_vote(vote)?;
                 wal.ends_at(end);
                 Ok(())
             })
-            .await
+            .await?;
+        self.inner.context.progress.elections.note_vote(vote, began.elapsed());
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -77,6 +77,10 @@ impl RoundSender {
         let ended = clock::now();
         self.metrics.round_seconds.observe((ended - started).as_secs_f64());
         match result {
+            Ok(response) if response.data.0.is_empty() => {
+                refuse(groups, |_| true, &ProposeError::Unknown("the leader's replica is corrupt".into()));
+                Vec::new()
+            }
             Ok(response) => {
                 let times = self.log.stage_times(Some(response.log_id.index), started, ended);
                 set_progress(&groups, RoundProgress::Ended(times));

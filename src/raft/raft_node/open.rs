@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{Inner, RaftNode};
 use crate::clock;
-use crate::host;
+use crate::host::{self, io_fault};
 use crate::raft::batching::ServingRuntime;
 use crate::raft::collector::RaftCollector;
 use crate::raft::config::{RaftConfig, Timers};
@@ -35,6 +35,7 @@ use crate::raft::replication::compression::{CompressionMetrics, MessageCompresso
 use crate::raft::replication::contacts::Contacts;
 use crate::raft::replication::forked_leader::ForkedLeader;
 use crate::raft::replication::lost_entries::AckTracker;
+use crate::raft::replication::messages::is_misdirected;
 use crate::raft::replication::network::NetworkFactory;
 use crate::raft::replication::peers::Peers;
 use crate::raft::replication::quorum_watch::QuorumWatch;
@@ -88,6 +89,15 @@ impl OpenError {
             Self::State(StartupError::Storage(error)) => !error.is_resource_error(),
             Self::Snapshots(_) | Self::State(_) | Self::Raft(_) => true,
             Self::Io(_) => false,
+        }
+    }
+
+    /// Whether the disk has no free bytes or inodes.
+    pub(crate) fn is_no_space(&self) -> bool {
+        match self {
+            Self::Log(LogError::Io { source, .. }) | Self::Io(source) => io_fault::is_no_space(source),
+            Self::State(StartupError::Shortage(error) | StartupError::Storage(error)) => error.is_no_space(),
+            _ => false,
         }
     }
 
@@ -146,7 +156,7 @@ impl RaftNode {
         let votes = VoteGate::new(log.voted_in().is_some());
         votes.set_reused_ids(forked_leader.is_id_reused());
         let lease = ReadLease::new(counters.lease_reads.clone(), timers);
-        let network = network(config, identity, &state, (&holds, &transfers), (&votes, &lease), metrics);
+        let network = network(config, identity, (&state, &log), (&holds, &transfers), (&votes, &lease), metrics);
         let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
         let acknowledged = network.acknowledged.clone();
         let (shutdown, tasks, serving) = (store.shutdown.clone(), TaskTracker::new(), ServingRuntime::new(serving));
@@ -297,12 +307,13 @@ fn register_collectors(
 fn network(
     config: &RaftConfig,
     identity: RaftIdentity,
-    state: &StateAccess,
+    (state, log): (&StateAccess, &LogStore),
     (holds, transfers): (&LogHolds, &SnapshotTransferMetrics),
     (votes, lease): (&VoteGate, &ReadLease),
     metrics: &Metrics,
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
+    transport.close_misdirected(is_misdirected);
     let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
     let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
@@ -323,7 +334,7 @@ fn network(
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
     let (refusals, voter_logs) = (Arc::default(), VoterLogs::default());
-    NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs }
+    NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs, log: log.progress() }
 }
 
 async fn start_openraft(

@@ -26,6 +26,11 @@ impl RaftNode {
             || contacts.has_yielded_within(id, YIELD_MEMORY)
     }
 
+    /// A member whose log reaches this index is caught up. Call it before asking for the member's index.
+    pub(crate) fn due_index(&self) -> u64 {
+        self.0.server.read_index.peers.contacts.own_health().due_index
+    }
+
     /// Whether this node leads and sends heartbeats. With a witness, [`Self::leads`] holds seconds longer.
     pub(crate) fn leads_responding_quorum(&self) -> bool {
         self.leads() && !self.0.server.read_index.peers.contacts.is_quorum_silent()

@@ -38,6 +38,8 @@ pub(in crate::raft) struct Distances {
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::raft) struct OwnHealth {
     pub(in crate::raft) distances: Distances,
+    /// A member whose log reaches this index is caught up.
+    pub(in crate::raft) due_index: u64,
     /// Whether this node can't lead well, and another voter could.
     pub(in crate::raft) is_unfit: bool,
     pub(in crate::raft) is_disk_hanging: bool,

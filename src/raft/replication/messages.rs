@@ -343,6 +343,16 @@ pub(in crate::raft) enum MessageError {
     },
 }
 
+/// Whether an encoded response says that the request has reached another node than its recipient. Every release sends
+/// that only as the text of a [`MessageError`].
+pub(in crate::raft) fn is_misdirected(response: &[u8]) -> bool {
+    const STARTS: [&str; 2] = ["the message is for node ", "the message is from cluster "];
+    /// The position of [`Response::Refused`] among the variants. No other response is decoded here.
+    const REFUSED: u8 = 7;
+    response.get(HEAD_BYTES) == Some(&REFUSED)
+        && matches!(decode_response(response), Ok(Response::Refused(why)) if STARTS.iter().any(|start| why.starts_with(start)))
+}
+
 /// Encodes a request with its envelope.
 ///
 /// # Errors

@@ -19,6 +19,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use tokio::time::timeout_at;
 
 use super::lost_entries::AckTracker;
 use super::messages::{Request, Response};
@@ -30,6 +31,7 @@ use super::voter_logs::VoterLogs;
 use super::wire;
 use crate::clock::{self, Instant};
 use crate::raft::election::votes::VoteGate;
+use crate::raft::log_store::LogProgress;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::raft::witness::adapter::{self, WitnessClient};
@@ -49,6 +51,7 @@ pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) lease: ReadLease,
     pub(in crate::raft) voter_logs: VoterLogs,
+    pub(in crate::raft) log: Arc<LogProgress>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -67,6 +70,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             votes: self.votes.clone(),
             lease: self.lease.clone(),
             voter_logs: self.voter_logs.clone(),
+            log: self.log.clone(),
         }
     }
 
@@ -94,6 +98,7 @@ pub(in crate::raft) struct PeerClient {
     votes: VoteGate,
     lease: ReadLease,
     voter_logs: VoterLogs,
+    log: Arc<LogProgress>,
 }
 
 impl PeerClient {
@@ -226,15 +231,19 @@ impl PeerClient {
         rpc: wire::VoteRequest,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // openraft never cancels this call, and a promise can be renewed for as long as a leader lives.
+        let deadline = clock::now() + option.hard_ttl();
+        let timed_out = |elapsed| RPCError::Network(NetworkError::new(&elapsed));
         // This node has voted for itself. That vote counts only once others are asked.
         if !rpc.leadership_transfer {
-            self.votes.promise_ended().await;
+            timeout_at(deadline, self.votes.promise_ended()).await.map_err(timed_out)?;
         }
         if let Some(witness) = self.witness() {
             self.check_log_ids()?;
-            return witness.vote(&rpc).await.ok_or_else(adapter::unreachable);
+            return timeout_at(deadline, witness.vote(&rpc)).await.map_err(timed_out)?.ok_or_else(adapter::unreachable);
         }
-        let response = self.ask_for_vote(Request::Vote(rpc), option).await?;
+        // The voter must fsync its vote. A late one counts for as long as this election lasts.
+        let response = self.ask_for_vote(Request::Vote(rpc), self.peers.contacts.timers().election_time_max()).await?;
         self.voter_logs.record(self.target, &rpc, &response);
         if response.vote_granted {
             self.peers.witness.note_voter(rpc.vote.leader_id, self.target);
@@ -252,7 +261,7 @@ impl PeerClient {
     async fn ask_for_vote(
         &self,
         request: Request,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         if let Request::Vote(rpc) | Request::PreVote(rpc) = &request
             && self.peers.witness.is_below_floor(rpc)
@@ -260,7 +269,7 @@ impl PeerClient {
             return Err(PeerError::Refused("not sent: this log ends below the witness's floor".into()).into());
         }
         self.check_log_ids()?;
-        match self.call(Channel::Control, &request, option.hard_ttl()).await? {
+        match self.call(Channel::Control, &request, timeout).await? {
             Response::Vote(response) => Ok(response),
             other => Err(unexpected(&other).into()),
         }
@@ -324,9 +333,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // openraft never cancels this call, and a promise can be renewed for as long as a leader lives.
-        let response = tokio::time::timeout(option.hard_ttl(), self.request_vote(rpc.into(), &option)).await;
-        response.map_err(|elapsed| RPCError::Network(NetworkError::new(&elapsed)))?
+        self.request_vote(rpc.into(), &option).await
     }
 
     async fn pre_vote(
@@ -338,7 +345,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.member.is_witness() {
             return Err(adapter::unreachable());
         }
-        self.ask_for_vote(Request::PreVote(rpc.into()), &option).await
+        if self.log.elections.is_pausing(self.peers.contacts.timers()) {
+            return Err(PeerError::Refused("not sent: the last election may still succeed".into()).into());
+        }
+        self.ask_for_vote(Request::PreVote(rpc.into()), option.hard_ttl()).await
     }
 
     async fn full_snapshot(

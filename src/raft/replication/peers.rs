@@ -251,7 +251,7 @@ pub(in crate::raft) fn unexpected(response: &Response) -> PeerError {
 mod tests {
     use parking_lot::Mutex;
 
-    use super::super::messages::{Form, encode_response, form, head};
+    use super::super::messages::{Form, MessageError, encode_response, form, head, is_misdirected};
     use super::*;
     use crate::clock::Instant;
 
@@ -317,6 +317,17 @@ mod tests {
             let error = call.await.unwrap_err();
             assert_eq!(error.may_have_arrived(), may_have_arrived, "{answer:?}: {error}");
         }
+    }
+
+    #[test]
+    fn only_the_rejection_of_another_node_or_cluster_counts_as_misdirected() {
+        let rejections = [
+            MessageError::OtherNode { expected: NodeId::new(1), found: NodeId::new(2) },
+            MessageError::OtherCluster { expected: ClusterId::new(1), found: ClusterId::new(2) },
+            MessageError::Newer(9),
+        ];
+        let responses = rejections.map(|error| encode_response(&Response::Refused(error.to_string())).unwrap());
+        assert_eq!(responses.map(|response| is_misdirected(&response)), [true, true, false]);
     }
 
     #[tokio::test]

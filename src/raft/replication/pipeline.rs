@@ -307,8 +307,8 @@ mod tests {
             witness: Default::default(),
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
-        let (refusals, acknowledged, votes, lease, voter_logs) = Default::default();
-        let mut network = NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs };
+        let (refusals, acknowledged, votes, lease, voter_logs, log) = Default::default();
+        let mut network = NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs, log };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
         let taken = |answer: Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();

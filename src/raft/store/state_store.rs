@@ -4,9 +4,11 @@
 //! - An entry that may take long is applied on a blocking thread, so that heartbeats and other requests continue.
 //! - The leader pauses between applies while checkpoints or compaction lag (`throttle`).
 //! - An entry that needs a corrupt value waits for its repair.
+//! - A corrupt state skips entries until it is refilled (`broken`).
 //! - A snapshot is pinned between two applies, and written by `snapshot_builder` while writes continue.
 //! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
 
+mod broken;
 mod postponed;
 mod snapshot_builder;
 
@@ -137,6 +139,8 @@ pub(in crate::raft) struct StateStore {
     generation: Arc<Generation>,
     /// The snapshot that is still to be loaded, while the machine is a placeholder.
     postponed: Option<SnapshotHandle>,
+    /// Whether entries were skipped, so that the machine is behind the applied position.
+    has_skipped: bool,
     /// Cancelled when the node stops.
     pub(in crate::raft) shutdown: CancellationToken,
     checkpoint: CheckpointThread,
@@ -174,7 +178,6 @@ impl StateStore {
         let StartedMachine { machine, generation } = started;
         generations.remove_others(&generation);
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
-        let checkpoint = spawn_checkpoint_thread(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
         let reader = Arc::new(ArcSwap::from_pointee(machine.reader()));
         let (applied, applied_rx) = latest_value::channel(machine.applied().into());
         let (targets, targets_rx) = latest_value::channel(machine.applied().targets.declarations_only());
@@ -186,6 +189,7 @@ impl StateStore {
         let integrity = Integrity::default();
         integrity.note_applied(machine.applied());
         generation.report_to(&integrity);
+        let checkpoint = spawn_checkpoint_thread(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
         let access = StateAccess {
             reader: reader.clone(),
             applied: applied_rx,
@@ -204,6 +208,7 @@ impl StateStore {
             membership,
             generation,
             postponed: None,
+            has_skipped: false,
             shutdown: CancellationToken::new(),
             checkpoint,
             throttle: WriteThrottle::default(),
@@ -284,8 +289,8 @@ impl StateStore {
         reader.write_backlog()
     }
 
-    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or a
-    /// value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
+    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or
+    /// data is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
     /// meanwhile.
     pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
         if self.postponed.is_some() {
@@ -321,9 +326,6 @@ impl StateStore {
         if corrupt_value(error).is_some() {
             return;
         }
-        if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            self.generation.mark_corrupt(error);
-        }
         self.fatal.raise(&format!("applying the log failed: {error}"));
     }
 
@@ -337,19 +339,18 @@ impl StateStore {
         let (mut replies, mut deliveries) = (Vec::new(), Vec::new());
         let (mut count, mut spent) = (0_u32, 0);
         while let Some((entry, responder)) = entries.try_next().await? {
-            while !self.has_capacity() {
+            while !self.has_capacity() && !self.integrity.is_broken() {
                 // A checkpoint writes only published records.
                 let applied = self.machine.lock().publish();
                 if is_replay && self.snapshots.disk.is_checkpoint_waiting() {
                     self.notify_subscribers(&applied);
                     return Ok(false);
                 }
-                self.checkpoint.wait_for_checkpoint().await;
-                self.fatal.check()?;
+                self.wait_for_checkpoint().await?;
             }
             let log_id = entry.log_id;
             let reply = loop {
-                let result = self.apply_entry(&entry, &mut spent).await;
+                let result = self.apply_unless_broken(&entry, &mut spent).await;
                 let Some(corrupt) = result.as_ref().err().and_then(corrupt_value) else { break result? };
                 let applied = self.machine.lock().publish();
                 self.notify_subscribers(&applied);
@@ -362,6 +363,13 @@ impl StateStore {
                     break result?;
                 }
             };
+            let Some(reply) = reply else {
+                if is_replay {
+                    return Ok(false);
+                }
+                self.skip(&entry, responder);
+                continue;
+            };
             self.integrity.note_applied(self.machine.lock().applied());
             count += 1;
             if let Some(responder) = responder {
@@ -370,8 +378,10 @@ impl StateStore {
                 self.outcomes.claim(log_id, &reply.0, &mut deliveries);
             }
         }
-        let applied = self.machine.lock().publish();
-        self.notify_subscribers(&applied);
+        if !self.has_skipped {
+            let applied = self.machine.lock().publish();
+            self.notify_subscribers(&applied);
+        }
         // Only the leader has replies to send.
         if !replies.is_empty() {
             self.throttle.charge(backlog, self.reader.load().write_backlog(), started.elapsed());
@@ -439,7 +449,7 @@ impl StateStore {
 
     /// Replaces the state by another one at the same log position, and moves the old one to `quarantine`.
     pub(in crate::raft) async fn swap(&mut self, started: StartedMachine, quarantine: PathBuf) -> io::Result<()> {
-        if started.machine.applied().position != self.machine.lock().applied().position {
+        if started.machine.applied().position != self.applied.borrow().position {
             return Err(io::Error::other("the new state is not at the log position of the old one"));
         }
         self.replace(started, Some(quarantine)).await
@@ -448,17 +458,19 @@ impl StateStore {
     async fn replace(&mut self, started: StartedMachine, quarantine: Option<PathBuf>) -> io::Result<()> {
         let StartedMachine { machine, generation } = started;
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
-        let checkpoint =
-            spawn_checkpoint_thread(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone())?;
-        let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
         self.membership = membership;
+        self.has_skipped = false;
         // The entries that a refill has replayed are already counted.
         machine.reader().take_write_counts();
         self.reader.store(Arc::new(machine.reader()));
         self.integrity.note_replaced(machine.applied());
         self.notify_subscribers(machine.applied());
-        self.machine = Arc::new(Mutex::new(machine));
         generation.report_to(&self.integrity);
+        let checkpoint =
+            spawn_checkpoint_thread(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone());
+        let checkpoint = checkpoint.inspect_err(|error| self.fatal.raise(&format!("can't start a thread: {error}")))?;
+        let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
+        self.machine = Arc::new(Mutex::new(machine));
         // The old engine closes, and its directory is removed, once its last reader drops it.
         replaced.end().await;
         quarantine.into_iter().for_each(|folder| self.generation.quarantine_in(folder));
@@ -593,7 +605,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 }
 
-/// Starts the checkpoint thread of a state. Corruption that it finds marks the engine for a rebuild.
+/// Starts the checkpoint thread of a state. Corruption that it finds starts a refill.
 fn spawn_checkpoint_thread(
     machine: &StateMachine,
     generation: &Arc<Generation>,
@@ -603,5 +615,5 @@ fn spawn_checkpoint_thread(
 ) -> io::Result<CheckpointThread> {
     let generation = Arc::clone(generation);
     let disk = CheckpointDisk { folder: generation.path.clone(), gauge: snapshots.disk.clone() };
-    CheckpointThread::spawn(machine.checkpointer(), disk, metrics, fatal, move |error| generation.mark_corrupt(error))
+    CheckpointThread::spawn(machine.checkpointer(), disk, metrics, fatal, move |error| generation.report_failure(error))
 }

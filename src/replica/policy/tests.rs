@@ -77,7 +77,7 @@ impl Member {
         let rows = self.values / ROWS_DIVISOR;
         let (state, log) = (rows + self.values + self.garbage, self.last - self.purged);
         let retained = self.snapshots.iter().map(|file| file.surplus).max().unwrap();
-        let snapshot_files = self.snapshots.iter().map(|file| file.values / ROWS_DIVISOR).sum();
+        let snapshot_files: u64 = self.snapshots.iter().map(|file| file.values / ROWS_DIVISOR).sum();
         let own_bytes = state + log + retained + snapshot_files;
         assert!(own_bytes < DISK, "the disk is full: {self:?}");
         let (space, parts) = (DiskSpace { free: DISK - own_bytes, size: DISK }, vec![LOG, STATE, SNAPSHOTS]);
@@ -97,7 +97,8 @@ impl Member {
                 copied: 0,
                 purged: Some(self.purged),
                 last: Some(self.last),
-                needed: self.archived,
+                needed: None,
+                archived: self.archived,
                 has_other_members: true,
             },
             state: StateSizes {
@@ -105,6 +106,7 @@ impl Member {
                 voters: 3,
                 bytes: Some(state),
                 rows,
+                live_rows: rows,
                 values: self.values,
                 garbage: self.garbage,
                 is_collection_limited: self.is_collection_limited,
@@ -117,7 +119,7 @@ impl Member {
                 is_sharing: true,
                 ..SnapshotSizes::default()
             },
-            disks: vec![Disk { space, parts, own_bytes, snapshot_bytes: (snapshot_files, 0) }],
+            disks: vec![Disk { space, parts, own_bytes, partial_snapshot_bytes: 0 }],
             is_short: self.report.is_short || self.is_catch_up_blocked,
             is_catch_up_blocked: self.is_catch_up_blocked,
             awaits_refill: false,
@@ -342,23 +344,51 @@ fn writes_during_a_refill_stop_before_they_take_its_space_and_resume_with_more_s
     assert!(accepts(&Measurements { awaits_refill: false, ..sizes }));
 }
 
-/// The second at which a log that an archive needs is purged, after other files have filled the state's disk.
-fn second_of_purge(has_log_disk: bool) -> Option<u64> {
+/// How far a log is purged that an archive needs after `archived` and a member after 100 MiB, when other files leave
+/// `spare` bytes beyond the reserve on the state's disk.
+fn purge_with(spare: u64, archived: u64, has_log_disk: bool) -> Option<u64> {
     let mut member = Member::new(DISK / 100);
-    (member.archived, member.last) = (Some(0), 64 * MIB);
+    let needed = 100 * MIB;
+    (member.archived, member.purged, member.last) = (Some(archived), archived.min(needed), 400 * MIB);
     member.take_snapshot();
-    (0..10).for_each(|_| drop(member.step()));
-    let mut sizes = Measurements { is_short: true, ..member.measure() };
+    let mut sizes = member.measure();
+    sizes.log.needed = Some(needed);
     if has_log_disk {
         sizes.disks.push(Disk { parts: vec![LOG], ..sizes.disks[0].clone() });
         sizes.disks[0].parts = vec![STATE, SNAPSHOTS];
     }
-    sizes.disks[0].space.free = 32 * MIB;
-    let mut policy = member.policy.unwrap();
-    (1..600).find(|second| policy.decide(member.now + Duration::from_secs(*second), &sizes).purge.is_some())
+    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes);
+    sizes.disks[0].space.free = DiskUsage::of(&sizes.disks[0], policy.data_sizes(&sizes)).reserve + spare;
+    policy.decide(member.now, &sizes).purge.map(|index| index / MIB)
 }
 
 #[test]
-fn a_log_that_an_archive_needs_is_purged_only_after_its_own_disk_has_been_short_for_a_minute() {
-    assert_eq!([false, true].map(second_of_purge), [Some(60), None]);
+fn the_log_for_members_and_then_for_the_archive_is_purged_before_its_disk_rejects_writes() {
+    let spares = [300 * MIB, 200 * MIB, 100 * MIB];
+    assert_eq!(spares.map(|spare| purge_with(spare, 390 * MIB, false)), [None, Some(390), Some(390)]);
+    assert_eq!(spares.map(|spare| purge_with(spare, 50 * MIB, false)), [None, None, Some(400)]);
+    assert_eq!(purge_with(0, 50 * MIB, true), None, "the log is on another disk");
+}
+
+#[test]
+fn a_full_disk_does_not_cost_an_archive_that_keeps_up_its_last_entries() {
+    let mut member = Member::new(DISK / 100);
+    (member.archived, member.purged, member.last) = (Some(390 * MIB), 390 * MIB, 400 * MIB);
+    member.take_snapshot();
+    let mut sizes = member.measure();
+    sizes.disks[0].space.free = 0;
+    assert_eq!(Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes).decide(member.now, &sizes).purge, None);
+}
+
+#[test]
+fn free_pages_of_the_state_store_reject_no_write() {
+    let (member, rows) = (Member::new(0), DISK / 5);
+    let mut sizes = member.measure();
+    sizes.state = StateSizes { bytes: Some(2 * rows), rows: 2 * rows, live_rows: rows, ..sizes.state };
+    sizes.snapshots.next = NextSnapshotSizes { rewrite: rows, reserve: rows, data: rows };
+    sizes.disks[0].space.free = DISK - 3 * rows;
+    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes);
+    policy.reserves_catch_up = true;
+    let decisions = policy.decide(member.now, &sizes);
+    assert!(decisions.disk.unwrap().0.spare() > DISK / 10, "{decisions:?}");
 }

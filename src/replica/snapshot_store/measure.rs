@@ -13,6 +13,9 @@ use crate::replica::space::data_dir_of;
 use crate::state::StateReader;
 use crate::state::snapshot::folder_index;
 
+/// sled pads a page to the next size of its slots, which adds up to the page divided by this.
+const PADDING_DIVISOR: u64 = 4;
+
 /// The files of a folder, by device and inode.
 type Listing = BTreeMap<(u64, u64), ListedFile>;
 
@@ -71,11 +74,13 @@ impl SnapshotStore {
         } else {
             CompactionStatus::Idle
         };
+        let rows = reader.row_bytes().unwrap_or(bytes.unwrap_or(0).saturating_sub(values + garbage));
         StateSizes {
             applied: applied.position.map(|position| position.index.get()),
             voters: count_voters(&applied.membership).unwrap_or(0),
             bytes,
-            rows: reader.row_bytes().unwrap_or(bytes.unwrap_or(0).saturating_sub(values + garbage)),
+            rows,
+            live_rows: reader.live_row_bytes().map_or(rows, |live| rows.min(live + live / PADDING_DIVISOR)),
             overlay,
             values,
             garbage,

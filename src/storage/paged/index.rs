@@ -50,6 +50,7 @@ pub(super) struct IndexEntry {
 pub(super) struct PageIndex {
     entries: BTreeMap<Bytes, IndexEntry>,
     pub(super) fence_bytes: usize,
+    pub(super) page_bytes: usize,
     pub(super) pending_bytes: usize,
     pub(super) pinned_bytes: usize,
 }
@@ -77,6 +78,7 @@ impl PageIndex {
     pub(super) fn insert(&mut self, fence: Bytes, entry: IndexEntry) {
         self.remove(&fence);
         self.fence_bytes += fence.len();
+        self.page_bytes += entry.page.meta.bytes;
         self.pending_bytes += entry.pending.encoded.len();
         self.pinned_bytes += entry.page.pinned.as_ref().map_or(0, |page| page.0.len());
         self.entries.insert(fence, entry);
@@ -85,6 +87,7 @@ impl PageIndex {
     pub(super) fn remove(&mut self, fence: &[u8]) {
         let Some(entry) = self.entries.remove(fence) else { return };
         self.fence_bytes -= fence.len();
+        self.page_bytes -= entry.page.meta.bytes;
         self.pending_bytes -= entry.pending.encoded.len();
         self.pinned_bytes -= entry.page.pinned.map_or(0, |page| page.0.len());
     }

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::*;
+use crate::net::names::Names;
 use crate::transport::listener::{ListenerLimits, SHUTDOWN_GRACE, serve};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::{CONNECTIONS_PER_CHANNEL_MAX, PEERS_MAX, TcpTransport};
@@ -727,4 +728,35 @@ async fn slow_calls_close_no_connection_of_other_calls() {
 fn the_connect_timeout_grows_with_the_configured_round_trip_time() {
     let transport = |rtt| TcpTransport::new(TransportMetrics::default()).with_rtt(Duration::from_millis(rtt));
     assert_eq!([10, 2_000].map(|rtt| transport(rtt).connect_timeout().as_secs()), [3, 12]);
+}
+
+/// The lookups of a test. Each waits until the test answers it.
+fn transport_with_lookups(rig: &TcpRig) -> (TcpTransport, tokio::sync::mpsc::UnboundedReceiver<LookupCallback>) {
+    let (sender, lookups) = tokio::sync::mpsc::unbounded_channel();
+    let names = Names::new(move |_, callback| drop(sender.send(callback)));
+    (TcpTransport::new(rig.metrics.clone()).with_names(names), lookups)
+}
+
+#[tokio::test]
+async fn a_lookup_that_outlasts_its_call_serves_all_later_connections() {
+    let rig = TcpRig::new().await;
+    let (transport, mut lookups) = transport_with_lookups(&rig);
+    let peer = format!("member.test:{}", rig.address.port());
+    let call = async |channel, timeout| transport.call(&peer, channel, "hello".into(), clock::now() + timeout).await;
+    assert!(matches!(call(Channel::Append, BRIEF).await, Err(CallError::Unreachable { .. })));
+    lookups.recv().await.unwrap()(Ok(vec![rig.address]));
+    // No further lookup gets a response.
+    for channel in Channel::ALL {
+        assert_eq!(call(channel, AMPLE).await.unwrap(), "hello");
+    }
+}
+
+#[tokio::test]
+async fn a_connection_that_has_reached_another_node_is_not_used_again() {
+    let rig = TcpRig::new().await;
+    rig.transport.close_misdirected(|response| response == b"not for me");
+    for (request, connects) in [("hello", 1), ("not for me", 1), ("hello", 2), ("hello", 2)] {
+        rig.transport.call(&rig.address(), Channel::Append, request.into(), clock::now() + AMPLE).await.unwrap();
+        assert_eq!(rig.connects(Channel::Append), connects);
+    }
 }

@@ -38,7 +38,7 @@ export const RUNBOOKS = {
   "The witness is unreachable": { witness_unreachable: "The witness is unreachable" },
   "A member lags": { member_lag_growing: "A member is falling behind" },
   "The network between members is slow": { member_link_slow: "A link is much slower than usual" },
-  "A disk is slow": { disk_slow: "A disk is much slower than usual", disk_stalled: "A log disk hangs" },
+  "A disk is slow": { disk_slow: "A disk is much slower than usual", disk_stalled: "A disk hangs" },
   "The disk is full": { disk_low: "Disk space is low", disk_nearly_full: "A disk is nearly full" },
   "A quota is full": { quota_nearly_full: "A quota is nearly full", quota_full: "A quota is full" },
   "The history exceeds the quota": { quota_history: "The history needs compaction" },

@@ -39,7 +39,7 @@ fn with_role(number: u64, wish: DesiredRole) -> Roster {
 fn view() -> LeaderView {
     let progress = MemberProgress { reachable: true, matched: Some(at(1_000)), ..MemberProgress::default() };
     let others = (2..=4).map(|number| (id(number), progress)).collect();
-    LeaderView { me: id(1), last: 1_000, others, silence: SILENCE, witness: None }
+    LeaderView { me: id(1), due_index: 900, others, silence: SILENCE, witness: None }
 }
 
 fn with(number: u64, progress: MemberProgress) -> LeaderView {
@@ -81,7 +81,7 @@ fn a_joint_membership_of_an_earlier_leader_is_ended() {
 
 #[test]
 fn a_learner_votes_once_it_has_caught_up() {
-    let behind = MemberProgress { matched: Some(at(1_000 - LAG_ENTRIES_MAX - 1)), ..view().others[&id(4)] };
+    let behind = MemberProgress { matched: Some(at(899)), ..view().others[&id(4)] };
     assert_eq!(next_step(&with_role(4, VOTE), &with(4, behind), &never()), None);
     assert_eq!(next_step(&with_role(4, VOTE), &with(4, silent(0)), &never()), None, "it does not answer");
     let step = next_step(&with_role(4, VOTE), &view(), &never()).unwrap();

@@ -38,16 +38,13 @@ const LOST_VALUE_PAUSE: Duration = Duration::from_secs(10);
 /// The interval at which a shared snapshot checks whether its checkpoint is complete.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(10);
 
-/// Describes the corruption that a snapshot failed on, if a restart may not repair it. A corrupt value file is such a
-/// case if the snapshots share it.
-fn corruption_to_repair(error: &SnapshotStoreError, snapshots: &SnapshotStore) -> Option<String> {
+/// Describes the corruption of the state that a snapshot failed on.
+fn corruption_to_repair(error: &SnapshotStoreError) -> Option<String> {
     match error {
         SnapshotStoreError::Write(WriteError::Mismatch(_)) => {
             Some("a snapshot failed because the stored records do not add up to the state hash".into())
         }
-        SnapshotStoreError::Write(WriteError::Records(error @ storage::Error::Damaged(_))) => {
-            snapshots.is_sharing().then(|| error.to_string())
-        }
+        SnapshotStoreError::Write(WriteError::Records(error @ storage::Error::Damaged(_))) => Some(error.to_string()),
         _ => None,
     }
 }
@@ -114,7 +111,7 @@ impl SnapshotGuard {
             if let Some(value) = corrupt_value(error) {
                 pause = if value.is_lost { LOST_VALUE_PAUSE } else { Duration::ZERO };
             } else {
-                let Some(corruption) = corruption_to_repair(error, &snapshots) else { return Ok(Some(written)) };
+                let Some(corruption) = corruption_to_repair(error) else { return Ok(Some(written)) };
                 // An error would stop Raft, and every restart would find the same records.
                 tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
                 integrity.note_corruption(replacements, &corruption);

@@ -260,7 +260,7 @@ fn a_sole_voter_replaces_its_copies_by_a_full_snapshot_only_while_that_saves_sca
             fixture.apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() }));
         }
         let steps = [10_000_000, 400_000, 800_000, 10_000_000].map(|free| {
-            let disk = DiskUsage { space: host::DiskSpace { free, size: 20_000_000 }, reserve: 300_000, stored: 0 };
+            let disk = DiskUsage { space: host::DiskSpace { free, size: 20_000_000 }, reserve: 300_000 };
             fixture.store.disk.set(disk, Default::default(), Default::default(), 0);
             fixture.put(0..1);
             (fixture.review(), fixture.write().unwrap().has_copies())

@@ -33,7 +33,7 @@ fn below_reserve() -> Fixture {
     let mut fixture = with_garbage(3, 4);
     assert_eq!(collect(&fixture), 0, "the garbage is within its usual budget");
     let space = host::DiskSpace { free: 1 << 20, size: 1 << 30 };
-    fixture.state_disk = Some(DiskUsage { space, reserve: space.size, stored: 0 });
+    fixture.state_disk = Some(DiskUsage { space, reserve: space.size });
     assert!(!fixture.review());
     fixture
 }

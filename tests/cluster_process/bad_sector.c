@@ -1,4 +1,7 @@
-/* Preloaded into a node: reads of the byte at BAD_OFFSET in the file BAD_INODE fail with EIO. */
+/* Preloaded into a node: reads of the byte at BAD_OFFSET in the file BAD_INODE fail with EIO.
+ *
+ * With BAD_AFTER, all reads of that file fail, but only once the file BAD_AFTER exists.
+ */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdlib.h>
@@ -8,10 +11,12 @@
 
 static unsigned long long inode;
 static long long bad;
+static const char *after;
 
 __attribute__((constructor)) static void begin(void) {
     inode = strtoull(getenv("BAD_INODE"), NULL, 10);
-    bad = atoll(getenv("BAD_OFFSET"));
+    after = getenv("BAD_AFTER");
+    bad = after == NULL ? atoll(getenv("BAD_OFFSET")) : 0;
 }
 
 /* An offset of -1 is the file's position. */
@@ -19,7 +24,7 @@ static int fails(int fd, size_t length, off64_t offset) {
     struct stat status;
     if (fstat(fd, &status) != 0 || !S_ISREG(status.st_mode) || status.st_ino != inode) return 0;
     if (offset < 0) offset = lseek(fd, 0, SEEK_CUR);
-    if (offset > bad || length <= (size_t)(bad - offset)) return 0;
+    if (after == NULL ? offset > bad || length <= (size_t)(bad - offset) : access(after, F_OK) != 0) return 0;
     errno = EIO;
     return 1;
 }

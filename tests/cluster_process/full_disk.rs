@@ -377,8 +377,8 @@ async fn a_follower_completes_the_quorum_for_transactions_whose_unused_branches_
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt() {
-    let mut cluster = start(1).await;
-    fill(&cluster.nodes, 1, Data::LongValue).await;
+    let mut cluster = start(3).await;
+    fill(&cluster.nodes, 3, Data::LongValue).await;
     cluster.nodes.iter_mut().for_each(Member::kill);
     let node = &mut cluster.nodes[0];
     for snapshot in files(&node.dir.join("snapshots")) {
@@ -401,8 +401,8 @@ async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-async fn a_single_voter_whose_disk_fills_up_with_long_keys_keeps_running() {
-    let bytes = check_full_disks(1, Data::LongKeys).await;
+async fn members_whose_disks_fill_up_with_long_keys_keep_running() {
+    let bytes = check_full_disks(3, Data::LongKeys).await;
     assert!(bytes >= DISK_BYTES / 24, "only {bytes} bytes fit");
 }
 
@@ -441,6 +441,33 @@ async fn a_member_whose_disk_other_files_have_filled_stops_leading_and_lags_whil
     write_all(node, Data::LongValue, 1).await;
     cluster.converged().await;
     assert!(cluster.nodes.iter_mut().all(Member::is_running));
+}
+
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+async fn one_member_whose_disk_is_too_small_for_the_data_lags_while_the_cluster_writes() {
+    for data in [Data::LongValue, Data::LongKeys] {
+        let mut cluster = start(1).await;
+        write_all(&cluster.nodes[1], data, DISK_BYTES / WRITE_BYTES).await;
+        assert!(has_alarm(&cluster.nodes[0]).await && cluster.nodes.iter_mut().all(Member::is_running));
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_start_without_a_free_byte_waits_for_space_and_says_so() {
+    let mut cluster = start(1).await;
+    write_all(&cluster.nodes[0], Data::LongValue, 1).await;
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    let other = leave_free(node, 0);
+    node.start();
+    until("the reason", async || {
+        let response = http().get(node.url("/readyz")).send().await.ok()?;
+        response.text().await.ok()?.contains("waits for disk space").then_some(())
+    })
+    .await;
+    fs::remove_file(other).unwrap();
+    node.ready().await;
 }
 
 #[apply(concurrent_test!)]

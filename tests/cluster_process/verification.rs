@@ -3,6 +3,8 @@
 mod archives;
 #[cfg(target_os = "linux")]
 mod bad_sectors;
+#[cfg(target_os = "linux")]
+mod broken_store;
 mod local_reads;
 mod mirrors;
 mod no_majority;

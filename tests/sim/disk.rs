@@ -28,6 +28,7 @@ pub(crate) struct Disk {
     pub(crate) foreign: AtomicU64,
     /// Other programs take whatever is free beyond this.
     pub(crate) free_max: AtomicU64,
+    pub(crate) is_state_hanging: AtomicBool,
     peak: AtomicU64,
     /// The open file keeps its inode from being reused.
     bad_sectors: Mutex<Vec<(File, Range<u64>)>>,
@@ -50,6 +51,7 @@ impl Disk {
             engines: engines.clone(),
             foreign,
             free_max: DISK_BYTES.into(),
+            is_state_hanging: AtomicBool::new(false),
             peak,
             bad_sectors,
             was_damaged,
@@ -109,6 +111,10 @@ impl SimulatedDisk for Disk {
         let used = inodes.values().sum::<u64>() + pages + self.log.size() + self.foreign.load(Ordering::Relaxed);
         self.peak.fetch_max(used, Ordering::Relaxed);
         DiskSpace { free: DISK_BYTES.saturating_sub(used).min(self.free_max.load(Ordering::Relaxed)), size: DISK_BYTES }
+    }
+
+    fn is_state_hanging(&self) -> bool {
+        self.is_state_hanging.load(Ordering::Relaxed)
     }
 
     fn is_unreadable(&self, file: &File, bytes: Range<u64>) -> bool {

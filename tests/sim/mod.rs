@@ -3,6 +3,7 @@
 //! `cargo test sim::` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
 //! variables. docs/internals/testing.md lists what the simulation does not cover.
 
+mod bad_days;
 mod calls;
 mod clients;
 mod corruption;
@@ -119,6 +120,7 @@ fn plan_of(seed: u64, steps: u64) -> Plan {
     corruption::plan(seed)
         .or_else(|| witness::plan(seed))
         .or_else(|| storage::plan(seed))
+        .or_else(|| bad_days::plan(seed))
         .unwrap_or_else(|| Plan::draw(seed, steps))
 }
 

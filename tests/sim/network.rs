@@ -5,10 +5,12 @@
 //! duplicated and reordered, which a real connection would not do. Forwarded commands and snapshot parts are never
 //! duplicated. Byte streams are not simulated.
 //!
-//! A directed run can turn on a model of TCP: pooled `connections`, and retransmission of the packets that a cut drops.
+//! A directed run can turn on a model of TCP: pooled `connections`, their `names`, and retransmission of the packets
+//! that a cut drops.
 
 mod connections;
 pub(crate) mod holds;
+pub(crate) mod names;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use tokio::time::timeout_at;
 
 use self::connections::{Conditions, PooledLine};
 use self::holds::Holds;
+use self::names::NameServer;
 use crate::sim::geography::{Geography, LinkDelays};
 
 /// A call that lost a packet breaks after this many steps if the link is up by then, as when TCP retransmits and the
@@ -331,6 +334,11 @@ impl Network {
     /// Turns on the TCP model, in which opening a connection takes twice `round_trip` steps.
     pub(crate) fn model_tcp(&mut self, round_trip: u64) {
         self.outbox.conditions.lock().round_trip = Some(Duration::from_millis(round_trip));
+    }
+
+    /// Makes new connections of the TCP model look up their peer's name.
+    pub(crate) fn set_name_server(&mut self, server: NameServer) {
+        self.outbox.conditions.lock().name_server = Some(server);
     }
 
     fn models_tcp(&self) -> bool {

@@ -42,7 +42,7 @@ const DAMAGES: [Damage; 6] = [
 pub(crate) const PREFIXES: [&str; 4] = ["", "k", "k00", "h"];
 
 /// An object store that rejects every request.
-const AWAY: StoreBehaviour = StoreBehaviour { delay: (1, 5), refused: 1_000, unanswered: 0 };
+pub(crate) const AWAY: StoreBehaviour = StoreBehaviour { delay: (1, 5), refused: 1_000, unanswered: 0 };
 
 /// Something that goes wrong, or that an operator does.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::node::{Consistency, Node, NodeStatus, ReadOptions, Role, WriteError};
-use quorate::state::{Principal, StateView, Txn, TxnReply};
+use quorate::state::{Principal, Rejection, StateView, Txn, TxnReply};
 use tokio::sync::oneshot;
 
 use crate::sim::invariants::{Violation, is_converged};
@@ -73,6 +73,24 @@ impl World {
     /// Repeats a transaction until it is committed.
     pub(crate) fn commit(&mut self, place: MachineIndex, txn: &Txn) -> Result<(), Violation> {
         self.until("writes are accepted", |world| Ok(world.try_txn(place, txn.clone())?.is_ok()))
+    }
+
+    /// Requires that a member commits a transaction within `steps`. A quota may reject it.
+    pub(crate) fn accepts(&mut self, place: MachineIndex, txn: &Txn, steps: u64) -> Result<(), Violation> {
+        let deadline = self.now + steps;
+        loop {
+            let (txn, timeout) = (txn.clone(), Duration::from_millis(deadline - self.now));
+            let write =
+                |node: Node| async move { node.write(txn, Principal::System, None, Node::deadline_in(timeout)).await };
+            match self.run_on(place, write)? {
+                Ok(_) | Err(WriteError::Rejected(Rejection::QuotaExceeded { .. })) => return Ok(()),
+                Err(error) if self.now + POLL >= deadline => {
+                    let what = format!("machine {place} does not within {steps} steps: {error}");
+                    return Err(Violation::new("a connected majority with space accepts writes", what));
+                }
+                Err(_) => self.pass(POLL)?,
+            }
+        }
     }
 
     pub(crate) fn view(&mut self, place: MachineIndex) -> Result<Option<StateView>, Violation> {

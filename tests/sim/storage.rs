@@ -29,7 +29,7 @@ use crate::sim::{run_through, staged};
 
 const VALUE_BYTES: usize = 12_000;
 const HEADER_BYTES: i64 = 24;
-const MEMBERS: usize = 3;
+pub(crate) const MEMBERS: usize = 3;
 
 /// A disk is full once it has rejected writes for this many steps.
 const FULL_AFTER: u64 = 3_000;
@@ -41,7 +41,7 @@ pub(crate) fn plan(seed: u64) -> Option<Plan> {
     (seed >= 1_000 && seed % 10 == 3).then(|| scripted(seed, scripts[(seed / 10) as usize % scripts.len()]))
 }
 
-fn scripted(seed: u64, script: Script) -> Plan {
+pub(crate) fn scripted(seed: u64, script: Script) -> Plan {
     let base = staged(2_000, [(1_200, Fault::FirstRevision { place: 0 })]);
     let (timers, script) = (Timers::default(), Some(script));
     let settings = Settings {
@@ -59,7 +59,7 @@ fn key(number: usize) -> Key {
     Key::new(format!("~{number:04}")).unwrap()
 }
 
-fn put(number: usize, value: &Bytes) -> Txn {
+pub(crate) fn put(number: usize, value: &Bytes) -> Txn {
     Txn { success: vec![TxnOp::Put { key: key(number), value: value.clone(), lease: LeaseId::ZERO }], ..Txn::default() }
 }
 
@@ -74,14 +74,14 @@ fn compare(number: usize, value: &Bytes) -> Txn {
     Txn { compares: vec![compare], success: vec![delete(9_999)], ..Txn::default() }
 }
 
-fn require(holds: bool, invariant: &'static str, what: impl std::fmt::Debug) -> Result<(), Violation> {
+pub(crate) fn require(holds: bool, invariant: &'static str, what: impl std::fmt::Debug) -> Result<(), Violation> {
     if holds { Ok(()) } else { Err(Violation::new(invariant, format!("{what:?}"))) }
 }
 
 type Values = BTreeMap<usize, Bytes>;
 
 impl World {
-    fn disk(&self, place: MachineIndex) -> &Disk {
+    pub(crate) fn disk(&self, place: MachineIndex) -> &Disk {
         self.machines[place].disk.as_ref().unwrap()
     }
 
@@ -124,6 +124,10 @@ impl World {
 
     fn compact_all(&mut self) -> Result<(), Violation> {
         let place = self.settle()?;
+        self.compact_at(place)
+    }
+
+    pub(crate) fn compact_at(&mut self, place: MachineIndex) -> Result<(), Violation> {
         let revision = self.status_of(place).revision;
         self.checks.compaction_ordered(revision);
         let compact = |node: Node| async move { node.compact(revision, Node::deadline_in(TIMEOUT)).await };

@@ -26,6 +26,7 @@ use crate::sim::measures::Measures;
 use crate::sim::network::{Load, MachineIndex, Network};
 use crate::sim::plan::{Kind, MACHINES, Plan, random_for};
 use crate::sim::standby::Standby;
+use crate::sim::storage;
 use crate::sim::store::Store;
 use crate::sim::syncs::Outside;
 use crate::sim::trace::Trace;
@@ -374,6 +375,11 @@ impl World {
         self.remove_all()?;
         self.archive_all()?;
         self.check_standby()?;
+        // A script may leave the disks full, and a quarantine is a safety guard.
+        if self.plan.settings.script.is_none() && self.corruption.planned == 0 {
+            let write = storage::put(0, &"served".into());
+            nodes.iter().try_for_each(|(place, _)| self.accepts(*place, &write, CONVERGENCE_ELECTIONS * election))?;
+        }
         Ok(converged_after)
     }
 

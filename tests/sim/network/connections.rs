@@ -5,18 +5,19 @@
 //! firewall can make all connections *old*, and each then breaks when it is next used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::clock::{self, Instant};
 use quorate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
-use quorate::transport::{BoxFuture, CallError, Channel, Pipe, Transport};
+use quorate::transport::{BoxFuture, CallError, Channel, Names, Pipe, Transport};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, sleep_until, timeout_at};
 
-use super::{Line, MachineIndex, place_of};
+use super::names::{self, NameServer};
+use super::{Line, MachineIndex, address, place_of};
 
 /// As in the TCP transport.
 const FORWARD_CONNECTIONS_MAX: usize = 32;
@@ -33,10 +34,13 @@ pub(super) struct Conditions {
     pub(super) unconnectable: BTreeSet<(MachineIndex, MachineIndex)>,
     /// How many times a firewall has invalidated all open connections.
     pub(super) epoch: u64,
+    /// `None` if addresses need no lookup.
+    pub(super) name_server: Option<NameServer>,
 }
 
 #[derive(Clone, Copy)]
 struct Connection {
+    to: MachineIndex,
     epoch: u64,
     established_at: Instant,
 }
@@ -70,11 +74,53 @@ impl Drop for Taken {
 pub(super) struct PooledLine {
     line: Line,
     pools: Mutex<BTreeMap<(String, Channel), Arc<Pool>>>,
+    routing: Arc<Routing>,
+}
+
+struct Routing {
+    names: Names,
+    is_misdirected: OnceLock<fn(&[u8]) -> bool>,
+}
+
+impl Routing {
+    /// Notes a response on a connection. One from another node counts as outstanding, which closes the connection.
+    fn received(&self, peer: &str, taken: &mut Taken, response: &[u8]) {
+        if self.is_misdirected.get().is_some_and(|is_misdirected| is_misdirected(response)) {
+            self.names.demote(host_of(peer), names::ip_of(taken.connection.to));
+        } else {
+            taken.outstanding -= 1;
+        }
+    }
+}
+
+fn host_of(peer: &str) -> &str {
+    peer.trim_end_matches(":1")
+}
+
+/// The address of the machine that a connection has reached.
+fn reached(peer: &str, taken: Option<&Taken>) -> String {
+    taken.map_or_else(|| peer.to_owned(), |taken| address(taken.connection.to))
 }
 
 impl PooledLine {
     pub(super) fn new(line: Line) -> Self {
-        Self { line, pools: Mutex::default() }
+        let names = names::resolver(line.outbox.conditions.clone());
+        Self { line, pools: Mutex::default(), routing: Arc::new(Routing { names, is_misdirected: OnceLock::new() }) }
+    }
+
+    /// Waits until a machine with the peer's name can be reached, and returns it.
+    async fn connect(&self, peer: &str, named: MachineIndex, round_trip: Duration) -> std::io::Result<MachineIndex> {
+        let conditions = &self.line.outbox.conditions;
+        let reach = |to| async move {
+            while conditions.lock().unconnectable.contains(&(self.line.from, to)) {
+                sleep(REDIAL.max(round_trip * 2)).await;
+            }
+            Ok(to)
+        };
+        if conditions.lock().name_server.is_none() {
+            return reach(named).await;
+        }
+        Ok(self.routing.names.connect_to_peer(host_of(peer), 1, |address| reach(names::place_at(address))).await?.0)
     }
 
     fn pool(&self, peer: &str, channel: Channel) -> Arc<Pool> {
@@ -106,21 +152,20 @@ impl PooledLine {
             let epoch = conditions.lock().epoch;
             if std::mem::replace(&mut *pool.epoch.lock(), epoch) < epoch {
                 // Assume the worst case: the pool also holds a spare connection from before the firewall reset.
-                pool.idle.lock().push(Connection { epoch: 0, established_at: clock::now() });
+                pool.idle.lock().push(Connection { to, epoch: 0, established_at: clock::now() });
             }
             let idle = if is_fresh { None } else { pool.idle.lock().pop() };
-            while idle.is_none() && conditions.lock().unconnectable.contains(&(self.line.from, to)) {
-                sleep(REDIAL.max(round_trip * 2)).await;
-            }
-            let new = Connection { epoch, established_at: clock::now() + round_trip * 2 };
+            let to = if idle.is_none() { self.connect(peer, to, round_trip).await? } else { to };
+            let new = Connection { to, epoch, established_at: clock::now() + round_trip * 2 };
             let taken = Taken { pool: pool.clone(), connection: idle.unwrap_or(new), outstanding: 0, _slot };
             if taken.connection.established_at > clock::now() {
                 sleep_until(taken.connection.established_at).await;
             }
-            taken
+            std::io::Result::Ok(taken)
         };
-        let late = |_| CallError::Unreachable { peer: peer.to_owned(), reason: "no connection by the deadline".into() };
-        let mut taken = timeout_at(by, connected).await.map_err(late)?;
+        let unreachable = |reason: String| CallError::Unreachable { peer: peer.to_owned(), reason };
+        let taken = timeout_at(by, connected).await.map_err(|_| unreachable("no connection by the deadline".into()))?;
+        let mut taken = taken.map_err(|error| unreachable(error.to_string()))?;
         if taken.connection.epoch < conditions.lock().epoch {
             taken.outstanding = 1;
             return Err(CallError::NoAnswer { peer: peer.to_owned(), reason: "a firewall reset it".into() });
@@ -138,8 +183,8 @@ impl PooledLine {
     ) -> Result<Bytes, CallError> {
         let mut taken = self.take(peer, channel, is_fresh, by).await?;
         taken.iter_mut().for_each(|taken| taken.outstanding = 1);
-        let response = self.line.call(peer, channel, request, by).await?;
-        taken.iter_mut().for_each(|taken| taken.outstanding = 0);
+        let response = self.line.call(&reached(peer, taken.as_ref()), channel, request, by).await?;
+        taken.iter_mut().for_each(|taken| self.routing.received(peer, taken, &response));
         Ok(response)
     }
 
@@ -151,12 +196,12 @@ impl PooledLine {
         by: Instant,
     ) -> Result<Box<dyn Pipe>, CallError> {
         let taken = self.take(peer, channel, is_fresh, by).await?;
-        let pipe = self.line.pipe(peer, channel, by).await?;
+        let pipe = self.line.pipe(&reached(peer, taken.as_ref()), channel, by).await?;
         Ok(match taken {
             Some(mut taken) => {
                 // A fresh pipe closes its connection.
                 taken.outstanding = usize::from(is_fresh);
-                Box::new(PooledPipe { pipe, taken })
+                Box::new(PooledPipe { pipe, taken, peer: peer.to_owned(), routing: self.routing.clone() })
             }
             None => pipe,
         })
@@ -182,6 +227,25 @@ impl Transport for PooledLine {
         by: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(self.exchange(peer, channel, true, request, by))
+    }
+
+    fn ask_anybody<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        by: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let mut taken = self.take(peer, channel, true, by).await?;
+            // Its connection is closed.
+            taken.iter_mut().for_each(|taken| taken.outstanding = 1);
+            self.line.call(&reached(peer, taken.as_ref()), channel, request, by).await
+        })
+    }
+
+    fn close_misdirected(&self, is_misdirected: fn(&[u8]) -> bool) {
+        self.routing.is_misdirected.get_or_init(|| is_misdirected);
     }
 
     fn has_pipes(&self) -> bool {
@@ -210,6 +274,8 @@ impl Transport for PooledLine {
 struct PooledPipe {
     pipe: Box<dyn Pipe>,
     taken: Taken,
+    peer: String,
+    routing: Arc<Routing>,
 }
 
 impl Pipe for PooledPipe {
@@ -219,6 +285,10 @@ impl Pipe for PooledPipe {
     }
 
     fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(async move { self.pipe.answer(deadline).await.inspect(|_| self.taken.outstanding -= 1) })
+        Box::pin(async move {
+            let response = self.pipe.answer(deadline).await?;
+            self.routing.received(&self.peer, &mut self.taken, &response);
+            Ok(response)
+        })
     }
 }

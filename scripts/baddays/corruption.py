@@ -46,11 +46,11 @@ def unreadable_slab(lab: Lab) -> None:
     victim = lab.others(lab.leader())[0]
     slab = largest_slab(lab, victim)
     inode = slab.stat().st_ino
-    trace = inject(lab, victim, "read,pread64", "error=EIO", [slab])
-    # sled reads a cached page only to move it, which it does once its file is fragmented.
+    trace = inject(lab, victim, "read,pread64", "error=EIO", slab.parent.iterdir())
+    # sled reads a cached page only to move it out of a fragmented file, and it is unknown which file that will be.
     while "INJECTED" not in trace.read_text():
         if data.updated > 10 * data.count:
-            raise Failure(f"{victim} never read {slab.name}, so the fault had no effect")
+            raise Failure(f"{victim} never read a slab file, so the fault had no effect")
         data.update(0.1)
     lab.notes.append(f"EIO after {data.updated / data.count:.1f} updates per key")
     data.update(0.5)
@@ -85,7 +85,7 @@ def corrupt_pages(lab: Lab, everywhere: bool) -> None:
 
 
 CASES = [
-    Case("slab-eio", "disks", "Reads of one of sled's files fail with EIO during writes. The member repairs itself while it runs.",
+    Case("slab-eio", "disks", "Reads of sled's slab files fail with EIO during writes. The member repairs itself while it runs.",
          unreadable_slab, has_control=False, is_busy=True),
     Case("corrupt-one", "disks", "`quorate verify` finds corrupt pages on a follower. The member repairs itself while it runs.",
          functools.partial(corrupt_pages, everywhere=False), has_control=False),

@@ -5,6 +5,8 @@ import os
 import signal
 import time
 
+from waiting import Waiter
+
 from baddays.case import Case, System, Violation
 from baddays.client import Client, RequestError
 from baddays.disk_faults import SlowDisk
@@ -16,6 +18,8 @@ ELECTION_SECONDS_MAX = 45
 # An election may split a few times, but the terms must not keep rising.
 TERMS_MAX = 10
 ONE_WAY_SECONDS = 0.05
+# A lighter load proves nothing: a voter that lags by up to 64 entries has always counted as caught up.
+IN_FLIGHT_MIN = 80
 
 
 def slow_fsyncs_everywhere(lab: Lab) -> None:
@@ -129,8 +133,16 @@ def load_with_distant_voter(lab: Lab) -> tuple[str, str]:
     leader = lab.leader(lab.others(distant))
     # More clients would share log entries, so that fewer entries were in flight.
     writers = Writers([lab.client(leader) for _ in range(4)], lambda client: client.put("load", b"1"))
-    time.sleep(4)
-    lab.notes.append(f"about {len(writers.latencies) / 4 * 2 * ONE_WAY_SECONDS:.0f} writes per round trip")
+
+    def writes_in_flight() -> int | None:
+        before = len(writers.latencies)
+        time.sleep(2)
+        count = round((len(writers.latencies) - before) / 2 * (2 * ONE_WAY_SECONDS))
+        print(f"{count} writes per round trip", flush=True)
+        return count if count >= IN_FLIGHT_MIN else None
+
+    event = f"the load has {IN_FLIGHT_MIN} writes per round trip, which needs a release build and a free core"
+    lab.notes.append(f"about {Waiter(30).until(event, writes_in_flight)} writes per round trip")
     return leader, distant
 
 

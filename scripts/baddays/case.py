@@ -44,6 +44,8 @@ class Case:
     has_control: bool = True
     # A busy case uses a core or more. The others mostly wait.
     is_busy: bool = False
+    # A case that needs a high rate of writes runs while no other one does.
+    runs_alone: bool = False
     seconds_max: float = 300
 
 

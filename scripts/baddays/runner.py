@@ -80,11 +80,13 @@ def run_all(cases: Sequence[Case], settings: Settings, logs: Path, jobs: int, bu
         systems += [System.ETCD] if case.has_control and settings.etcd else []
         runs += [Run(case, system, logs / f"{case.name}.{system.value}") for system in systems]
     # The busy runs take longest in sum, so they get each free slot that they can use.
-    waiting = sorted(runs, key=lambda run: not run.case.is_busy)
+    waiting = sorted(runs, key=lambda run: (run.case.runs_alone, not run.case.is_busy))
     running: list[Run] = []
     try:
         while waiting or running:
             for run in list(waiting):
+                if running and any(other.case.runs_alone for other in (run, *running)):
+                    continue
                 busy = sum(other.case.is_busy for other in running)
                 if len(running) < jobs and (busy < busy_jobs or not run.case.is_busy):
                     run.start(settings)

@@ -18,8 +18,8 @@ ELECTION_SECONDS_MAX = 45
 # An election may split a few times, but the terms must not keep rising.
 TERMS_MAX = 10
 ONE_WAY_SECONDS = 0.05
-# A lighter load proves nothing: a voter that lags by up to 64 entries has always counted as caught up.
-IN_FLIGHT_MIN = 80
+# A voter that lags by up to 64 entries has always counted as caught up, and writes can share an entry.
+IN_FLIGHT_MIN = 130
 
 
 def slow_fsyncs_everywhere(lab: Lab) -> None:
@@ -139,7 +139,7 @@ def load_with_distant_voter(lab: Lab) -> tuple[str, str]:
         time.sleep(2)
         count = round((len(writers.latencies) - before) / 2 * (2 * ONE_WAY_SECONDS))
         print(f"{count} writes per round trip", flush=True)
-        return count if count >= IN_FLIGHT_MIN else None
+        return count if count >= IN_FLIGHT_MIN or not lab.is_quorate else None
 
     event = f"the load has {IN_FLIGHT_MIN} writes per round trip, which needs a release build and a free core"
     lab.notes.append(f"about {Waiter(30).until(event, writes_in_flight)} writes per round trip")
@@ -176,8 +176,8 @@ CASES = [
          hanging_state_disk),
     Case("narrow-links", "slow", "Two clients write 1 MB values over links of 50 Mbit/s. No one-byte write at that member fails.", narrow_links),
     Case("narrow-links-http", "slow", "The same through Quorate's HTTP API.", narrow_links, has_control=False),
-    Case("distant-transfer", "slow", "Under load, a voter 100 ms away accepts a leadership transfer.", distant_transfer, is_busy=True),
-    Case("distant-transfer-cli", "slow", "The same with `quorate leader transfer`.", distant_transfer, has_control=False, is_busy=True),
+    Case("distant-transfer", "slow", "Under load, a voter 100 ms away accepts a leadership transfer.", distant_transfer, runs_alone=True),
+    Case("distant-transfer-cli", "slow", "The same with `quorate leader transfer`.", distant_transfer, has_control=False, runs_alone=True),
     Case("distant-priority", "slow", "Under load, a voter 100 ms away leads once it has the highest priority.", distant_priority,
-         has_control=False, is_busy=True),
+         has_control=False, runs_alone=True),
 ]

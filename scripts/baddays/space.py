@@ -8,7 +8,7 @@ import time
 from baddays.case import Case, Violation
 from baddays.disk_faults import ForeignFiles
 from baddays.lab import MIB, Lab
-from baddays.load import DataSet
+from baddays.load import DataSet, Writers
 from baddays.network import BUCKET_PORT, BUCKET_URL
 
 # etcd preallocates 128 MB of log, so its cases need more than the smallest disk.
@@ -27,6 +27,11 @@ def filled(lab: Lab, disk_mib: int, share: float, value_bytes: int) -> DataSet:
     data.use(lab.leader())
     data.fill()
     return data
+
+
+def keep_writing(lab: Lab, name: str) -> Writers:
+    """Small writes, so that a disk fills while entries arrive, before its member has measured it again."""
+    return Writers([lab.client(name)], lambda client: client.put("load", bytes(4096)), 0.02)
 
 
 def updates(lab: Lab) -> None:
@@ -55,8 +60,8 @@ def archive_outage(lab: Lab) -> None:
 
 
 def foreign_file(lab: Lab, at_leader: bool) -> None:
-    data = filled(lab, DISK_MIB, 0.13, 500)
-    data.update(0.25)
+    data = filled(lab, DISK_MIB, 0.145, 500)
+    data.update(0.15)
     time.sleep(NOTICE_SECONDS)
     # A refusal up to here is not the file's fault.
     data.update(0.05)
@@ -64,6 +69,7 @@ def foreign_file(lab: Lab, at_leader: bool) -> None:
     victim = leader if at_leader else lab.others(leader)[0]
     files = ForeignFiles(lab.disk(victim))
     data.use(lab.others(victim)[0])
+    writers = keep_writing(lab, lab.others(victim)[0])
     for percent, per_key in ((32, 0.05), (1, 0.3), (0, 0.3)):
         files.leave_free(percent / 100)
         time.sleep(NOTICE_SECONDS)
@@ -71,6 +77,7 @@ def foreign_file(lab: Lab, at_leader: bool) -> None:
             data.update(per_key)
         except Violation as error:
             raise Violation(f"with {percent} % free: {error}") from error
+    writers.stop()
     files.remove()
     data.note_retries()
     if lab.is_quorate:
@@ -84,7 +91,7 @@ def exhausted(lab: Lab, resource: str, restart: bool) -> None:
     take_all = files.take_all_inodes if resource == "inodes" else functools.partial(files.leave_free, 0)
     if restart:
         lab.stop(victim, signal.SIGTERM)
-    log_start = len(lab.log(victim))
+    log_start, writers = len(lab.log(victim)), keep_writing(lab, lab.others(victim)[0])
     take_all()
     if restart:
         lab.relaunch(victim)
@@ -93,6 +100,7 @@ def exhausted(lab: Lab, resource: str, restart: bool) -> None:
         data.update(0.7)
         take_all()
         time.sleep(1)
+    writers.stop()
     lab.require_no_exit()
     data.note_retries()
     if lab.is_quorate:

@@ -237,7 +237,7 @@ async fn unread_responses_use_bounded_memory() {
 }
 
 #[apply(current_thread_test!)]
-async fn writes_that_would_wait_too_long_are_refused_soon() {
+async fn a_queued_large_write_is_refused_before_its_timeout_and_holds_up_no_small_one() {
     // A leader without a quorum accepts writes until its lease ends. Long timers leave time to send one.
     let timers =
         Timers { election_min: Duration::from_secs(10), election_max: Duration::from_secs(20), ..Timers::default() };
@@ -257,17 +257,22 @@ async fn writes_that_would_wait_too_long_are_refused_soon() {
 
     let began = quorate::clock::now();
     let mut excess = Connection::open(&http).await;
-    for timeout in ["60s", "1s", "1s"] {
-        excess.send(put("b", &format!("quorate-timeout: {timeout}\r\n"), size)).await;
+    for _ in 0..3 {
+        excess.send(put("b", "quorate-timeout: 1s\r\n", size)).await;
         excess.send(vec![b'y'; size]).await;
         excess.refusal().await;
     }
-    let detail = refused(&http, "PUT", "/v1/kv/b", &[], vec![b'y'; size]).await.detail;
+    let detail = refused(&http, "PUT", "/v1/kv/b", &[("quorate-timeout", "1s")], vec![b'y'; size]).await.detail;
     assert!(detail.contains("too many writes are in flight"), "{detail}");
     assert!(began.elapsed() < PATIENCE / 2, "{:?}", began.elapsed());
     assert_eq!(series(&http, "quorate_http_requests_refused_total{reason=\"write_time\"}").await, 4.0);
     assert_eq!(http.get("/v1/kv/b?consistency=stale").await.status(), 404);
     assert_eq!(http.get("/healthz").await.status(), 200);
+
+    excess.send(put("b", "quorate-timeout: 60s\r\n", size)).await;
+    excess.send(vec![b'y'; size]).await;
+    // Admitted, and so without an outcome.
+    assert_eq!(http.send("PUT", "/v1/kv/c", &[("quorate-timeout", "200ms")], "small").await.status(), 504);
 }
 
 #[apply(current_thread_test!)]

@@ -1,4 +1,4 @@
-"""Cases that check the formula of docs/operate/disk.md: a disk of six times the data is enough."""
+"""Cases that check the formula of docs/operate/disk.md: a disk of six times the data is enough, and a drill fits in five more."""
 
 import contextlib
 import functools
@@ -61,7 +61,7 @@ class DiskSampler:
 
 def configure(lab: Lab, encrypted: bool) -> None:
     lab.resize_disks(lab.settings.formula_disk_mib)
-    settings = ['drill = "* * * * *"']
+    settings = ['full = "* * * * *"', 'drill = "* * * * *"']
     if encrypted:
         key, identity = lab.mount("keys", 1) / "data.key", lab.disk("keys") / "archive.key"
         key.touch(0o600)
@@ -75,10 +75,14 @@ def configure(lab: Lab, encrypted: bool) -> None:
     lab.archive_to(str(archive), *settings)
 
 
-def expect_drill(lab: Lab, after: float) -> None:
-    """A scheduled drill must pass after this time, when the disks have their garbage and their log."""
+def expect_drill(lab: Lab) -> None:
+    """A scheduled drill must pass on disks of eleven times the data, which have their garbage and their log."""
+    lab.resize_disks(lab.settings.formula_disk_mib * 11 // 6)
+    after, log_starts = time.time(), {name: len(lab.log(name)) for name in lab.nodes}
+
     def has_drilled() -> bool:
-        if failure := re.search(r"restore drill could not run.*error=(.*)", "".join(map(lab.log, lab.nodes))):
+        logs = "".join(lab.log(name)[start:] for name, start in log_starts.items())
+        if failure := re.search(r"restore drill could not run.*error=(.*)", logs):
             raise Violation(f"a drill could not run: {failure[1].replace(f'{lab.folder}/', '')}")
         proofs = lab.client("n1").get("/v1/backups")["backups"][0].get("proofs") or {}
         if proofs.get("failed"):
@@ -115,12 +119,10 @@ def formula(lab: Lab, value_bytes: int, encrypted: bool) -> None:
     try:
         data.use(lab.leader())
         data.fill()
-        data.update(1)
-        updated_once = time.time()
-        data.update(UPDATES_PER_KEY - 1)
+        data.update(UPDATES_PER_KEY)
         lab.notes.append(f"{UPDATES_PER_KEY} updates per key")
         expect_catch_up_from_snapshot(lab, data)
-        expect_drill(lab, updated_once)
+        expect_drill(lab)
     finally:
         lab.notes += [f"{data.count} keys", str(sampler)]
         data.note_retries()

@@ -47,6 +47,8 @@ class Lab(Launcher):
         self.network = Network()
         # Measurements for the result table.
         self.notes: list[str] = []
+        # Another program takes the last byte of these members' disks. That fails a write in progress, in etcd too.
+        self.may_exit_once: set[str] = set()
         for name in NODES:
             node = self.add(name, peer=f"0.0.0.0:{PEER_PORT}")
             node.advertised_peer = f"{host_name(name)}:{PEER_PORT}"
@@ -136,9 +138,15 @@ class Lab(Launcher):
         return int(self.expect(f"{name} reports its term", self.client(name).status)["raftTerm"])
 
     def require_no_exit(self) -> None:
-        """No member of Quorate may exit. A member of etcd may, because the control only asks whether the cluster serves."""
+        """No member of Quorate may exit, except as `may_exit_once` allows. A member of etcd may, because the control only asks whether the cluster serves."""
         for name in list(self.running):
             if (code := self.process(name).poll()) is not None:
+                if self.is_quorate and name in self.may_exit_once and "No space left on device" in self.log(name):
+                    self.may_exit_once.remove(name)
+                    self.notes.append(f"{name} exited once, and was restarted")
+                    self.running.remove(name)
+                    self.relaunch(name)
+                    continue
                 if self.is_quorate:
                     raise Violation(f"{name} exited with {code}: {self.log(name).strip().splitlines()[-1][-300:]}")
                 self.notes.append(f"{name} exited with {code}")

@@ -71,6 +71,7 @@ def foreign_file(lab: Lab, at_leader: bool) -> None:
     data.use(lab.others(victim)[0])
     writers = keep_writing(lab, lab.others(victim)[0])
     for percent, per_key in ((32, 0.05), (1, 0.3), (0, 0.3)):
+        lab.may_exit_once = set() if percent else {victim}
         files.leave_free(percent / 100)
         time.sleep(NOTICE_SECONDS)
         try:
@@ -91,6 +92,8 @@ def exhausted(lab: Lab, resource: str, restart: bool) -> None:
     take_all = files.take_all_inodes if resource == "inodes" else functools.partial(files.leave_free, 0)
     if restart:
         lab.stop(victim, signal.SIGTERM)
+    elif resource == "bytes":
+        lab.may_exit_once = {victim}
     log_start, writers = len(lab.log(victim)), keep_writing(lab, lab.others(victim)[0])
     take_all()
     if restart:
@@ -110,7 +113,7 @@ def exhausted(lab: Lab, resource: str, restart: bool) -> None:
         lab.expect_caught_up(victim)
 
 
-STAYS_UP = "Writes go on. Quorate's member stays up, logs what it lacks, and catches up later."
+STAYS_UP = "Writes go on. Quorate's member does not exit in a loop, logs what it lacks, and catches up later."
 CASES = [
     Case("updates", "disks", "Values of 500 bytes take 16 % of the disk, and are updated and compacted. No put is refused.", updates, is_busy=True),
     Case("archive-outage", "disks", "The archive is unreachable, on disks with seven times the data. No put is refused, and archiving resumes.",

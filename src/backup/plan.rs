@@ -435,5 +435,22 @@ pub(crate) fn revision_max_of(catalogue: &Catalogue) -> Revision {
 #[doc(hidden)]
 pub use crate::compat::names::backup_plan::*;
 
+/// The plan for `target`, or for a point closer to its snapshot until the plan `fits` or needs no log.
+pub(crate) fn plan_within(
+    catalogue: &Catalogue,
+    target: RestorePoint,
+    fits: impl Fn(&Plan) -> bool,
+) -> Result<Plan, PlanError> {
+    let mut chosen = plan(catalogue, target)?;
+    while !fits(&chosen) {
+        let halfway = chosen.full.last.index.midpoint(*chosen.index.end());
+        match plan(catalogue, RestorePoint::Index(LogIndex::new(halfway))) {
+            Ok(closer) if closer.index.end() < chosen.index.end() => chosen = closer,
+            _ => break,
+        }
+    }
+    Ok(chosen)
+}
+
 #[cfg(test)]
 mod tests;

@@ -261,7 +261,7 @@ impl RaftConfig {
 
 /// The overlay, the log between two snapshots, and a chunk of the log are each limited to the disk's size divided by
 /// these. The open chunk can't be purged.
-const OVERLAY_DIVISOR: u64 = 16;
+const OVERLAY_DIVISOR: u64 = 64;
 const SNAPSHOT_LOG_DIVISOR: u64 = 16;
 const CHUNK_DIVISOR: u64 = 64;
 

@@ -49,6 +49,9 @@ const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How old the proof of freshness may grow before it is renewed in the background.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(250);
 
+/// With an older proof, the size of this member's state says nothing about that of the cluster's data.
+const STALE_AFTER: Duration = Duration::from_secs(2);
+
 /// How long one renewal may take. A member that steadily lags by more would never get a proof.
 const FRESHNESS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -156,7 +159,7 @@ impl StorageKeeper {
             has_other_members: members != 1,
         };
         // Read before the state, because a catch-up may end meanwhile.
-        let is_stale = self.freshness.staleness().is_none_or(|age| age > FRESHNESS_TIMEOUT);
+        let is_stale = self.freshness.staleness().is_none_or(|age| age > STALE_AFTER);
         let (reader, state_dir) = (self.state.reader(), self.state.integrity.state_dir());
         let snapshots = Arc::clone(&self.state.snapshots);
         snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
@@ -173,6 +176,7 @@ impl StorageKeeper {
         let (gauge, reader) = (&self.state.snapshots.disk, self.state.reader());
         if let Some((usage, data)) = decisions.disk {
             gauge.set(usage, data, decisions.refill, sizes.log.appended + sizes.log.copied);
+            reader.set_space_for_backlog(usage.spare());
             gauge.set_lacks_catch_up_space(decisions.lacks_catch_up_space);
         }
         if decisions.disk.is_some() || sizes.disks.is_empty() {

@@ -56,8 +56,22 @@ pub(crate) fn scarce_inodes(data_dir: &Path) -> Option<u64> {
     })
 }
 
-/// What the disk of the log or of the state lacks for a start, if anything.
+/// What the disk of the log or of the state lacks for a start, if anything. Before it reports a lack, it removes the
+/// unfinished snapshots and loads that the start would remove.
 pub(crate) fn lack_at_start(data_dir: &Path) -> Option<String> {
+    lack(data_dir)?;
+    let ends_with = |entry: &DirEntry, end: &str| entry.file_name().to_string_lossy().ends_with(end);
+    // A failure leaves the lack, which is reported.
+    for file in entries(&data_dir.join(SNAPSHOTS)).filter(|entry| ends_with(entry, ".snapshot.tmp")) {
+        let _ = fs::remove_file(file.path());
+    }
+    for folder in entries(&data_dir.join(STATE)).filter(|entry| ends_with(entry, ".tmp")) {
+        let _ = fs::remove_dir_all(folder.path());
+    }
+    lack(data_dir)
+}
+
+fn lack(data_dir: &Path) -> Option<String> {
     [LOG, STATE].into_iter().map(|part| data_dir.join(part)).find_map(|folder| {
         let disk = host::disk_space(&folder).filter(|disk| disk.size > 0)?;
         if host::free_inodes(&folder).is_some_and(|inodes| inodes < START_INODES) {

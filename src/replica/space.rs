@@ -281,6 +281,12 @@ impl DiskGauge {
         if bytes > 0 && (!fits || blocks_refill) { Err(no_space()) } else { Ok(()) }
     }
 
+    /// Repeats [`Self::check_entries`] with the present free space if that is low. A snapshot may have taken all of it
+    /// since the measurement.
+    pub(crate) fn check_entries_now(&self, data_dir: impl FnOnce() -> PathBuf, bytes: u64) -> io::Result<()> {
+        if bytes > 0 && self.report().is_short { self.check_snapshot(&data_dir().join(LOG), 2 * bytes) } else { Ok(()) }
+    }
+
     /// Whether a checkpoint, or the load at startup, waits for disk space. `apply` then stops soon.
     pub(crate) fn is_checkpoint_waiting(&self) -> bool {
         self.is_checkpoint_waiting.load(Ordering::Relaxed)

@@ -233,7 +233,9 @@ mod tests {
         );
         let mut reader = pin!(admission.await_request(deadline));
         assert!(poll!(&mut reader).is_pending());
-        let mut write = pin!(admission.writes.begin(1, || 100, true, deadline));
+        let begin_write = |bytes| admission.writes.begin(bytes, || 100, true, deadline);
+        let _in_flight = begin_write(60_000).await.unwrap();
+        let mut write = pin!(begin_write(10_000));
         assert!(poll!(&mut write).is_pending());
         assert!(reader.await.is_ok());
     }

@@ -9,7 +9,7 @@
 //! stop when that memory is full. The leader slows writes down first (`replica::throttle`). If the memory still
 //! fills, the limit shrinks too, and reaches its minimum before it is full.
 //!
-//! A write over the limit waits for nearly all of its time. Large and small writes have a queue each, and the large
+//! A write over the limit waits for as long as it can still finish in time. Large and small writes have a queue each, and the large
 //! ones can't take the whole limit. At least one write of each kind is admitted, however large, unless the disk lags far
 //! behind. Acquiring and releasing cost a few atomic operations and no allocation.
 
@@ -42,6 +42,9 @@ const LARGE_BYTES: usize = 64 * 1024;
 
 /// Large writes leave the limit divided by this to small ones.
 const SMALL_SHARE_DIVISOR: usize = 4;
+
+/// Each faster write lowers the recent latency by its value divided by this.
+const LATENCY_DECAY_DIVISOR: u64 = 64;
 
 /// How often a queued write checks whether the disk has caught up.
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -88,19 +91,27 @@ pub(crate) struct WriteLimiter {
     /// When the limit was last adjusted, in microseconds since `epoch`.
     adjusted_at: AtomicU64,
     window: Window,
-    /// The number of queued writes, and the bytes of the large ones.
     queued_writes: Limiter,
-    queued_bytes: Limiter,
+    /// The latency of the slower recent writes, in microseconds.
+    recent_latency: AtomicU64,
 }
 
 /// The writes of one kind.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Lane {
     /// The bytes in flight.
     taken: AtomicUsize,
+    queued_bytes: Limiter,
     /// Held by the write at the front of the queue.
     queue_front: Mutex<()>,
     released: Notify,
+}
+
+impl Lane {
+    fn new(queued_bytes_max: usize) -> Self {
+        let queued_bytes = Limiter::new(queued_bytes_max, ());
+        Self { taken: AtomicUsize::new(0), queued_bytes, queue_front: Mutex::new(()), released: Notify::new() }
+    }
 }
 
 /// Statistics since the last adjustment. Writes that began earlier ran under another limit, and are not counted. A race
@@ -125,14 +136,14 @@ pub(crate) struct WritePermit<'a> {
 }
 
 impl WriteLimiter {
-    /// A limit that keeps the write latency below the target. Its queues leave half of the requests and of the bytes in
-    /// flight to other requests.
+    /// A limit that keeps the write latency below the target. Its queues leave half of the requests in flight, and a
+    /// quarter of their bytes, to other requests.
     pub(crate) fn new(limits: &Limits) -> Self {
         let overhead = limits.in_flight_max.saturating_mul(WRITE_OVERHEAD_BYTES);
         let limit_max = limits.in_flight_bytes_max.saturating_add(overhead);
         Self {
-            small: Lane::default(),
-            large: Lane::default(),
+            small: Lane::new(limits.in_flight_bytes_max / 4),
+            large: Lane::new(limits.in_flight_bytes_max / 2),
             limit: AtomicUsize::new(INITIAL_LIMIT.min(limit_max)),
             limit_max,
             target: limits.write_time_target,
@@ -140,7 +151,7 @@ impl WriteLimiter {
             adjusted_at: AtomicU64::new(0),
             window: Window::default(),
             queued_writes: Limiter::new(limits.in_flight_max.div_ceil(2), ()),
-            queued_bytes: Limiter::new(limits.in_flight_bytes_max / 2, ()),
+            recent_latency: AtomicU64::new(0),
         }
     }
 
@@ -181,13 +192,20 @@ impl WriteLimiter {
         if let Some(permit) = front.and_then(|_front| self.try_begin(bytes, backlog())) {
             return Ok(permit);
         }
-        let large_bytes = (bytes >= LARGE_BYTES).then(|| self.queued_bytes.enter(bytes)).transpose();
-        let queued = large_bytes.and_then(|large_bytes| Ok((large_bytes, self.queued_writes.enter(1)?)));
+        let queued_bytes = self.lane(bytes).queued_bytes.enter(bytes);
+        let queued = queued_bytes.and_then(|queued_bytes| Ok((queued_bytes, self.queued_writes.enter(1)?)));
         if queued.is_err() && client_retries {
             return Err(OverloadReason::WriteTime);
         }
-        let waiting = Box::pin(timeout_at(queue_deadline(deadline), self.wait_in_queue(bytes, backlog)));
+        let waiting = Box::pin(timeout_at(self.latest_start(deadline), self.wait_in_queue(bytes, backlog)));
         waiting.await.map_err(|_| OverloadReason::WriteTime)
+    }
+
+    /// A write that began later would probably time out, with an unknown outcome. Under steady overload, all would.
+    fn latest_start(&self, deadline: Instant) -> Instant {
+        let left = deadline.saturating_duration_since(clock::now());
+        let needed = Duration::from_micros(self.recent_latency.load(Relaxed)) * 2;
+        queue_deadline(deadline).min(deadline - needed.min(left / 4 * 3))
     }
 
     async fn wait_in_queue(&self, bytes: usize, backlog: impl Fn() -> usize) -> WritePermit<'_> {
@@ -224,6 +242,8 @@ impl WriteLimiter {
     fn record_latency(&self, began: Instant, now: Instant) {
         let adjusted_at = self.adjusted_at.load(Relaxed);
         let (began, now) = (self.micros(began), self.micros(now));
+        let recent = self.recent_latency.load(Relaxed);
+        self.recent_latency.store(now.saturating_sub(began).max(recent - recent / LATENCY_DECAY_DIVISOR), Relaxed);
         if began < adjusted_at {
             return;
         }
@@ -302,6 +322,25 @@ mod tests {
     /// Admits writes of one size until there is no capacity.
     fn fill(limiter: &WriteLimiter, bytes: usize, backlog: usize) -> Vec<WritePermit<'_>> {
         std::iter::from_fn(|| limiter.try_begin(bytes, backlog)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn under_steady_overload_the_admitted_writes_have_time_to_finish() {
+        let (limiter, latency) = (limiter(128 * MIB), Duration::from_millis(900));
+        let settled = clock::now() + Duration::from_secs(15);
+        let client = async |_| {
+            let mut outcomes = Vec::new();
+            while clock::now() < settled + Duration::from_secs(15) {
+                let deadline = clock::now() + Duration::from_secs(5);
+                let Ok(permit) = limiter.begin(300_000, || 0, false, deadline).await else { continue };
+                let is_in_time = timeout_at(deadline, tokio::time::sleep(latency)).await.is_ok();
+                permit.end();
+                outcomes.extend((clock::now() > settled).then_some(is_in_time));
+            }
+            outcomes
+        };
+        let outcomes = futures::future::join_all((0..24).map(client)).await.concat();
+        assert!(outcomes.len() >= 10 && outcomes.iter().all(|is_in_time| *is_in_time), "{outcomes:?}");
     }
 
     /// Simulates a server that processes writes one at a time at `bytes_per_second`, and clients that saturate it.

@@ -120,6 +120,11 @@ impl StateReader {
         self.store.engine.live_row_bytes()
     }
 
+    /// With little spare disk space, compaction may lag less before it runs at full speed and writes slow down.
+    pub(crate) fn set_space_for_backlog(&self, spare_bytes: u64) {
+        self.store.compaction.lock().set_space_for_backlog(spare_bytes);
+    }
+
     /// Whether versions of user keys are being removed, and no snapshot or watch holds that back.
     pub(crate) fn is_removing_versions(&self) -> bool {
         self.store.compaction.lock().can_remove_user_versions()

@@ -220,8 +220,8 @@ codes! {
     }
     QuotaExceeded = "quota_exceeded" {
         title: "a quota or the disk space is exhausted",
-        cause: "a quota is full; or the data has filled the disk of a voter; or so many members are low on disk space \
-            or unreachable that no majority can store the write",
+        cause: "a quota is full; or so many members are low on disk space or unreachable that no majority can store \
+            the write",
         advice: "delete keys under the prefix that `detail` names, or raise its quota; or free space on the disks \
             that it names. Deletes and `quorate compact` are still accepted"
     }

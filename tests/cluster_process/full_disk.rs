@@ -466,6 +466,17 @@ async fn a_start_without_a_free_byte_waits_for_space_and_says_so() {
         response.text().await.ok()?.contains("waits for disk space").then_some(())
     })
     .await;
+    node.kill();
+    // A crash leaves such a file, and the start removes it by itself.
+    fs::rename(other, node.dir.join("snapshots/1-999.snapshot.tmp")).unwrap();
+    node.start();
+    node.ready().await;
+    node.kill();
+    let other = leave_free(node, 0);
+    let waits = |node: &Member| node.logs().matches("the start waits for disk space").count();
+    let before = waits(node);
+    node.start();
+    until("the wait", async || (waits(node) > before).then_some(())).await;
     fs::remove_file(other).unwrap();
     node.ready().await;
 }

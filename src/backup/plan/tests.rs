@@ -204,3 +204,10 @@ async fn revisions_after_a_restore_start_above_any_that_clients_may_have_seen() 
     };
     assert_eq!((unseen(0), unseen(10), unseen(3_600)), (1_000_000, 1_000_000, 360_000_000));
 }
+
+#[tokio::test]
+async fn a_point_whose_log_does_not_fit_moves_toward_its_snapshot() {
+    let catalogue = with_gap().await;
+    let within = |bytes| plan_within(&catalogue, to_index(60), |plan| plan.plain_bytes() <= bytes).unwrap().index;
+    assert_eq!([3_600, 2_800, 2_000, 0].map(within), [60..=60, 45..=45, 30..=30, 30..=30]);
+}

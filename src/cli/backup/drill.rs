@@ -4,7 +4,7 @@
 //! sample of keys and one write. That cluster has its own id and no member's address, so it can't disturb the original.
 //! The archive only gains a report, and the temporary directory is always removed.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -114,14 +114,20 @@ impl Drill {
             Ok(catalogue) => catalogue,
             Err(error) => return failed(error, "reading the manifests", None).await,
         };
-        let target = match self.point.target() {
-            RestorePoint::Latest => random_point(&catalogue),
-            given => given,
+        let folder = self.check.scratch()?;
+        // Half of the free space is left, because a node needs its reserve meanwhile.
+        let fits = |plan: &Plan| {
+            resources::check(folder.path(), plan.plain_bytes().saturating_mul(2), self.by_node.is_some()).is_ok()
         };
-        let plan = plan::plan(&catalogue, target).map_err(|error| archive::plan_failure(&error))?;
+        let plan = match self.point.target() {
+            RestorePoint::Latest => plan::plan_within(&catalogue, random_point(&catalogue), fits),
+            given => plan::plan(&catalogue, given),
+        };
+        let plan = plan.map_err(|error| archive::plan_failure(&error))?;
         let identities = self.check.keys.for_plan(&plan)?;
         let manifest = catalogue.head().map(|head| head.seq);
-        let DrillResult { mut fields, reached } = match self.drill(&repository, &plan, &identities).await {
+        let DrillResult { mut fields, reached } = match self.drill(&repository, &plan, &identities, folder.path()).await
+        {
             Ok(drilled) => drilled,
             Err(error) => return failed(error, &format!("restoring {}", plan.target), manifest).await,
         };
@@ -142,12 +148,12 @@ impl Drill {
         repository: &Repository,
         plan: &Plan,
         identities: &Identities,
+        folder: &Path,
     ) -> Result<DrillResult, Failure> {
-        let folder = self.check.scratch()?;
         let by_node = self.by_node.is_some();
-        resources::check(folder.path(), plan, by_node)?;
+        resources::check(folder, plan.plain_bytes(), by_node)?;
         let memory = if by_node { BuildMemory::SPARING } else { BuildMemory::AMPLE };
-        let data_dir = folder.path().join("data");
+        let data_dir = folder.join("data");
         let Restorable::Empty(emptied) = RestoreDirectory::open(&data_dir).map_err(Failure::of_recovery)? else {
             return Err(Failure::usage("the temporary directory is in use"));
         };

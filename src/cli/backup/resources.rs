@@ -7,7 +7,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::backup::plan::Plan;
 use crate::cli::Failure;
 use crate::cli::failure::{self, Exit};
 use crate::cli::fields::size;
@@ -36,14 +35,14 @@ const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 #[cfg(target_os = "linux")]
 const OOM_SCORE_ADJ: &str = "1000";
 
-/// Fails if there is not enough free disk space for the drill.
-pub(super) fn check(folder: &Path, plan: &Plan, by_node: bool) -> Result<(), Failure> {
+/// Fails if there is not enough free disk space for a drill whose objects unpack to `plain_bytes`.
+pub(super) fn check(folder: &Path, plain_bytes: u64, by_node: bool) -> Result<(), Failure> {
     let disk = rustix::fs::statvfs(folder).map_err(|error| {
         Failure::usage(format!("can't determine the free disk space of {}: {error}", folder.display()))
     })?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     let reserve = if by_node { bytes(disk.f_blocks) / DISK_RESERVE_DIVISOR } else { 0 };
-    match check_space(plan.plain_bytes(), bytes(disk.f_bavail), reserve) {
+    match check_space(plain_bytes, bytes(disk.f_bavail), reserve) {
         Ok(()) => Ok(()),
         Err(lacking) => Err(Failure::unavailable(format!(
             "not enough disk space for a drill in {}: {} more is needed; free some space, or choose another directory with \

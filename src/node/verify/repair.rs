@@ -198,7 +198,7 @@ impl Verifier {
         let fits = host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await?;
         if let Err(error) = &fits
             && self.raft.integrity().is_broken()
-            && self.others().is_empty()
+            && self.raft.roster().voters.iter().all(|id| *id == self.raft.id())
         {
             // No other member needs this vote, and a start can replace the state in its own space.
             self.raft.fatal().raise(&format!("the corrupt state can only be rebuilt by a restart: {error}"));

@@ -167,8 +167,7 @@ impl RaftNode {
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
         let proposals = metrics.register(ProposerMetrics::register);
         let (proposer, proposer_loop) = Proposer::new(&source, &log, proposals, serving.clone(), shutdown.clone());
-        let (barrier, barrier_loop) =
-            ReadBarrier::new(source.clone(), state.applied(), serving.clone(), shutdown.clone());
+        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), &state, serving.clone(), shutdown.clone());
         let server = Arc::new(PeerServer {
             cluster,
             me,

@@ -28,7 +28,10 @@ impl RaftNode {
 
     /// A member whose log reaches this index is caught up. Call it before asking for the member's index.
     pub(crate) fn due_index(&self) -> u64 {
-        self.0.server.read_index.peers.contacts.own_health().due_index
+        /// A member with a slow disk always lags in time, but has only this many entries left to write.
+        const FEW_ENTRIES: u64 = 64;
+        let last = self.0.server.log.last().map_or(0, |position| position.index.get());
+        self.0.server.read_index.peers.contacts.own_health().due_index.min(last.saturating_sub(FEW_ENTRIES))
     }
 
     /// Whether this node leads and sends heartbeats. With a witness, [`Self::leads`] holds seconds longer.

@@ -35,8 +35,9 @@ use crate::raft::pacing::{PAUSE_MIN, RoundSpacing, RoundStarts, pause_end};
 use crate::raft::replication::contacts::Contacts;
 use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
 use crate::raft::replication::peers::{PeerError, Peers};
-use crate::raft::store::state_store::{AppliedTo, StateStore};
+use crate::raft::store::state_store::{AppliedTo, StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
+use crate::replica::integrity::Integrity;
 use crate::transport::Channel;
 use crate::types::LogIndex;
 
@@ -118,6 +119,7 @@ pub(in crate::raft) struct ReadBarrier {
     queue: mpsc::Sender<WaitingRead>,
     arrivals: Arc<Arrivals>,
     applied: latest_value::Receiver<AppliedTo>,
+    integrity: Integrity,
     leadership: Leadership,
     freshness: Freshness,
     contacts: Contacts,
@@ -127,7 +129,7 @@ impl ReadBarrier {
     /// A barrier and the loop that drives it.
     pub(in crate::raft) fn new(
         source: ReadIndexSource,
-        applied: latest_value::Receiver<AppliedTo>,
+        state: &StateAccess,
         serving: ServingRuntime,
         shutdown: CancellationToken,
     ) -> (Self, BarrierLoop) {
@@ -135,7 +137,19 @@ impl ReadBarrier {
         let (leadership, contacts) = (source.leadership.clone(), source.peers.contacts.clone());
         let arrivals = Arrivals::new(serving.clone());
         let driver = BarrierLoop { source, waiting, arrivals: Arc::clone(&arrivals), serving, shutdown };
-        (Self { queue, arrivals, applied, leadership, freshness: Freshness::new(), contacts }, driver)
+        let integrity = state.integrity.clone();
+        (
+            Self {
+                queue,
+                arrivals,
+                applied: state.applied(),
+                integrity,
+                leadership,
+                freshness: Freshness::new(),
+                contacts,
+            },
+            driver,
+        )
     }
 
     pub(in crate::raft) fn freshness(&self) -> &Freshness {
@@ -220,6 +234,10 @@ impl ReadBarrier {
                 Ok(Err(_)) => return Err(BarrierError::Stopping),
                 Err(_) => return Err(BarrierError::Lagging),
             }
+        }
+        // A broken state has only passed over the entries.
+        if self.integrity.is_broken() {
+            return Err(BarrierError::Lagging);
         }
         self.freshness.prove(barrier.sent_at);
         Ok(())

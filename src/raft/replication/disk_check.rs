@@ -11,7 +11,7 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::server::PeerServer;
 use crate::raft::types::{Entry, TypeConfig};
-use crate::replica::space::no_space;
+use crate::replica::space::{data_dir_of, no_space};
 
 /// How long entries wait for the first measurement of the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -41,6 +41,7 @@ impl PeerServer {
             true => Err(no_space()),
             false => disk.check_entries(bytes, added, integrity.awaits_refill()),
         };
-        self.leadership.note_disk_check(check)
+        let data_dir = || data_dir_of(self.state.snapshots.dir());
+        self.leadership.note_disk_check(check.and_then(|()| disk.check_entries_now(data_dir, bytes)))
     }
 }

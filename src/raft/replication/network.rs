@@ -19,7 +19,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
-use tokio::time::timeout_at;
+use tokio::time::timeout;
 
 use super::lost_entries::AckTracker;
 use super::messages::{Request, Response};
@@ -231,19 +231,19 @@ impl PeerClient {
         rpc: wire::VoteRequest,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // openraft never cancels this call, and a promise can be renewed for as long as a leader lives.
-        let deadline = clock::now() + option.hard_ttl();
         let timed_out = |elapsed| RPCError::Network(NetworkError::new(&elapsed));
         // This node has voted for itself. That vote counts only once others are asked.
         if !rpc.leadership_transfer {
-            timeout_at(deadline, self.votes.promise_ended()).await.map_err(timed_out)?;
+            // openraft never cancels this call, and a promise can be renewed for as long as a leader lives.
+            timeout(option.hard_ttl(), self.votes.promise_ended()).await.map_err(timed_out)?;
         }
+        // A voter must fsync its vote, and the witness may wait for that. A late vote counts while this election lasts.
+        let allowed = self.peers.contacts.timers().election_time_max();
         if let Some(witness) = self.witness() {
             self.check_log_ids()?;
-            return timeout_at(deadline, witness.vote(&rpc)).await.map_err(timed_out)?.ok_or_else(adapter::unreachable);
+            return timeout(allowed, witness.vote(&rpc)).await.map_err(timed_out)?.ok_or_else(adapter::unreachable);
         }
-        // The voter must fsync its vote. A late one counts for as long as this election lasts.
-        let response = self.ask_for_vote(Request::Vote(rpc), self.peers.contacts.timers().election_time_max()).await?;
+        let response = self.ask_for_vote(Request::Vote(rpc), allowed).await?;
         self.voter_logs.record(self.target, &rpc, &response);
         if response.vote_granted {
             self.peers.witness.note_voter(rpc.vote.leader_id, self.target);

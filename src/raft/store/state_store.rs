@@ -289,8 +289,8 @@ impl StateStore {
         reader.write_backlog()
     }
 
-    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or
-    /// data is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
+    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or a
+    /// value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
     /// meanwhile.
     pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
         if self.postponed.is_some() {
@@ -364,9 +364,6 @@ impl StateStore {
                 }
             };
             let Some(reply) = reply else {
-                if is_replay {
-                    return Ok(false);
-                }
                 self.skip(&entry, responder);
                 continue;
             };
@@ -551,7 +548,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let position = match &self.postponed {
             Some(snapshot) => snapshot.meta().position,
-            None => self.machine.lock().applied().position,
+            None => self.applied.borrow().position,
         };
         Ok((position.map(Into::into), self.membership.clone()))
     }

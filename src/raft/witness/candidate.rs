@@ -109,6 +109,7 @@ impl Candidate<'_> {
         waited + timers.failover_silence() >= wait
             && is_settled
             && self.needs_leader()
+            && !self.node.log.progress().elections.is_pausing(timers)
             && record.accepts(self.node.last_log_id())
             && (record.trusts(me) || !self.intact_replicas(record).is_empty())
             && !is_rolled_back(self.node, record)

@@ -13,8 +13,8 @@ use crate::replica::space::data_dir_of;
 use crate::state::StateReader;
 use crate::state::snapshot::folder_index;
 
-/// sled pads a page to the next size of its slots, which adds up to the page divided by this.
-const PADDING_DIVISOR: u64 = 4;
+/// sled pads a page to the next size of its slots, which on average adds less than the page divided by this.
+const PADDING_DIVISOR: u64 = 8;
 
 /// The files of a folder, by device and inode.
 type Listing = BTreeMap<(u64, u64), ListedFile>;

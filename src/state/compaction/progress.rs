@@ -29,6 +29,11 @@ const BACKLOG_PER_RECORD: usize = 2;
 /// The larger the backlog, the less compaction pauses. From this size on it never pauses, and writes slow down.
 const BACKLOG_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 250_000 };
 
+/// Versions that wait for their removal also enlarge snapshots and the reserve. So the limit of the backlog is at most
+/// the spare disk space divided by this, which is about half of what those versions can take in all.
+const SPARE_BYTES_PER_BACKLOG_RECORD: u64 = 4_096;
+const BACKLOG_RECORDS_MIN: usize = if cfg!(test) { 4 } else { 2_000 };
+
 impl RemovedRecords {
     pub(in crate::state) fn is_nothing(&self) -> bool {
         *self == Self::default()
@@ -158,6 +163,7 @@ pub(in crate::state) struct CompactionState {
     pub(super) disk_bytes: u64,
     /// The backlog of records to examine, which checkpoints add to.
     pub(super) backlog: usize,
+    backlog_max: usize,
     /// The usage of value files.
     pub(in crate::state) files: FileTable,
 }
@@ -178,6 +184,7 @@ impl CompactionState {
             removed_bytes: 0,
             disk_bytes: 0,
             backlog: 0,
+            backlog_max: BACKLOG_RECORDS_MAX,
             files: FileTable::open(&*users.engine)?,
         };
         // Compaction may have finished since the debt was stored.
@@ -230,13 +237,18 @@ impl CompactionState {
 
     /// The backlog in percent of its limit. From 100 on, compaction must not wait.
     pub(in crate::state) fn compaction_lag_percent(&mut self) -> u32 {
-        let percent = if self.due().is_some() { self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX } else { 0 };
+        let percent = if self.due().is_some() { self.backlog_percent() } else { 0 };
         u32::try_from(percent).unwrap_or(u32::MAX)
     }
 
     /// Like [`Self::compaction_lag_percent`], but also while a reader holds compaction back.
     pub(in crate::state) fn backlog_percent(&self) -> usize {
-        self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX
+        self.backlog.saturating_mul(100) / self.backlog_max
+    }
+
+    pub(super) fn set_space_for_backlog(&mut self, spare_bytes: u64) {
+        let records = usize::try_from(spare_bytes / SPARE_BYTES_PER_BACKLOG_RECORD).unwrap_or(usize::MAX);
+        self.backlog_max = records.clamp(BACKLOG_RECORDS_MIN, BACKLOG_RECORDS_MAX);
     }
 
     /// Whether compacted versions of user keys are still to be removed.

@@ -69,6 +69,17 @@ fn lagging_compaction_does_not_delay_the_checkpoint_of_a_filling_overlay() {
 }
 
 #[test]
+fn compaction_may_lag_less_on_a_disk_with_little_spare_space() {
+    let (harness, _) = lagging_compaction();
+    let lag_with = |spare_bytes| {
+        harness.machine.reader().set_space_for_backlog(spare_bytes);
+        harness.machine.checkpointer().compaction_lag_percent()
+    };
+    assert_eq!(lag_with(0), 2 * lag_with(u64::MAX));
+    assert!(lag_with(u64::MAX) > 0);
+}
+
+#[test]
 fn the_writer_publishes_and_pins_while_the_engine_commits_removals() {
     let (mut harness, engine) = lagging_compaction();
     let ((begin, begun), (release, released)) = (mpsc::sync_channel(1), mpsc::sync_channel(1));

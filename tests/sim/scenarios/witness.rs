@@ -81,6 +81,16 @@ fn the_leaders_site_alone_serves_while_the_link_is_cut() {
     }
 }
 
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+fn the_surviving_site_elects_a_leader_although_its_fsyncs_outlast_the_election_timeout() {
+    let (lost, end) = (ARMED + 2_000, ARMED + 2_000 + 2 * FAILOVER);
+    for voters in [2, 4] {
+        let faults = [slow_disks(ARMED, 0..voters, 600, end - ARMED), site_loss(lost, 0, voters, end - lost)].concat();
+        assert_eq!(serving(&run(voters, end, faults), lost + 1_500..end), [1]);
+    }
+}
+
 #[apply(concurrent_test!)]
 fn the_other_site_stays_down_until_the_engaged_site_restarts() {
     let back = ENGAGED + FAILOVER;

@@ -424,8 +424,8 @@ async fn a_non_empty_state_store_without_an_applied_marker_is_rebuilt() {
     stores.close().await;
 }
 
-#[tokio::test]
-async fn corruption_found_at_runtime_causes_a_rebuild_at_the_next_start() {
+/// A store with 20 entries, whose keys can't be read from the state.
+async fn with_corrupt_keys() -> TempDir {
     let dir = store_dir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;
@@ -441,12 +441,31 @@ async fn corruption_found_at_runtime_causes_a_rebuild_at_the_next_start() {
         engine.commit(pointers.into_iter().map(|(key, _)| Write::Put(key, Bytes::from("rot"))).collect()).unwrap();
         engine.flush().unwrap();
     }
+    dir
+}
+
+/// A refill ends at the published position, and Raft continues after its own. Entries between them would be lost.
+#[tokio::test]
+async fn a_replay_that_finds_corruption_publishes_the_position_at_which_raft_continues() {
+    let dir = with_corrupt_keys().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write([entry(1, 20), entry_to(1, 21, "key-3"), entry(1, 22)], 19).await;
+    stores.log.save_committed(Some(id(1, 22))).await.unwrap();
+    stores.log.sync().await.unwrap();
+    stores.state.replay(&mut stores.log).await.unwrap();
+    assert!(stores.access.integrity.is_broken());
+    assert_eq!((stores.applied(), stores.state.applied_state().await.unwrap().0), (Some(22), Some(id(1, 22))));
+    stores.close().await;
+}
+
+#[tokio::test]
+async fn corruption_found_at_runtime_fences_the_replica_and_causes_a_rebuild_at_the_next_start() {
+    let dir = with_corrupt_keys().await;
     let mut stores = Stores::open(dir.path()).await.unwrap();
     let generation = stores.generation;
-    let again = entry_to(1, 20, "key-3");
-    stores.write([again.clone()], 19).await;
-    let applied = stores.state.apply(futures::stream::iter([Ok((again, None))])).await;
-    assert!(applied.unwrap_err().to_string().contains("pointer can't be decoded"));
+    stores.write([entry_to(1, 20, "key-3")], 20).await;
+    let status = stores.access.integrity.status();
+    assert!(status.is_fenced && format!("{status:?}").contains("pointer can't be decoded"), "{status:?}");
     stores.close().await;
     let stores = Stores::open(dir.path()).await.unwrap();
     assert!(stores.generation > generation);

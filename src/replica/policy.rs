@@ -143,6 +143,7 @@ impl Policy {
         if snapshot != SnapshotDecision::None && !self.is_current(sizes) {
             self.written_at_trigger.get_or_insert(self.written);
         }
+        let data = DataSizes { is_freeing: is_freeing(sizes, data, snapshot), ..data };
         Decisions {
             snapshot,
             remove,
@@ -215,6 +216,7 @@ impl Policy {
             next_snapshot: next_snapshot.saturating_sub(snapshots.unfinished),
             values: state.values,
             is_sharing: snapshots.is_sharing,
+            is_freeing: false,
         }
     }
 
@@ -305,6 +307,17 @@ impl Policy {
             SnapshotDecision::None
         }
     }
+}
+
+/// Whether work is due that frees space, and has the space that it needs itself. Fast writes can outrun that work.
+fn is_freeing(sizes: &Measurements, data: DataSizes, snapshot: SnapshotDecision) -> bool {
+    let needed = match (sizes.state.compaction, snapshot) {
+        (CompactionStatus::Running | CompactionStatus::Waiting, _) => 0,
+        (CompactionStatus::Idle, SnapshotDecision::None) => return false,
+        _ => data.next_snapshot,
+    };
+    let has_space = |disk: &Disk| disk.space.free + disk.partial_snapshot_bytes >= needed.max(margin(disk.space));
+    !sizes.awaits_refill && sizes.disks.iter().all(has_space)
 }
 
 fn pressure(sizes: &Measurements, data: DataSizes, working: DiskUsage) -> Pressure {

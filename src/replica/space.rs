@@ -78,6 +78,8 @@ pub(crate) struct DataSizes {
     pub(crate) values: u64,
     /// Whether snapshots only refer to those values.
     pub(crate) is_sharing: bool,
+    /// See [`DiskReport::is_freeing`].
+    pub(crate) is_freeing: bool,
 }
 
 /// One disk of a node, with what the node has stored and reserved on it.
@@ -139,7 +141,8 @@ impl DiskUsage {
 
     pub(super) fn report(&self, was_short: bool, measured_at: u64) -> DiskReport {
         let hysteresis = if was_short { margin(self.space) / 2 } else { 0 };
-        DiskReport { is_short: self.space.free < self.reserve + hysteresis, spare: self.for_writes(), measured_at }
+        let is_short = self.space.free < self.reserve + hysteresis;
+        DiskReport { is_short, is_freeing: false, spare: self.for_writes(), measured_at }
     }
 }
 
@@ -205,6 +208,8 @@ impl RepairSpace {
 pub(crate) struct DiskReport {
     /// Whether less than the reserve is free. It stays so until half a margin more is free.
     pub(crate) is_short: bool,
+    /// Whether compaction or a snapshot is about to free space. Writes that do not fit then wait instead of failing.
+    pub(crate) is_freeing: bool,
     /// The bytes that writes may take until the next report.
     pub(crate) spare: u64,
     /// The bytes that *this* node had added at the time of the measurement (`RaftNode::added_bytes`).
@@ -213,7 +218,7 @@ pub(crate) struct DiskReport {
 
 impl DiskReport {
     /// For a disk that was not measured.
-    pub(crate) const UNKNOWN: Self = Self { is_short: false, spare: u64::MAX, measured_at: 0 };
+    pub(crate) const UNKNOWN: Self = Self { is_short: false, is_freeing: false, spare: u64::MAX, measured_at: 0 };
 }
 
 /// The latest measurement of this node's disks. Clones share it.
@@ -247,7 +252,7 @@ pub(crate) struct RefillSpace {
 
 impl DiskGauge {
     pub(crate) fn set(&self, usage: DiskUsage, sizes: DataSizes, refill: RefillSpace, measured_at: u64) {
-        let report = usage.report(self.report().is_short, measured_at);
+        let report = DiskReport { is_freeing: sizes.is_freeing, ..usage.report(self.report().is_short, measured_at) };
         *self.latest.lock() = Some(Measurement { usage, report, sizes, refill });
     }
 
@@ -258,7 +263,8 @@ impl DiskGauge {
 
     pub(crate) fn report(&self) -> DiskReport {
         let report = self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report);
-        DiskReport { is_short: report.is_short || self.is_checkpoint_waiting() || self.is_catch_up_blocked(), ..report }
+        let is_stuck = self.is_checkpoint_waiting() || self.is_catch_up_blocked();
+        DiskReport { is_short: report.is_short || is_stuck, is_freeing: report.is_freeing && !is_stuck, ..report }
     }
 
     /// Whether not even the margin is free.

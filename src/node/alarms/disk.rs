@@ -66,7 +66,10 @@ impl Disk {
 
     pub(super) fn causes(&mut self, gauge: &DiskGauge, integrity: &Integrity) -> Causes {
         let space = fullest_disk(&self.data_dir);
-        let mut cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
+        let report = gauge.report();
+        // An active alarm stays until space has been freed.
+        let is_short = report.is_short && (!report.is_freeing || self.level == Some(0));
+        let mut cause = space.and_then(|space| self.evaluate(space, gauge.usage(), is_short));
         if let Some(cause) = &mut cause
             && let Some(inodes) = scarce_inodes(&self.data_dir)
         {

@@ -59,7 +59,10 @@ async fn leave_full_disk(transfers: &Transfers) {
         return;
     }
     let (status, voters) = (raft.status(), raft.roster().voters);
-    let has_space = |id: &_| prober.recent_reply(*id).is_some_and(|reply| !reply.disk.is_short);
+    // Under fast writes, equal disks take turns at lacking their reserve for a moment.
+    let wanted = raft.disk().usage().filter(|_| raft.disk().report().is_freeing).map_or(0, |usage| usage.reserve / 2);
+    let has_space =
+        |id: &_| prober.recent_reply(*id).is_some_and(|reply| !reply.disk.is_short && reply.disk.spare >= wanted);
     // Equal disks fill up together, and their reports are seconds old.
     if voters.iter().filter(|id| has_space(id)).count() * 2 <= voters.len() && !raft.disk().is_exhausted() {
         return;

@@ -9,7 +9,7 @@
 //!                                         newest format level (1), whether its disk is nearly full (1), a zero
 //!                                         (1), its spare bytes (8), and if authentication
 //!                                         is enabled its cluster (8) and applied index (8), or else zeros; then
-//!                                         its `Profile`, and from 0.4.0 on its member id; more may follow
+//!                                         an `Appendix`; more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::profile::Profile;
 use crate::clock::{self, Instant};
@@ -120,7 +121,10 @@ impl ProbeReply {
         let reported = |answer: &[u8]| {
             let (time, rest) = answer.strip_prefix(&HEADER)?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
-            let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
+            let is_freeing = postcard::from_bytes::<Appendix>(answer.get(PROFILE_OFFSET..).unwrap_or_default())
+                .is_ok_and(|appendix| appendix.is_freeing);
+            let mut disk =
+                DiskReport { is_short: is_short != 0, is_freeing, measured_at: added, ..DiskReport::UNKNOWN };
             if let Some(&[_, ref spare @ ..]) = rest.first_chunk::<9>() {
                 disk.spare = u64::from_le_bytes(*spare);
             }
@@ -162,6 +166,14 @@ impl ProbeReplies {
     }
 }
 
+/// The end of a probe's reply. Releases up to 0.3.0 send at most the profile.
+#[derive(Serialize, Deserialize)]
+struct Appendix {
+    profile: Profile,
+    member: Option<NodeId>,
+    is_freeing: bool,
+}
+
 /// The reply to a probe or an echo request; `None` for any other message.
 pub(in crate::node) fn echo(
     message: &Bytes,
@@ -175,15 +187,17 @@ pub(in crate::node) fn echo(
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), 0];
         let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
-        return postcard::to_io(&(profile, member), reply).ok().map(Bytes::from);
+        return postcard::to_io(&Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing }, reply)
+            .ok()
+            .map(Bytes::from);
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
 }
 
 /// Whether a reply is known to come from another member than `expected`.
 fn is_from_other_member(reply: &[u8], expected: NodeId) -> bool {
-    let sender = postcard::from_bytes::<(Profile, Option<NodeId>)>(reply.get(PROFILE_OFFSET..).unwrap_or_default());
-    sender.is_ok_and(|(_, id)| id.is_some_and(|id| id != expected))
+    let sender = postcard::from_bytes::<Appendix>(reply.get(PROFILE_OFFSET..).unwrap_or_default());
+    sender.is_ok_and(|sender| sender.member.is_some_and(|id| id != expected))
 }
 
 /// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
@@ -362,12 +376,12 @@ mod tests {
         assert_eq!(PROBE_REQUEST, b"\xF8\x01\0\0\0\0\0\0\0\0");
         let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
         for is_short in [false, true] {
-            let disk = DiskReport { is_short, spare: 1 << 40, measured_at: 7 };
+            let disk = DiskReport { is_short, is_freeing: true, spare: 1 << 40, measured_at: 7 };
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
             let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile, Some(NodeId::new(2))).unwrap();
-            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2]);
+            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1]);
             assert_eq!([2, 3].map(|id| is_from_other_member(&answer, NodeId::new(id))), [false, true]);
-            assert!(!is_from_other_member(&answer[..answer.len() - 2], NodeId::new(3)), "0.3.0 sends no id");
+            assert!(!is_from_other_member(&answer[..answer.len() - 3], NodeId::new(3)), "0.3.0 sends no id");
             let reported = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));

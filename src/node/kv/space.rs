@@ -5,7 +5,7 @@
 //! A member in the minority transfers the leadership, rejects entries and lags.
 //!
 //! Reports are seconds old, so the bytes written since are subtracted from the reported free space. A command that may
-//! not fit for that reason waits for newer reports.
+//! not fit for that reason waits for newer reports. So does one for which a member is about to free space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,7 +33,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fit {
     Yes,
-    /// Depends on how much space the writes since the report have used.
+    /// Depends on how much space was used or freed since the report.
     Unknown,
     No,
 }
@@ -51,7 +51,7 @@ impl Demand {
     fn fit(self, report: DiskReport) -> Fit {
         let unmeasured = self.in_flight + self.added.saturating_sub(report.measured_at);
         if report.is_short || self.own * COPIES > report.spare {
-            Fit::No
+            if report.is_freeing { Fit::Unknown } else { Fit::No }
         } else if (self.own + unmeasured) * COPIES > report.spare {
             Fit::Unknown
         } else {
@@ -170,7 +170,8 @@ impl SpaceCheck {
         if worst < Fit::No || full.is_empty() {
             // A leader can't reject entries, so writes must not outrun the measurement at which it transfers leadership.
             let leader = if raft.leads() { Some(raft.id()) } else { raft.status().leader() };
-            let outruns_leader = leader.and_then(report).is_some_and(|report| demand.fit(report) == Fit::Unknown);
+            let outruns_leader =
+                leader.and_then(report).is_some_and(|report| !report.is_short && demand.fit(report) == Fit::Unknown);
             return Ok(!outruns_leader && demand.blockers(&voters, Fit::Unknown).is_empty());
         }
         let names = full.iter().filter_map(|id| roster.members.get(id)).map(|member| member.name.clone());
@@ -186,7 +187,7 @@ mod tests {
     use crate::state::{MirrorProgress, Principal};
     use crate::types::WallTime;
 
-    const FREE: DiskReport = DiskReport { is_short: false, spare: 1_000, measured_at: 500 };
+    const FREE: DiskReport = DiskReport { is_short: false, is_freeing: false, spare: 1_000, measured_at: 500 };
     const DEMAND: Demand = Demand { own: 100, in_flight: 0, added: 500 };
 
     #[test]
@@ -195,6 +196,7 @@ mod tests {
         assert_eq!(Demand { in_flight: 51, added: 600, ..DEMAND }.fit(FREE), Fit::Unknown);
         assert_eq!(Demand { own: 251, ..DEMAND }.fit(FREE), Fit::No);
         assert_eq!(DEMAND.fit(DiskReport { is_short: true, ..FREE }), Fit::No);
+        assert_eq!(DEMAND.fit(DiskReport { is_short: true, is_freeing: true, ..FREE }), Fit::Unknown);
     }
 
     #[test]

@@ -271,8 +271,14 @@ async fn a_queued_large_write_is_refused_before_its_timeout_and_holds_up_no_smal
 
     excess.send(put("b", "quorate-timeout: 60s\r\n", size)).await;
     excess.send(vec![b'y'; size]).await;
-    // Admitted, and so without an outcome.
-    assert_eq!(http.send("PUT", "/v1/kv/c", &[("quorate-timeout", "200ms")], "small").await.status(), 504);
+    reached(&http, "quorate_http_in_flight_bytes{kind=\"bodies\"}", 2.0 * size as f64).await;
+    let writes = "quorate_http_in_flight_bytes{kind=\"writes\"}";
+    let before = series(&http, writes).await;
+    let mut small = Connection::open(&http).await;
+    small.send(put("c", "quorate-timeout: 60s\r\n", 1) + "z").await;
+    reached(&http, writes, before + 1.0).await;
+    let admitted = series(&http, writes).await;
+    assert!((size as f64..2.0 * size as f64).contains(&before) && admitted < 2.0 * size as f64, "{before} {admitted}");
 }
 
 #[apply(current_thread_test!)]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::disks::{Disk, LOG, SNAPSHOTS, STATE};
 use super::retention::{self, LogActivity, LogView, Pressure};
 use super::sizes::{CompactionStatus, Measurements, SnapshotFileSizes};
-use super::space::{DataSizes, DiskUsage, RefillSpace, RepairSpace, margin};
+use super::space::{DataSizes, DiskUsage, RefillSpace, RepairSpace, floor, margin};
 use crate::clock::Instant;
 use crate::state::GarbageLimits;
 use crate::types::NodeId;
@@ -28,6 +28,9 @@ const SMALL_STATE_DIVISOR: u64 = 16;
 
 /// An archive or a backup may hold the space for a repair for this long without a warning.
 const REPAIR_WARNING_AFTER: Duration = Duration::from_secs(600);
+
+/// A disk that has lacked its reserve for this long is full, whatever work is still to free space.
+const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// A write during a refill is stored at once in the log and the old state, and later in the snapshot and the new state.
 const COPIES_AT_ONCE: u64 = 2;
@@ -69,6 +72,7 @@ pub(crate) struct Policy {
     pub(crate) reserves_catch_up: bool,
     fits_since: Option<Instant>,
     repair_fitted_at: Instant,
+    had_reserve_at: Instant,
     /// The log that was written before a refill, and the disk space for the writes since.
     refill_budget: Option<(u64, u64)>,
     log_at_startup: u64,
@@ -98,6 +102,7 @@ impl Policy {
             reserves_catch_up: false,
             fits_since: None,
             repair_fitted_at: now,
+            had_reserve_at: now,
             refill_budget: None,
             log_at_startup: log.bytes,
             newest: newest.map(|file| file.index),
@@ -143,7 +148,11 @@ impl Policy {
         if snapshot != SnapshotDecision::None && !self.is_current(sizes) {
             self.written_at_trigger.get_or_insert(self.written);
         }
-        let data = DataSizes { is_freeing: is_freeing(sizes, data, snapshot), ..data };
+        if !sizes.is_short {
+            self.had_reserve_at = now;
+        }
+        let is_recent = now.saturating_duration_since(self.had_reserve_at) < FREEING_TIME_MAX;
+        let data = DataSizes { is_freeing: is_recent && is_freeing(sizes, data, snapshot), ..data };
         Decisions {
             snapshot,
             remove,
@@ -316,7 +325,10 @@ fn is_freeing(sizes: &Measurements, data: DataSizes, snapshot: SnapshotDecision)
         (CompactionStatus::Idle, SnapshotDecision::None) => return false,
         _ => data.next_snapshot,
     };
-    let has_space = |disk: &Disk| disk.space.free + disk.partial_snapshot_bytes >= needed.max(margin(disk.space));
+    let has_space = |disk: &Disk| {
+        let needed = (needed + floor(disk.space, data.overlay)).max(margin(disk.space));
+        disk.space.free + disk.partial_snapshot_bytes >= needed
+    };
     !sizes.awaits_refill && sizes.disks.iter().all(has_space)
 }
 

@@ -51,7 +51,7 @@ pub(super) fn margin(disk: DiskSpace) -> u64 {
 
 /// The free space that snapshots and entries from the leader never take. Taking the last bytes, even for a moment,
 /// would fail a write to the log or a checkpoint, and that is fatal.
-fn floor(disk: DiskSpace, overlay: u64) -> u64 {
+pub(super) fn floor(disk: DiskSpace, overlay: u64) -> u64 {
     LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
 }
 

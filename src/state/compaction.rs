@@ -125,6 +125,11 @@ impl StateReader {
         self.store.compaction.lock().set_space_for_backlog(spare_bytes);
     }
 
+    /// Like [`Self::is_compacting`], but waits for the checkpointer instead of assuming so.
+    pub(crate) fn has_versions_to_remove(&self) -> bool {
+        self.store.compaction.lock().has_user_versions_to_remove()
+    }
+
     /// Whether versions of user keys are being removed, and no snapshot or watch holds that back.
     pub(crate) fn is_removing_versions(&self) -> bool {
         self.store.compaction.lock().can_remove_user_versions()

@@ -392,3 +392,20 @@ fn free_pages_of_the_state_store_reject_no_write() {
     let decisions = policy.decide(member.now, &sizes);
     assert!(decisions.disk.unwrap().0.spare() > DISK / 10, "{decisions:?}");
 }
+
+#[test]
+fn a_disk_counts_as_freeing_space_only_if_that_work_fits_and_not_for_long() {
+    let member = Member::new(0);
+    let is_freeing = |compaction, free, seconds| {
+        let mut sizes = member.measure();
+        sizes.is_short = true;
+        sizes.state.compaction = compaction;
+        sizes.snapshots.next.reserve = 1_000 * MIB;
+        sizes.disks[0].space.free = free;
+        let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes);
+        policy.decide(member.now + Duration::from_secs(seconds), &sizes).disk.unwrap().1.is_freeing
+    };
+    assert!(is_freeing(CompactionStatus::Finished, 1_100 * MIB, 0));
+    assert!(!is_freeing(CompactionStatus::Finished, 1_001 * MIB, 0), "the snapshot would stop at the log's floor");
+    assert_eq!([29, 30].map(|seconds| is_freeing(CompactionStatus::Waiting, 500 * MIB, seconds)), [true, false]);
+}

@@ -67,7 +67,7 @@ impl SnapshotStore {
         let (bytes, (values, garbage)) = (reader.engine_bytes().ok(), reader.live_and_garbage_bytes());
         let compaction = if reader.is_removing_versions() {
             CompactionStatus::Running
-        } else if reader.is_compacting() {
+        } else if reader.has_versions_to_remove() {
             CompactionStatus::Waiting
         } else if reader.has_compacted_since(&self.newest().map(|file| file.meta().applied()).unwrap_or_default()) {
             CompactionStatus::Finished

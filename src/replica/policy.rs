@@ -301,7 +301,7 @@ impl Policy {
         };
         let logged = self.written.saturating_sub(self.written_at_newest);
         let may_start = state.compaction != CompactionStatus::Running
-            || !retention::waits_for_compaction(logged, due_bytes, pressure);
+            || !retention::waits_for_compaction(logged, due_bytes, *is_short);
         let is_log_long = may_start && self.uncovered(sizes) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
         let is_wasteful = may_start && files.is_newest_wasteful();
         // These do not wait for a backup that holds the newest snapshot.

@@ -159,8 +159,9 @@ pub(crate) fn due_bytes(configured: u64, newest_bytes: u64, me: NodeId) -> u64 {
 
 /// Whether the next snapshot waits while compaction runs, given the bytes logged since the last one was complete.
 /// Compaction can't remove records that a snapshot has not read, so snapshots without a gap would starve it.
-pub(crate) fn waits_for_compaction(logged_bytes: u64, due_bytes: u64, pressure: Pressure) -> bool {
-    pressure == Pressure::None && logged_bytes < due_bytes
+/// A disk that lacks its reserve does not wait, because compaction may need the space that the snapshot frees.
+pub(crate) fn waits_for_compaction(logged_bytes: u64, due_bytes: u64, is_short: bool) -> bool {
+    !is_short && logged_bytes < due_bytes
 }
 
 /// How much log an idle node keeps, given the configured threshold and the size of the newest snapshot.
@@ -224,9 +225,9 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     #[test]
-    fn a_snapshot_waits_for_compaction_until_the_log_has_grown_by_its_threshold_or_space_is_tight() {
-        let cases = [(MIB - 1, Pressure::None), (MIB, Pressure::None), (0, Pressure::Tight)];
-        assert_eq!(cases.map(|(logged, pressure)| waits_for_compaction(logged, MIB, pressure)), [true, false, false]);
+    fn a_snapshot_waits_for_compaction_until_the_log_has_grown_by_its_threshold_or_the_disk_lacks_its_reserve() {
+        let cases = [(MIB - 1, false), (MIB, false), (0, true)];
+        assert_eq!(cases.map(|(logged, is_short)| waits_for_compaction(logged, MIB, is_short)), [true, false, false]);
     }
 
     const VIEW: LogView<'static> = LogView {

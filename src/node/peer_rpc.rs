@@ -129,7 +129,9 @@ impl PeerRouter {
                 let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
                 let profile = self.context.local.profile();
                 let id = self.context.started().map(RaftNode::id);
-                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth, &profile, id)))
+                let added = self.context.started().map_or(0, RaftNode::added_bytes);
+                let reply = probes::echo(&request, self.free_space.report(), auth, &profile, id, added);
+                Box::pin(std::future::ready(reply))
             }
             (Some(MessageType::View), Some(running)) => Box::pin(std::future::ready(running.view.handle(&request))),
             (Some(MessageType::Series), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),

@@ -217,8 +217,16 @@ pub(crate) struct DiskReport {
 }
 
 impl DiskReport {
+    /// Disk bytes needed per byte written: one in the log, one in the state store, and two in the reserved space.
+    pub(crate) const COPIES: u64 = 4;
+
     /// For a disk that was not measured.
     pub(crate) const UNKNOWN: Self = Self { is_short: false, is_freeing: false, spare: u64::MAX, measured_at: 0 };
+
+    /// The least that is left of `spare` once this node has added `added` bytes.
+    pub(crate) const fn spare_at(self, added: u64) -> u64 {
+        self.spare.saturating_sub(added.saturating_sub(self.measured_at).saturating_mul(Self::COPIES))
+    }
 }
 
 /// The latest measurement of this node's disks. Clones share it.

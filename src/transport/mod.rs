@@ -175,8 +175,8 @@ pub trait Transport: Send + Sync + 'static {
         self.call(peer, channel, request, deadline)
     }
 
-    /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one. It shares no
-    /// connection, because a pooled one may lead to a member that has since left that name.
+    /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one. A host name gets
+    /// a new connection, because a pooled one may lead to a member that has since left that name.
     fn ask_anybody<'a>(
         &'a self,
         peer: &'a str,

@@ -19,7 +19,7 @@
 //! closed.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, ThreadId};
@@ -562,6 +562,10 @@ impl Transport for TcpTransport {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        // Without a name, a pooled connection leads where a new one would.
+        if self.tls.is_none() && peer.parse::<SocketAddr>().is_ok() {
+            return self.call(peer, channel, request, deadline);
+        }
         Box::pin(self.ask_once(peer, channel, request, deadline))
     }
 

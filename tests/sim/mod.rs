@@ -302,8 +302,8 @@ fn quota_usage_stays_exact_while_members_crash() {
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn writes_apply_once_leases_expire_in_time_and_watches_miss_nothing_while_leaders_crash() {
-    let crashes = (0..12).map(|round| (1_500 + 700 * round, Fault::Kill { place: LEADER, back_after: 300 }));
-    let Events { repeated, watched, leases, .. } = run_through(&staged(13_000, crashes)).coverage;
+    let crashes = (0..24).map(|round| (1_500 + 700 * round, Fault::Kill { place: LEADER, back_after: 300 }));
+    let Events { repeated, watched, leases, .. } = run_through(&staged(21_400, crashes)).coverage;
     assert!(repeated >= 5 && watched >= 500 && leases >= 3, "{repeated}, {watched}, {leases}");
 }
 

@@ -59,12 +59,13 @@ async fn leave_full_disk(transfers: &Transfers) {
         return;
     }
     let (status, voters) = (raft.status(), raft.roster().voters);
-    // Under fast writes, equal disks take turns at lacking their reserve for a moment.
     let is_exhausted = raft.disk().is_exhausted();
-    let may_recover = raft.disk().report().is_freeing && !is_exhausted;
-    let wanted = raft.disk().usage().filter(|_| may_recover).map_or(0, |usage| usage.reserve / 2);
-    let has_space =
-        |id: &_| prober.recent_reply(*id).is_some_and(|reply| !reply.disk.is_short && reply.disk.spare >= wanted);
+    // Under fast writes, equal disks take turns at lacking their reserve for a moment.
+    let wanted = raft.disk().usage().filter(|_| raft.disk().report().is_freeing).map_or(0, |usage| usage.reserve / 2);
+    let has_space = |id: &_| {
+        let disk = prober.recent_reply(*id).map(|reply| reply.disk).filter(|disk| !disk.is_short);
+        disk.is_some_and(|disk| is_exhausted || disk.spare_at(raft.added_bytes()) > wanted)
+    };
     // Equal disks fill up together, and their reports are seconds old.
     if voters.iter().filter(|id| has_space(id)).count() * 2 <= voters.len() && !is_exhausted {
         return;

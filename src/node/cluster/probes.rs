@@ -121,10 +121,11 @@ impl ProbeReply {
         let reported = |answer: &[u8]| {
             let (time, rest) = answer.strip_prefix(&HEADER)?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
-            let is_freeing = postcard::from_bytes::<Appendix>(answer.get(PROFILE_OFFSET..).unwrap_or_default())
-                .is_ok_and(|appendix| appendix.is_freeing);
-            let mut disk =
-                DiskReport { is_short: is_short != 0, is_freeing, measured_at: added, ..DiskReport::UNKNOWN };
+            let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
+            if let Some(appendix) = Appendix::read(answer) {
+                disk.is_freeing = appendix.is_freeing;
+                disk.measured_at = added.saturating_sub(appendix.unmeasured_bytes);
+            }
             if let Some(&[_, ref spare @ ..]) = rest.first_chunk::<9>() {
                 disk.spare = u64::from_le_bytes(*spare);
             }
@@ -172,32 +173,40 @@ struct Appendix {
     profile: Profile,
     member: Option<NodeId>,
     is_freeing: bool,
+    /// What the member has added since it measured its disk.
+    unmeasured_bytes: u64,
 }
 
-/// The reply to a probe or an echo request; `None` for any other message.
+impl Appendix {
+    fn read(reply: &[u8]) -> Option<Self> {
+        postcard::from_bytes(reply.get(PROFILE_OFFSET..)?).ok()
+    }
+}
+
+/// The reply to a probe or an echo request; `None` for any other message. `added` is `RaftNode::added_bytes`.
 pub(in crate::node) fn echo(
     message: &Bytes,
     disk: DiskReport,
     auth: AuthMark,
     profile: &Profile,
     member: Option<NodeId>,
+    added: u64,
 ) -> Option<Bytes> {
     if message == PROBE_REQUEST {
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), 0];
         let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
-        return postcard::to_io(&Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing }, reply)
-            .ok()
-            .map(Bytes::from);
+        let unmeasured_bytes = added.saturating_sub(disk.measured_at);
+        let appendix = Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing, unmeasured_bytes };
+        return postcard::to_io(&appendix, reply).ok().map(Bytes::from);
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
 }
 
 /// Whether a reply is known to come from another member than `expected`.
 fn is_from_other_member(reply: &[u8], expected: NodeId) -> bool {
-    let sender = postcard::from_bytes::<Appendix>(reply.get(PROFILE_OFFSET..).unwrap_or_default());
-    sender.is_ok_and(|sender| sender.member.is_some_and(|id| id != expected))
+    Appendix::read(reply).and_then(|appendix| appendix.member).is_some_and(|id| id != expected)
 }
 
 /// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
@@ -362,7 +371,7 @@ mod tests {
     #[test]
     fn only_echo_requests_are_echoed() {
         let back = |bytes: &'static [u8]| {
-            echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default(), &Profile::default(), None)
+            echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default(), &Profile::default(), None, 0)
         };
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
@@ -378,11 +387,12 @@ mod tests {
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_freeing: true, spare: 1 << 40, measured_at: 7 };
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
-            let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile, Some(NodeId::new(2))).unwrap();
-            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1]);
+            let answer =
+                echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile, Some(NodeId::new(2)), 12).unwrap();
+            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 5]);
             assert_eq!([2, 3].map(|id| is_from_other_member(&answer, NodeId::new(id))), [false, true]);
-            assert!(!is_from_other_member(&answer[..answer.len() - 3], NodeId::new(3)), "0.3.0 sends no id");
-            let reported = ProbeReply::read(&answer, 7);
+            assert!(!is_from_other_member(&answer[..answer.len() - 4], NodeId::new(3)), "0.3.0 sends no id");
+            let reported = ProbeReply::read(&answer, 12);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));
             // The reply of 0.2.0 is shorter.

@@ -20,8 +20,7 @@ use crate::state::command::{Command, Operation};
 use crate::state::{CopyEstimate, INLINE_COST_MAX, MirrorChange, MirrorStep, TxnOp};
 use crate::types::NodeId;
 
-/// Disk bytes needed per byte written: one in the log, one in the state store, and two in the reserved space.
-const COPIES: u64 = 4;
+const COPIES: u64 = DiskReport::COPIES;
 
 /// The bytes that are counted for each operation, beside its key and value.
 const OPERATION_BYTES: usize = 64;

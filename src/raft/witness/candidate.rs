@@ -106,10 +106,13 @@ impl Candidate<'_> {
         let wait = wait + timers.ask_last_delay() * u32::from(asks_last);
         // The writer of the record gets the same time to engage it, or the sites could depose each other forever.
         let is_settled = seen_at.elapsed() >= if record.vote().node_id == me { timers.election_max } else { wait };
+        // An election without the witness has had its time, and may fail forever on the other site's slow disks.
+        let is_voting = record.vote().term == self.node.leadership.vote().leader_id.term
+            && self.node.log.progress().elections.is_pausing(timers);
         waited + timers.failover_silence() >= wait
             && is_settled
             && self.needs_leader()
-            && !self.node.log.progress().elections.is_pausing(timers)
+            && !is_voting
             && record.accepts(self.node.last_log_id())
             && (record.trusts(me) || !self.intact_replicas(record).is_empty())
             && !is_rolled_back(self.node, record)

@@ -94,7 +94,8 @@ exits_with 1 anonymous --token-file prod/n1/setup.secret put a b
 eventually says '"full":\{' quorate backup status --output json
 printed production 'backup drill'
 output_has '^states_compared: +[1-9]'
-lacks 'backup target|advertises|authentication|security' quorate doctor
+# Alarms clear once a second.
+eventually lacks 'backup target|advertises|authentication|security' quorate doctor
 says 'revision 1$' quorate put some/key kept
 
 # A member is replaced.

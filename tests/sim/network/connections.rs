@@ -236,6 +236,9 @@ impl Transport for PooledLine {
         request: Bytes,
         by: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        if self.line.outbox.conditions.lock().name_server.is_none() {
+            return self.call(peer, channel, request, by);
+        }
         Box::pin(async move {
             let mut taken = self.take(peer, channel, true, by).await?;
             // Its connection is closed.

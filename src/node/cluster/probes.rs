@@ -122,12 +122,15 @@ impl ProbeReply {
             let (time, rest) = answer.strip_prefix(&HEADER)?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
             let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
+            if let Some(&[_, ref spare @ ..]) = rest.first_chunk::<9>() {
+                disk.spare = u64::from_le_bytes(*spare);
+            }
             if let Some(appendix) = Appendix::read(answer) {
                 disk.is_freeing = appendix.is_freeing;
                 disk.measured_at = added.saturating_sub(appendix.unmeasured_bytes);
-            }
-            if let Some(&[_, ref spare @ ..]) = rest.first_chunk::<9>() {
-                disk.spare = u64::from_le_bytes(*spare);
+                // After a restart, this node's count does not reach back that far.
+                let earlier = appendix.unmeasured_bytes.saturating_sub(added);
+                disk.spare = disk.spare.saturating_sub(earlier.saturating_mul(DiskReport::COPIES));
             }
             let number =
                 |at: usize| rest.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
@@ -395,6 +398,7 @@ mod tests {
             let reported = ProbeReply::read(&answer, 12);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));
+            assert_eq!(ProbeReply::read(&answer, 2).disk.spare_at(2), disk.spare_at(12));
             // The reply of 0.2.0 is shorter.
             assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
             // A later release may append fields.

@@ -39,6 +39,11 @@ impl ElectionBackoff {
     pub(in crate::raft) fn is_pausing(&self, timers: Timers) -> bool {
         self.0.lock().is_some_and(|last| last.saved_at.elapsed() < last.pause(timers))
     }
+
+    /// Like [`Self::is_pausing`], as if no election had failed.
+    pub(in crate::raft) fn is_within_own_fsyncs(&self, timers: Timers) -> bool {
+        self.0.lock().is_some_and(|last| last.saved_at.elapsed() < LastElection { failures: 0, ..last }.pause(timers))
+    }
 }
 
 impl LastElection {
@@ -64,7 +69,8 @@ mod tests {
         };
         let votes = [(1, 1), (1, 600), (2, 1), (3, 1), (4, 1), (5, 1), (6, 1)];
         assert_eq!(votes.map(pause), [3, 1_800, 1_000, 2_000, 4_000, 8_000, 8_000]);
-        assert!(backoff.is_pausing(Timers::default()));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert!(backoff.is_pausing(Timers::default()) && !backoff.is_within_own_fsyncs(Timers::default()));
         backoff.note_vote(Vote::new_committed(Term::new(6), NodeId::new(1)), Duration::ZERO);
         assert!(!backoff.is_pausing(Timers::default()));
         assert_eq!(pause((7, 1)), 3);

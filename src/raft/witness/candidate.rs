@@ -106,9 +106,10 @@ impl Candidate<'_> {
         let wait = wait + timers.ask_last_delay() * u32::from(asks_last);
         // The writer of the record gets the same time to engage it, or the sites could depose each other forever.
         let is_settled = seen_at.elapsed() >= if record.vote().node_id == me { timers.election_max } else { wait };
-        // An election without the witness has had its time, and may fail forever on the other site's slow disks.
-        let is_voting = record.vote().term == self.node.leadership.vote().leader_id.term
-            && self.node.log.progress().elections.is_pausing(timers);
+        // An election without the witness may fail again and again on the other site's slow disks.
+        let elections = &self.node.log.progress().elections;
+        let has_witness = record.vote().term >= self.node.leadership.vote().leader_id.term;
+        let is_voting = if has_witness { elections.is_pausing(timers) } else { elections.is_within_own_fsyncs(timers) };
         waited + timers.failover_silence() >= wait
             && is_settled
             && self.needs_leader()

@@ -402,7 +402,7 @@ mod tests {
             // The reply of 0.2.0 is shorter.
             assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
             // A later release may append fields.
-            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat(), 7), reported);
+            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat(), 12), reported);
         }
         for other in [PROBE_REQUEST, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
             assert_eq!(

@@ -9,6 +9,7 @@ use crate::cluster_process::links::Links;
 use crate::cluster_process::load::{Load, Outcomes, put};
 use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http, without_elections};
 use crate::cluster_process::recorder::Answer;
+use crate::cluster_process::verification::{quorate, until};
 
 /// How far a response may exceed its deadline on a busy machine. The sum stays below the default deadline of 5 s.
 const DEADLINE_SLACK: Duration = Duration::from_millis(3_500);
@@ -205,6 +206,9 @@ async fn a_restarted_member_is_not_called() -> Result<(), String> {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     set(&cluster, leader, "old").await;
+    // A new cluster raises its format level. The follower could not get that entry after the cut.
+    let is_raised = async || quorate(&cluster.nodes[leader], "", "level raise").await.0 == 0;
+    until("the newest level", async || is_raised().await.then_some(())).await;
     let term = cluster.converged().await.term;
     cluster.nodes[follower].terminate().await;
     links.cut_calls(&(0..3).map(|caller| (caller, follower)).collect::<Vec<_>>());

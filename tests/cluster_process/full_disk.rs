@@ -449,7 +449,8 @@ async fn one_member_whose_disk_is_too_small_for_the_data_lags_while_the_cluster_
     for data in [Data::LongValue, Data::LongKeys] {
         let mut cluster = start(1).await;
         write_all(&cluster.nodes[1], data, DISK_BYTES / WRITE_BYTES).await;
-        assert!(has_alarm(&cluster.nodes[0]).await && cluster.nodes.iter_mut().all(Member::is_running));
+        until("the alarm", async || has_alarm(&cluster.nodes[0]).await.then_some(())).await;
+        assert!(cluster.nodes.iter_mut().all(Member::is_running));
     }
 }
 

@@ -225,6 +225,8 @@ fn limit_to_half_the_data(node: &mut Member) -> PathBuf {
 #[apply(concurrent_test!)]
 async fn deleting_two_fifths_of_each_value_file_makes_space_for_puts() {
     let mut cluster = start_sharing(1).await;
+    // The quorum needs the member with the small disk, which would otherwise be left behind.
+    cluster.nodes[2].kill();
     let (node, writes) = (&mut cluster.nodes[0], DISK_BYTES / 8 * 5 / WRITE_BYTES);
     for number in 0..writes {
         put_plain(node, &format!("{}/{number}", if number % 5 < 2 { "old" } else { "kept" })).await;
@@ -237,10 +239,8 @@ async fn deleting_two_fifths_of_each_value_file_makes_space_for_puts() {
             node.ready().await;
         }
     }
-    shorten_log(&cluster.nodes[0]).await;
-    // The quorum now needs the member with the small disk.
-    cluster.nodes[2].kill();
     let node = &cluster.nodes[0];
+    shorten_log(node).await;
     until("the warning", async || quorate(node, "", "alarms").await.1.contains("would not fit").then_some(())).await;
     // Until the member has measured the other file, puts could fill this small disk. A purge may free space meanwhile.
     let other = fs::OpenOptions::new().write(true).open(leave_free(node, DISK_BYTES as u64 / 10)).unwrap();

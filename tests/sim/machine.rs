@@ -411,7 +411,8 @@ impl Machine {
 
     /// Starts a graceful shutdown. [`Self::has_ended`] reports its completion.
     pub(crate) fn stop(&mut self) {
-        let (ended, is_stopping) = (Arc::new(AtomicBool::new(false)), self.ended.is_some());
+        let ended = Arc::new(AtomicBool::new(false));
+        let is_stopping = self.is_stopping();
         let done = Arc::clone(&ended);
         let spawned = self.within(|node, runtime| {
             let node = node.clone();
@@ -426,6 +427,11 @@ impl Machine {
         if spawned.is_some() && !is_stopping {
             self.ended = Some(ended);
         }
+    }
+
+    /// Whether a graceful shutdown has started. The node still looks healthy during its first part.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.ended.is_some()
     }
 
     /// Whether a graceful shutdown has finished.

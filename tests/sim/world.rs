@@ -449,7 +449,7 @@ impl World {
 
     fn members_all_run(&self, nodes: &[(MachineIndex, NodeStatus)]) -> bool {
         let expected = self.members.iter().filter(|member| **member).count();
-        nodes.len() == expected
+        nodes.len() == expected && nodes.iter().all(|(place, _)| !self.machines[*place].is_stopping())
     }
 
     /// The status of each running member.

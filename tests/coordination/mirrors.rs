@@ -2,7 +2,6 @@
 //! is empty.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command};
 
@@ -192,7 +191,7 @@ impl Drop for NodeProcess {
 }
 
 fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    format!("127.0.0.1:{}", crate::ports::reserve(1))
 }
 
 /// Starts a node whose configuration file ends with `more`. Its `data` and `log` are in `folder`.

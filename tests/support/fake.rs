@@ -97,10 +97,9 @@ impl Server {
     }
 }
 
-/// An address where nobody listens.
+/// An address where nobody listens. Its port is reserved, so that no server of another test takes it.
 pub(crate) fn nobody() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    format!("http://{}", listener.local_addr().expect("a bound address"))
+    format!("http://127.0.0.1:{}", crate::ports::reserve(1))
 }
 
 fn serve(

@@ -1,6 +1,7 @@
 //! Encodes a snapshot's records as the buckets of etcd's database, in the schema of etcd 3.6, which 3.5 serves too.
 //!
-//! Memory holds one part of the keys, and all leases, users and roles. The same snapshot always gives the same pages.
+//! Memory holds one part of the keys, a hash of each key, and all leases, users and roles. The same snapshot always
+//! gives the same pages.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,15 +9,15 @@ use std::path::Path;
 
 use prost::Message as _;
 
+use super::history::{HistoryRows, Row, revision_key};
 use super::{NativeSnapshot, PART_BYTES};
 use crate::codec::bbolt::{PAGE_BYTES, PageWriter};
 use crate::etcd::auth::{etcd_permissions, etcd_roles};
 use crate::etcd_proto::StoredLease;
 use crate::etcd_proto::authpb::{Role, User, UserAddOptions};
-use crate::etcd_proto::mvccpb::KeyValue;
 use crate::service::is_supported_bcrypt;
 use crate::state::snapshot::{ContentDigest, EmbeddedSnapshot, InternalTables, SnapshotReader};
-use crate::state::{ADMIN_ROLE, Change, Users, VersionedRecord, swap_root_role};
+use crate::state::{ADMIN_ROLE, Users, swap_root_role};
 use crate::types::{Revision, UserName};
 
 /// The version of the database's schema.
@@ -50,16 +51,12 @@ pub(super) struct DatabaseEncoder {
     native: (u64, [u8; 32]),
     pages: PageWriter,
     content: ContentDigest,
+    history: HistoryRows,
     tables: InternalTables,
     last_revision: Revision,
     record_bytes_max: usize,
     /// `None` until the last page was returned.
     pub(super) layout: Option<DatabaseLayout>,
-}
-
-fn revision_key(revision: Revision, sub: u32, is_delete: bool) -> Vec<u8> {
-    let marker: &[u8] = if is_delete { b"t" } else { b"" };
-    [&revision.get().to_be_bytes()[..], b"_", &u64::from(sub).to_be_bytes(), marker].concat()
 }
 
 impl DatabaseEncoder {
@@ -69,6 +66,7 @@ impl DatabaseEncoder {
             native: (native.bytes, native.sha256),
             pages: PageWriter::default(),
             content: ContentDigest::new(),
+            history: HistoryRows::default(),
             tables: InternalTables::default(),
             // An empty etcd is at this revision.
             last_revision: Revision::new(1),
@@ -85,34 +83,28 @@ impl DatabaseEncoder {
             }
             match self.reader.next().transpose().map_err(io::Error::other)? {
                 Some(record) if record.is_internal() => self.tables.add(&record).map_err(io::Error::other)?,
-                Some(record) => self.add_version(record),
+                Some(record) => {
+                    self.last_revision = record.revision;
+                    let rows = self.history.add(record);
+                    self.add_rows(rows);
+                }
                 None => self.layout = Some(self.finish()?),
             }
         }
         Ok(std::mem::take(&mut self.pages.out))
     }
 
-    fn add_version(&mut self, VersionedRecord { key, revision, sub, change }: VersionedRecord) {
-        let (name, key) = (revision_key(revision, sub, change == Change::Delete), key.as_bytes().clone());
-        let message = match change {
-            Change::Delete => KeyValue { key, ..KeyValue::default() },
-            Change::Put { create_revision, version, lease, value } => KeyValue {
-                key,
-                create_revision: create_revision.get().cast_signed(),
-                mod_revision: revision.get().cast_signed(),
-                version: version.cast_signed(),
-                value,
-                lease: lease.get().cast_signed(),
-            },
-        };
-        let value = message.encode_to_vec();
-        self.last_revision = revision;
-        self.record_bytes_max = self.record_bytes_max.max(value.len());
-        self.content.add("key", &name, &value);
-        self.pages.put(name, value);
+    fn add_rows(&mut self, rows: Vec<Row>) {
+        for (name, value) in rows {
+            self.record_bytes_max = self.record_bytes_max.max(value.len());
+            self.content.add("key", &name, &value);
+            self.pages.put(name, value);
+        }
     }
 
     fn finish(&mut self) -> io::Result<DatabaseLayout> {
+        let rows = self.history.take();
+        self.add_rows(rows);
         let (revision, compacted) = (self.reader.meta().revision, self.reader.meta().compacted);
         // etcd and its tools take the revision from the last record. No client can see a delete of the empty key.
         if revision > self.last_revision {

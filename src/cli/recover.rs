@@ -18,7 +18,7 @@ use self::archives::{Archives, NewestArchive};
 pub(super) use self::configured::{first_member, reachable_url, settings_of};
 use self::preflight::Preflight;
 pub(super) use self::report::result;
-use self::report::{consequences, fields, needs_no_recovery, text};
+use self::report::{consequences, fields, needs_no_recovery, report_salvage, text};
 use self::witness::{OldWitness, warn_unfenced};
 use super::archive::restore_failure;
 use super::connect::Global;
@@ -165,8 +165,9 @@ impl Recover {
                          not, run 'quorate recover --fence-former-witness' next",
                     );
                 }
+                let salvaged = report_salvage(unfinished.salvage().map_err(Failure::of_recovery)?);
                 let created = unfinished.finish().map_err(Failure::of_recovery)?;
-                return self.print(global, Vec::new(), result(&created), &created, &[]);
+                return self.print(global, Vec::new(), [result(&created), salvaged].concat(), &created, &[]);
             }
         };
         survivor.is_from_etcd = readable.as_ref().is_some_and(|file| file.is_from_etcd);
@@ -220,7 +221,11 @@ impl Recover {
         encryption.begin()?;
         let (recovery, mut state) = build(survivor, &options, &mut archives).await?;
         let raise = self.revision_bump(&state, archives.revision_floor());
-        let salvaged = self.remove_lost_values(&mut state, raise)?;
+        let lost = state.remove_lost_values(raise, self.salvage).map_err(|error| Failure::of_recovery(error.into()))?;
+        if self.salvage {
+            recovery.record_salvage(&lost).map_err(Failure::of_recovery)?;
+        }
+        let salvaged = report_salvage(self.salvage.then_some(lost));
         // The archived entries may have added or replaced the witness.
         let witness = state.witness();
         if self.fence_witness {
@@ -269,22 +274,6 @@ impl Recover {
             note(&format!("warning: {warning}"));
         }
         Ok(())
-    }
-
-    /// Returns the fields that report a salvage.
-    fn remove_lost_values(&self, state: &mut RecoveredState, raise: RevisionBump) -> Result<Vec<Field>, Failure> {
-        let report =
-            state.remove_lost_values(raise, self.salvage).map_err(|error| Failure::of_recovery(error.into()))?;
-        if report.doubtful_writes > 0 {
-            note(&format!(
-                "warning: the last {} writes may depend on a lost value, so their outcomes may have changed; check \
-                 what clients wrote last",
-                report.doubtful_writes
-            ));
-        }
-        let keys: Vec<String> = report.deleted_keys.iter().map(ToString::to_string).collect();
-        let fields = vec![("deleted_keys", keys.into()), ("doubtful_writes", report.doubtful_writes.into())];
-        Ok(if self.salvage { fields } else { Vec::new() })
     }
 
     /// Fences the witness that an earlier recovery has recorded. Neither locks nor changes the directory.

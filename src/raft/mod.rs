@@ -63,7 +63,7 @@ pub use recover::{
     DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
     begin_snapshot, create_cluster, first_engine, recover, survey,
 };
-pub(crate) use recover::{FormerMembers, LogOutline, RecoveredState, create_cluster_of, survey_except};
+pub(crate) use recover::{FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, survey_except};
 pub(crate) use replication::forked_leader::disputed_entry;
 pub use replication::lost_entries::LostEntries;
 pub use replication::messages::vote_given;

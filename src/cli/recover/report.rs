@@ -4,9 +4,10 @@ use serde_json::{Value, json};
 
 use super::archives::{Archive, Archives, NewestArchive};
 use crate::backup::target::redacted;
+use crate::cli::failure::note;
 use crate::cli::fields::{self, Field, size, time};
 use crate::node::{NewCluster, Survivor};
-use crate::raft::Survey;
+use crate::raft::{SalvageReport, Survey};
 use crate::types::{LogPosition, Member, NodeId};
 
 /// The report on the surviving data, from which the operator chooses a node.
@@ -50,6 +51,19 @@ pub(super) fn fields(survivor: &Survivor, archives: &Archives<'_>) -> Vec<Field>
     fields.push(("cut_off", Value::Array(others)));
     fields.extend(source_fields(survivor, archives));
     fields
+}
+
+/// Returns the fields that report a salvage, and warns of doubtful writes.
+pub(super) fn report_salvage(report: Option<SalvageReport>) -> Vec<Field> {
+    let Some(SalvageReport { deleted_keys, doubtful_writes }) = report else { return Vec::new() };
+    if doubtful_writes > 0 {
+        note(&format!(
+            "warning: the last {doubtful_writes} writes may depend on a lost value, so their outcomes may have \
+             changed; check what clients wrote last"
+        ));
+    }
+    let keys: Vec<String> = deleted_keys.iter().map(ToString::to_string).collect();
+    vec![("deleted_keys", keys.into()), ("doubtful_writes", doubtful_writes.into())]
 }
 
 fn member_json((id, member, voter): &(NodeId, Member, bool)) -> Value {

@@ -46,6 +46,7 @@ pub(crate) use build::{RecoveredState, create_cluster_of};
 pub use build::{begin_snapshot, create_cluster, first_engine, recover};
 pub(crate) use former_members::FormerMembers;
 pub(crate) use outline::LogOutline;
+pub(crate) use salvage::SalvageReport;
 pub use source::survey;
 pub(crate) use source::survey_except;
 

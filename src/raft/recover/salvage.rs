@@ -19,7 +19,7 @@ pub(crate) struct Placeholders {
 }
 
 /// What a salvage has lost.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct SalvageReport {
     pub(crate) deleted_keys: Vec<Key>,
     /// The writes that may have had another outcome in the old cluster.

@@ -10,7 +10,7 @@ use crate::backup::stage::StagedCatchUp;
 use crate::node::datadir::directory::{Identity, write_identity};
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};
-use crate::raft::{self, DataSource, InitialMember, Recovered, RecoveredState, RevisionBump};
+use crate::raft::{self, DataSource, InitialMember, Recovered, RecoveredState, RevisionBump, SalvageReport};
 use crate::state::Level;
 use crate::state::{LogContent, LogEntry};
 
@@ -75,6 +75,11 @@ impl<'a> PendingRecovery<'a> {
         let (reached, mismatches) = rebuild::replay_with(&mut state.machine, steps, end, |_| (), apply)?;
         state.last_command_at = state.last_command_at.max(reached.last_command_at);
         Ok(mismatches)
+    }
+
+    /// Keeps the report of a salvage until the swap has ended, for a run that finishes an interrupted swap.
+    pub(crate) fn record_salvage(&self, report: &SalvageReport) -> Result<(), RecoverError> {
+        Ok(self.preparation.write_note(&serde_json::to_vec(report).expect("serializing plain data can't fail"))?)
     }
 
     /// Completes the new data, and swaps it in.

@@ -228,6 +228,26 @@ async fn a_log_that_is_corrupt_in_the_middle_is_refused_even_if_its_end_is_lost(
 }
 
 #[tokio::test]
+async fn a_salvage_that_was_killed_during_its_swap_still_knows_the_deleted_keys() {
+    let (files, dir) = (store_dir().unwrap(), store_dir().unwrap());
+    let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
+    let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..options() };
+    let open = async || Survivor::open_file(&file, dir.path(), LogConfig::default()).await.unwrap();
+    let RecoverySource::Survivor(survivor) = open().await else { panic!("expected no unfinished swap") };
+    let deleted_keys = vec![crate::types::Key::new(&b"lost/\xFF"[..]).unwrap()];
+    let recovery = PendingRecovery::begin(&survivor, &wanted).unwrap();
+    let state = recovery.load(None).await.unwrap();
+    recovery.record_salvage(&raft::SalvageReport { deleted_keys: deleted_keys.clone(), doubtful_writes: 2 }).unwrap();
+    let (.., swap) = recovery.complete(state, RevisionBump::By(1)).await.unwrap();
+    assert!(swap.advance().unwrap());
+    drop(survivor);
+    let RecoverySource::Unfinished(unfinished) = open().await else { panic!("expected an unfinished swap") };
+    unfinished.is_recovery().unwrap();
+    let report = unfinished.salvage().unwrap().unwrap();
+    assert_eq!((report.deleted_keys, report.doubtful_writes), (deleted_keys, 2));
+}
+
+#[tokio::test]
 async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
     let (files, parent) = (store_dir().unwrap(), store_dir().unwrap());
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();

@@ -38,7 +38,8 @@ pub struct BackupInfo {
     pub full: Option<FullSnapshotInfo>,
     /// Whether a full snapshot is being uploaded.
     pub full_under_way: bool,
-    /// Objects in the archive, without those that are dropped but not yet deleted.
+    /// Objects in the archive, without those that are dropped but not yet deleted. Unknown, and given as 0, while
+    /// both `active` and `archived_revision` are null.
     pub objects: u64,
     /// Their stored size in bytes.
     pub bytes: u64,

@@ -112,6 +112,8 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         (at, _) => known(at.map(ago)),
     };
     let full = backup.full.map(|full| ago(full.time_unix_ms));
+    // Only an archiving node reports what the archive holds.
+    let is_known = backup.active.is_some() || backup.archived_revision.is_some();
     let store = if backup.encrypted { backup.url.clone() } else { format!("{} (NOT encrypted)", backup.url) };
     vec![
         backup.name.clone(),
@@ -123,8 +125,8 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         last_check("verify", proofs.and_then(|proofs| proofs.verified_unix_ms)),
         last_check("drill", proofs.and_then(|proofs| proofs.drilled_unix_ms)),
         known(backup.held_entries),
-        backup.objects.to_string(),
-        backup.bytes.to_string(),
+        known(is_known.then_some(backup.objects)),
+        known(is_known.then_some(backup.bytes)),
     ]
 }
 

@@ -74,13 +74,14 @@ function problems({ name, active, idle, troubles, proofs }) {
 }
 
 /** @param {Backup} backup */
-function figures({ rpo_ms, archived_revision, full, full_under_way, objects, bytes, proofs }) {
+function figures({ active, rpo_ms, archived_revision, full, full_under_way, objects, bytes, proofs }) {
   /** @param {number | null | undefined} unixMs */
   const when = (unixMs) => proofs === null ? "Unknown" : unixMs ? time(unixMs) : h("span.text-warn", "Never");
   const rpo = rpo_ms === null ? h("span.text-warn", "Unknown") : rpo_ms === 0 ? "0 s" : duration(rpo_ms);
-  const reach = archived_revision === null
-    ? "Nothing archived yet"
-    : `Archived to revision ${count(archived_revision)}`;
+  // Only an archiving node reports what the archive holds.
+  const isUnknown = active === null && archived_revision === null;
+  const nothing = isUnknown ? "No node is archiving" : "Nothing archived yet";
+  const reach = archived_revision === null ? nothing : `Archived to revision ${count(archived_revision)}`;
   const read = proofs?.read_unix_ms ? ["Read in full ", time(proofs.read_unix_ms)] : "Never read in full";
   const drills = proofs?.drills_here ? "Scheduled on the nodes" : ["Run ", h("code", "quorate backup drill")];
   return h(
@@ -88,12 +89,12 @@ function figures({ rpo_ms, archived_revision, full, full_under_way, objects, byt
     stat("Data at risk (RPO)", rpo, reach),
     stat(
       "Last full snapshot",
-      full ? time(full.time_unix_ms) : "None",
+      full ? time(full.time_unix_ms) : isUnknown ? "Unknown" : "None",
       full_under_way ? "Uploading…" : size(full?.bytes),
     ),
     stat("Last verification", when(proofs?.verified_unix_ms), proofs && read),
     stat("Last drill", when(proofs?.drilled_unix_ms), proofs && drills),
-    stat("Stored", size(bytes), plural(objects, "object")),
+    stat("Stored", isUnknown ? "Unknown" : size(bytes), isUnknown ? null : plural(objects, "object")),
   );
 }
 

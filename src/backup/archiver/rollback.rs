@@ -5,6 +5,7 @@
 //!
 //! State hashes are not compared, because an archived hash may be wrong while the log is right.
 
+use std::io;
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
@@ -37,7 +38,11 @@ impl RollbackCheck {
     pub(super) async fn run(&self, source: &impl LogSource, chain: &Catalogue) -> Option<String> {
         let last = chain.objects().max_by_key(|object| object.last.index)?;
         let heading = format!("{}\n", last.name);
-        if let Some(message) = self.load().await.as_deref().and_then(|finding| finding.strip_prefix(&heading)) {
+        let recorded = match self.load().await {
+            Ok(recorded) => recorded,
+            Err(message) => return Some(message),
+        };
+        if let Some(message) = recorded.as_deref().and_then(|finding| finding.strip_prefix(&heading)) {
             return Some(message.to_owned());
         }
         let message = detect(source, chain, last.last.index).await?;
@@ -45,13 +50,27 @@ impl RollbackCheck {
         Some(message)
     }
 
-    async fn load(&self) -> Option<String> {
+    /// An unreadable file is an error, because it may be the only evidence of a rollback.
+    async fn load(&self) -> Result<Option<String>, String> {
         let kept = self.finding.lock().clone();
-        if kept.is_some() {
-            return kept;
-        }
-        let (folder, name) = self.file.clone()?;
-        host::blocking(move || std::fs::read_to_string(folder.join(name))).await.ok()?.ok()
+        let Some((folder, name)) = self.file.as_ref().filter(|_| kept.is_none()) else { return Ok(kept) };
+        let (path, shown) = (folder.join(name), folder.join(name));
+        let why = match host::blocking(move || std::fs::read_to_string(path)).await {
+            Ok(Ok(finding))
+                if finding.split_once('\n').is_some_and(|(_, message)| message.starts_with(ROLLED_BACK)) =>
+            {
+                return Ok(Some(finding));
+            }
+            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Ok(Ok(_)) => "it is corrupt".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        Err(format!(
+            "{ROLLED_BACK}, according to {}, which can't be read ({why}); make it readable, or delete it if the archive \
+             has been replaced since",
+            shown.display()
+        ))
     }
 
     async fn save(&self, finding: String) {
@@ -90,4 +109,27 @@ async fn differs(source: &impl LogSource, segment: &Object) -> Option<bool> {
     }
     let own = after.filter(|own| own.index == last.index)?;
     Some(own != last || proposed_at.is_some_and(|at| at.get() > latest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_record_of_a_rollback_that_cannot_be_read_does_not_count_as_absent() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("main.rolled-back");
+        let check = RollbackCheck { file: Some((folder.path().into(), "main.rolled-back".into())), ..<_>::default() };
+        assert_eq!(check.load().await, Ok(None));
+        let finding = format!("object\n{ROLLED_BACK}: why");
+        std::fs::write(&path, &finding).unwrap();
+        assert_eq!(check.load().await, Ok(Some(finding)));
+        for corrupt in [&b""[..], b"object\n", b"\xFF"] {
+            std::fs::write(&path, corrupt).unwrap();
+            assert!(check.load().await.unwrap_err().contains("main.rolled-back, which can't be read"));
+        }
+        std::fs::remove_file(&path).unwrap();
+        std::fs::create_dir(&path).unwrap();
+        assert!(check.load().await.unwrap_err().starts_with(ROLLED_BACK));
+    }
 }

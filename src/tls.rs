@@ -17,6 +17,7 @@ mod names;
 mod node;
 mod pem;
 mod revocation;
+mod server_trust;
 mod settings;
 mod stream;
 #[cfg(test)]
@@ -33,6 +34,7 @@ pub(crate) use expiry::FileExpiry;
 pub(crate) use expiry::{ChainLink, Expiry};
 pub use node::NodeTls;
 pub(crate) use pem::ignored_certificates;
+pub(crate) use server_trust::ServerTrust;
 pub use settings::TlsFiles;
 pub(crate) use settings::{PeerIdentity, TlsSettings, TlsVersion};
 pub use stream::Stream;

@@ -128,7 +128,7 @@ const MODULES: &[Module] = &[
             "state",
             "tls",
         ],
-        crates: &["object_store", "age", "croner"],
+        crates: &["object_store", "age", "croner", "reqwest"],
     },
     Module { name: "node", may_use: CORE, crates: &[] },
     Module {

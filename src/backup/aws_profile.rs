@@ -15,12 +15,13 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 const DEFAULT: &str = "default";
 
 /// The supported profile settings, each with the store option that it sets.
-const SETTINGS: [(&str, &str); 8] = [
+const SETTINGS: [(&str, &str); 9] = [
     ("aws_access_key_id", "aws_access_key_id"),
     ("aws_secret_access_key", "aws_secret_access_key"),
     ("aws_session_token", "aws_session_token"),
     ("region", "aws_region"),
     ("endpoint_url", "aws_endpoint"),
+    ("ca_bundle", "ca_bundle"),
     ("role_arn", "aws_role_arn"),
     ("role_session_name", "aws_role_session_name"),
     ("web_identity_token_file", "aws_web_identity_token_file"),

@@ -6,23 +6,20 @@
 //! Every request has a timeout. An `http://` endpoint needs no further setting and no certificates; all others use TLS.
 //! Uploads to AWS carry a checksum, which buckets with a default object lock require.
 
-use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
-use object_store::client::{DnsFuture, DnsResolver};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
-use rand::seq::SliceRandom as _;
 use url::Url;
 
+use super::connector::{self, Connector};
 use super::target::Options;
 use super::{aws_profile, text_file};
-use crate::net::names::{Names, Server};
-use crate::tls;
+use crate::tls::{self, ServerTrust};
 use crate::types::redact_urls;
 
 /// How long connecting to a store may take.
@@ -40,6 +37,11 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for a Google key file, in bytes.
 const KEY_FILE_BYTES_MAX: u64 = 64 * 1024;
+
+/// The option for a file of further trusted certificates. It is Quorate's own, and AWS's tools have it too.
+const CA_BUNDLE: &str = "ca_bundle";
+
+const KEY_PAIR: [&str; 2] = ["aws_access_key_id", "aws_secret_access_key"];
 
 /// A supported object store API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +98,8 @@ impl Cloud {
         }
         let name = name.to_ascii_lowercase();
         match self {
+            _ if name == CA_BUNDLE => Some(name),
+            Self::S3 if name == "aws_ca_bundle" => Some(CA_BUNDLE.to_owned()),
             Self::S3 => known::<AmazonS3ConfigKey>(&name),
             Self::Azure => {
                 let client = AZURE_ALIASES.iter().find(|(tools, _)| *tools == name).map(|(_, client)| *client);
@@ -154,15 +158,17 @@ impl Cloud {
         names.iter().find_map(|name| settings.get(*name)).map(String::as_str)
     }
 
-    /// Adds the defaults that depend on the endpoint, and on whether the system has root certificates.
+    fn address(self, settings: &Options) -> Result<Option<Url>, String> {
+        let parse = |text: &str| Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        // Don't quote the address: a malformed one may contain credentials.
+        let invalid = || "the store's address (endpoint) must begin with https:// or http://".to_owned();
+        self.endpoint(settings).map(|text| parse(text).ok_or_else(invalid)).transpose()
+    }
+
+    /// Adds the defaults that depend on other settings. Fails if TLS is needed, and no certificate is trusted.
     fn complete(self, settings: &mut Options, has_roots: bool) -> Result<(), String> {
-        let address = self.endpoint(settings).map(Url::parse);
-        let is_web = |url: &Url| matches!(url.scheme(), "http" | "https");
-        if address.as_ref().is_some_and(|address| !address.as_ref().is_ok_and(is_web)) {
-            // Don't quote the address: a malformed one may contain credentials.
-            return Err("the address in its options or the environment must begin with https:// or http://".to_owned());
-        }
-        let address = address.and_then(Result::ok);
+        let address = self.address(settings)?;
+        let has_kms_key = settings.contains_key("aws_sse_kms_key_id");
         let is_plain = address.as_ref().is_some_and(|url| url.scheme() == "http");
         let host = address.as_ref().and_then(Url::host_str);
         let is_aws = host.is_none_or(|host| host.ends_with(".amazonaws.com") || host.ends_with(".amazonaws.com.cn"));
@@ -176,26 +182,39 @@ impl Cloud {
         if self == Self::S3 && is_aws {
             default("aws_checksum_algorithm", "sha256");
         }
-        if !has_roots {
-            let is_on = |option: &str| settings.get(option).is_some_and(|value| is_true(value));
-            if !is_plain && !is_on("azure_storage_use_emulator") && !is_on("allow_invalid_certificates") {
-                return Err(tls::NO_ROOTS.to_owned());
-            }
-            settings.insert("disable_system_certificates".to_owned(), "true".to_owned());
+        if self == Self::S3 {
+            // Objects are deleted one at a time anyway, and some stores lack the bulk request.
+            default("aws_disable_bulk_delete", "true");
+        }
+        // The store client sends the key only with the kind of encryption.
+        if has_kms_key {
+            default("aws_server_side_encryption", "aws:kms");
+        }
+        let is_on = |option: &str| settings.get(option).is_some_and(|value| is_true(value));
+        if !has_roots && !is_plain && !is_on("azure_storage_use_emulator") && !is_on("allow_invalid_certificates") {
+            return Err(tls::NO_ROOTS.to_owned());
         }
         Ok(())
     }
 
-    /// Builds the client for a bucket without sending a request. Options that the store does not have are ignored.
-    ///
-    /// # Errors
-    /// A description of the invalid setting, without secrets.
-    pub(super) fn open(self, bucket: &str, options: &Options) -> Result<Arc<dyn ObjectStore>, String> {
+    /// Checks settings that are meant to be complete without the environment.
+    pub(super) fn check_complete(self, options: &Options) -> Result<(), String> {
+        let settings = self.merged(options, Options::new());
+        self.address(&settings)?;
+        match KEY_PAIR.map(|option| settings.contains_key(option)) {
+            [true, false] => Err(format!("it has {}, but no {}; add it", KEY_PAIR[0], KEY_PAIR[1])),
+            [false, true] => Err(format!("it has {}, but no {}; add it", KEY_PAIR[1], KEY_PAIR[0])),
+            _ => Ok(()),
+        }
+    }
+
+    /// The settings from all sources: `options`, the environment, the profile and a key file.
+    pub(super) fn settings(self, options: &Options) -> Result<Options, String> {
         let variables = variables();
         let mut settings = self.merged(options, self.environment(&variables));
         let has = |option: &str| settings.contains_key(option);
         let has_role = has("aws_web_identity_token_file") && has("aws_role_arn");
-        let has_key = has("aws_access_key_id") || has("aws_secret_access_key") || has("aws_skip_signature");
+        let has_key = KEY_PAIR.into_iter().any(has) || has("aws_skip_signature");
         if self == Self::S3 && !has_role && !has_key {
             let profile = aws_profile::options(&variables, std::env::home_dir())?;
             settings = self.merged(&settings, profile);
@@ -203,18 +222,27 @@ impl Cloud {
         if self == Self::Google {
             google_key(&mut settings)?;
         }
-        self.complete(&mut settings, tls::has_roots())?;
-        self.build_client(bucket, settings).map_err(|error| redact_urls(&error.to_string()))
+        Ok(settings)
     }
 
-    fn build_client(self, bucket: &str, settings: Options) -> object_store::Result<Arc<dyn ObjectStore>> {
-        let is_plain = settings.get("allow_http").is_some_and(|value| is_true(value));
-        let resolver = Resolver {
-            server: if is_plain { Server::Unverified } else { Server::Verified },
-            shuffles: settings.get("randomize_addresses").is_none_or(|value| is_true(value)),
-        };
+    /// Builds the client for a bucket without sending a request. Options that the store does not have are ignored.
+    ///
+    /// # Errors
+    /// A description of the invalid setting, without secrets.
+    pub(super) fn open(self, bucket: &str, options: &Options) -> Result<Arc<dyn ObjectStore>, String> {
+        let mut settings = self.settings(options)?;
+        let trust = trusted_certificates(&mut settings, options)?;
+        self.complete(&mut settings, !trust.is_empty())?;
+        self.build_client(bucket, settings, Connector(trust)).map_err(|error| redact_urls(&error.to_string()))
+    }
+
+    fn build_client(
+        self,
+        bucket: &str,
+        settings: Options,
+        http: Connector,
+    ) -> object_store::Result<Arc<dyn ObjectStore>> {
         let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(REQUEST_TIMEOUT);
-        let client = client.with_dns_resolver(Arc::new(resolver));
         let retry =
             RetryConfig { backoff: BackoffConfig::default(), max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
         Ok(match self {
@@ -223,46 +251,43 @@ impl Cloud {
                 for (option, value) in settings {
                     builder = builder.with_config(option.parse()?, value);
                 }
-                Arc::new(builder.with_retry(retry).build()?)
+                Arc::new(builder.with_http_connector(http).with_retry(retry).build()?)
             }
             Self::Azure => {
                 let mut builder = MicrosoftAzureBuilder::new().with_client_options(client).with_container_name(bucket);
                 for (option, value) in settings {
                     builder = builder.with_config(option.parse()?, value);
                 }
-                Arc::new(builder.with_retry(retry).build()?)
+                Arc::new(builder.with_http_connector(http).with_retry(retry).build()?)
             }
             Self::Google => {
                 let mut builder = GoogleCloudStorageBuilder::new().with_client_options(client).with_bucket_name(bucket);
                 for (option, value) in settings {
                     builder = builder.with_config(option.parse()?, value);
                 }
-                Arc::new(builder.with_retry(retry).build()?)
+                Arc::new(builder.with_http_connector(http).with_retry(retry).build()?)
             }
         })
     }
 }
 
-/// Resolves a store's name as the rest of the process does. A lookup that outlasts the connect timeout serves the retry.
-#[derive(Debug)]
-struct Resolver {
-    server: Server,
-    /// Whether connections are spread over the store's servers, as the store client does by default.
-    shuffles: bool,
-}
-
-impl DnsResolver for Resolver {
-    fn resolve(&self, host: &str) -> DnsFuture {
-        let Self { server, shuffles } = *self;
-        let host = host.to_owned();
-        Box::pin(async move {
-            let mut addresses = Names::system().resolve(&host, server).await?;
-            if shuffles {
-                addresses.shuffle(&mut rand::rng());
-            }
-            Ok(addresses.iter().map(SocketAddr::ip).collect())
-        })
+/// The certificates that a store may have, or be signed by. Removes the option that store clients don't know.
+fn trusted_certificates(settings: &mut Options, options: &Options) -> Result<ServerTrust, String> {
+    let mut trust = ServerTrust::default();
+    if !settings.get("disable_system_certificates").is_some_and(|value| is_true(value)) {
+        trust.add_system();
     }
+    if let Some(pem) = settings.get("proxy_ca_certificate") {
+        trust.add_pem(pem).map_err(|error| format!("the option proxy_ca_certificate: {error}"))?;
+    }
+    if let Some(Err(error)) = settings.remove(CA_BUNDLE).map(|path| trust.add_file(path.as_ref())) {
+        if options.keys().any(|name| is_same_option(name, CA_BUNDLE)) {
+            return Err(format!("the option {CA_BUNDLE}: {error}"));
+        }
+        // The environment and the profile also serve other programs, and the system's CAs may be enough.
+        tracing::warn!(%error, "ignoring AWS_CA_BUNDLE, or the profile's ca_bundle");
+    }
+    Ok(trust)
 }
 
 /// Reads the service account key file on behalf of the store client. The client accepts only UTF-8 without a byte order
@@ -295,9 +320,8 @@ fn variables() -> Options {
     values.filter(|(_, value)| !value.is_empty()).collect()
 }
 
-/// Parses a boolean as the store clients do.
 fn is_true(value: &str) -> bool {
-    matches!(value.to_ascii_lowercase().as_str(), "1" | "true" | "on" | "yes" | "y")
+    connector::boolean(value) == Some(true)
 }
 
 #[cfg(test)]
@@ -318,6 +342,7 @@ mod tests {
         let variables = pairs(&[
             ("AWS_ACCESS_KEY_ID", "me"),
             ("AWS_BUCKET", "another"),
+            ("AWS_CA_BUNDLE", "/ca.pem"),
             ("AWS_ENDPOINT_URL_S3", "https://s3.example"),
             ("AWS_PROFILE", "x"),
             ("AZURE_STORAGE_ACCOUNT", "account"),
@@ -326,7 +351,11 @@ mod tests {
             ("IDENTITY_ENDPOINT", "http://127.0.0.1:9"),
             ("SERVICE_ACCOUNT", "/other.json"),
         ]);
-        let s3 = pairs(&[("aws_access_key_id", "me"), ("aws_endpoint_url_s3", "https://s3.example")]);
+        let s3 = pairs(&[
+            ("aws_access_key_id", "me"),
+            ("aws_endpoint_url_s3", "https://s3.example"),
+            ("ca_bundle", "/ca.pem"),
+        ]);
         assert_eq!(Cloud::S3.environment(&variables), s3);
         let azure = pairs(&[
             ("azure_msi_endpoint", "http://127.0.0.1:9"),
@@ -386,7 +415,8 @@ mod tests {
 
     #[test]
     fn the_endpoint_determines_plaintext_and_checksum_defaults() {
-        let plain = pairs(&[("allow_http", "true"), ("aws_endpoint", "http://minio:9000")]);
+        let single_deletes = ("aws_disable_bulk_delete", "true");
+        let plain = pairs(&[("allow_http", "true"), ("aws_endpoint", "http://minio:9000"), single_deletes]);
         assert_eq!(complete(Cloud::S3, &[("aws_endpoint", "http://minio:9000")], true).unwrap(), plain);
         for aws in ["https://s3.eu-central-1.amazonaws.com", "https://s3.cn-north-1.amazonaws.com.cn"] {
             assert_eq!(
@@ -394,8 +424,11 @@ mod tests {
                 "sha256"
             );
         }
-        assert_eq!(complete(Cloud::S3, &[], true).unwrap(), pairs(&[("aws_checksum_algorithm", "sha256")]));
-        let given = [("aws_checksum_algorithm", "crc64nvme")];
+        assert_eq!(
+            complete(Cloud::S3, &[], true).unwrap(),
+            pairs(&[("aws_checksum_algorithm", "sha256"), single_deletes])
+        );
+        let given = [("aws_checksum_algorithm", "crc64nvme"), ("aws_disable_bulk_delete", "false")];
         assert_eq!(complete(Cloud::S3, &given, true).unwrap(), pairs(&given));
         for (cloud, option) in [(Cloud::Azure, "azure_storage_endpoint"), (Cloud::Google, "google_base_url")] {
             assert_eq!(complete(cloud, &[], true).unwrap(), Options::new());
@@ -406,13 +439,23 @@ mod tests {
     }
 
     #[test]
+    fn half_a_key_or_an_endpoint_without_a_scheme_is_incomplete() {
+        let check = |options: &[(&str, &str)]| Cloud::S3.check_complete(&pairs(options));
+        let (key, secret) = (("AWS_ACCESS_KEY_ID", "me"), ("secret_access_key", "hunter2"));
+        assert_eq!([check(&[]), check(&[key, secret, ("endpoint", "http://minio")])], [Ok(()), Ok(())]);
+        assert!(check(&[key]).unwrap_err().contains("no aws_secret_access_key"));
+        assert!(check(&[secret]).unwrap_err().contains("no aws_access_key_id"));
+        assert!(check(&[("aws_endpoint_url", "minio:9000")]).unwrap_err().contains("must begin with https://"));
+    }
+
+    #[test]
     fn missing_root_certificates_are_an_error_only_if_tls_needs_them() {
         for (cloud, settings) in [
             (Cloud::S3, [("aws_endpoint", "http://minio:9000")]),
             (Cloud::S3, [("allow_invalid_certificates", "true")]),
             (Cloud::Azure, [("azure_storage_use_emulator", "1")]),
         ] {
-            assert_eq!(complete(cloud, &settings, false).unwrap()["disable_system_certificates"], "true");
+            complete(cloud, &settings, false).unwrap();
         }
         for settings in [&[][..], &[("aws_endpoint", "https://minio:9000")]] {
             let error = complete(Cloud::S3, settings, false).unwrap_err();

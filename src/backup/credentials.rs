@@ -58,6 +58,23 @@ impl Credentials {
         Ok(options)
     }
 
+    /// Adds the current values to `options`, which may hold earlier ones.
+    pub(crate) fn refresh(&self, options: &mut Options) -> Result<(), String> {
+        let current = self.resolve()?;
+        let key = |options: &Options| {
+            options
+                .iter()
+                .find(|(name, _)| bucket::is_same_option(name, "aws_access_key_id"))
+                .map(|(_, key)| key.clone())
+        };
+        if key(&current).zip(key(options)).is_some_and(|(new, old)| new != old) {
+            // The session token belongs to the old key.
+            options.retain(|name, _| !bucket::is_same_option(name, "aws_session_token"));
+        }
+        options.extend(current);
+        Ok(())
+    }
+
     /// Checks that `variable` may supply `option`, so that a signing secret is never sent to a store as a name or
     /// token.
     ///
@@ -103,11 +120,40 @@ impl Credentials {
 /// Shell prefixes of a variable assignment, in lower case. AWS shows credentials in all of these forms.
 const SHELL_PREFIXES: [&str; 3] = ["export ", "set ", "$env:"];
 
+/// The names under which login tools write when temporary credentials expire.
+const EXPIRY_NAMES: [&str; 5] =
+    ["aws_credential_expiration", "aws_session_expiration", "aws_expiration", "expiration", "x_security_token_expires"];
+
+/// Settings of AWS's tools that choose neither an identity nor a server. So do all that begin with `cli_`.
+const IGNORED_NAMES: [&str; 9] = [
+    "output",
+    "aws_default_output",
+    "aws_pager",
+    "aws_account_id",
+    "aws_security_token",
+    "x_principal_arn",
+    "retry_mode",
+    "max_attempts",
+    "parameter_validation",
+];
+
+/// The content of a credentials file.
+pub(crate) struct CredentialsFile {
+    pub(crate) options: Options,
+    /// Set if the file says that its credentials expire.
+    pub(crate) expiry_warning: Option<String>,
+}
+
 /// Reads `KEY=VALUE` lines in the format of an environment file. Errors never show a value.
 ///
 /// # Errors
 /// Which line is invalid, or why the file can't be read.
 pub fn read(path: &Path) -> Result<Options, String> {
+    read_file(path).map(|file| file.options)
+}
+
+/// Like [`read`], with what is not an option.
+pub(crate) fn read_file(path: &Path) -> Result<CredentialsFile, String> {
     let shown = path.display();
     let text = text_file::read(path, CREDENTIALS_BYTES_MAX);
     let text = text.map_err(|error| format!("can't read credentials_file {shown}: {error}"))?;
@@ -118,7 +164,7 @@ pub fn read(path: &Path) -> Result<Options, String> {
         ));
     }
     let mut options = Options::new();
-    let mut is_in_section = false;
+    let (mut is_in_section, mut expiry_warning) = (false, None);
     for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !text_file::is_comment(content)) {
         let content = content.trim_matches(text_file::is_blank);
         // A shell's `export` can list one variable in each of several continued lines.
@@ -139,8 +185,18 @@ pub fn read(path: &Path) -> Result<Options, String> {
             format!("{shown}:{line}: {why}{hint}")
         })?;
         // An empty value is unset, as in the environment.
-        if !value.is_empty() {
+        if value.is_empty() {
+            continue;
+        }
+        if bucket::is_option(&key) {
             options.insert(key, value.to_owned());
+        } else if EXPIRY_NAMES.contains(&key.as_str()) {
+            let is_time = value.bytes().all(|byte| byte.is_ascii_digit() || b"-+:.TZUC ".contains(&byte));
+            let when = if is_time { format!(" at {value}") } else { String::new() };
+            expiry_warning = Some(format!(
+                "the credentials in {shown} expire{when}, and archiving stops then; renew the file before that, or use \
+                 a permanent key"
+            ));
         }
     }
     if options.is_empty() {
@@ -148,7 +204,7 @@ pub fn read(path: &Path) -> Result<Options, String> {
         // intend.
         return Err(format!("{shown} has no credentials in it; leave credentials_file out to use the machine's role"));
     }
-    Ok(options)
+    Ok(CredentialsFile { options, expiry_warning })
 }
 
 /// Parses one line. Errors don't quote it, because a malformed line may contain a secret.
@@ -158,8 +214,11 @@ fn parse_line(line: &str) -> Result<(String, &str), String> {
         .find(|shell| line.get(..shell.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(shell)));
     let (key, value) = line[shell.map_or(0, |shell| shell.len())..].split_once('=').unwrap_or_default();
     let key = key.trim_matches(text_file::is_blank).to_ascii_lowercase();
-    if !bucket::is_option(&key) {
-        return Err("expected KEY=VALUE with an option of a store, such as AWS_ACCESS_KEY_ID=…".to_owned());
+    let is_ignored = IGNORED_NAMES.contains(&key.as_str()) || key.starts_with("cli_");
+    if !bucket::is_option(&key) && !is_ignored && !EXPIRY_NAMES.contains(&key.as_str()) {
+        let is_name = key.contains('_') && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        let cause = if is_name { format!("no store has an option {key}; ") } else { String::new() };
+        return Err(format!("{cause}expected KEY=VALUE with an option of a store, such as AWS_ACCESS_KEY_ID=…"));
     }
     let value = text_file::value(value).map_err(|why| format!("the value of {key} can't be read: {why}"))?;
     Ok((key, value))
@@ -202,6 +261,7 @@ mod tests {
             "AWS_ACCESS_KEY_ID=“me”\nAWS_SECRET_ACCESS_KEY='a/b+c==';\n",
             "; AWS's own file\n[default]\naws_access_key_id = me\naws_secret_access_key = a/b+c==\n",
             "//AWS_ACCESS_KEY_ID=old\nexport AWS_ACCESS_KEY_ID=me \\\n\u{200b}AWS_SECRET_ACCESS_KEY=a/b+c==\n",
+            "[x]\naws_access_key_id=me\naws_secret_access_key=a/b+c==\noutput = json\ncli_pager =\n",
             "SET AWS_ACCESS_KEY_ID=me\n$Env:AWS_SECRET_ACCESS_KEY=\"a/b+c==\"\n",
         ] {
             assert_eq!(read(text).as_ref(), Ok(&expected), "{text}");
@@ -212,12 +272,28 @@ mod tests {
             ("[one]\naws_access_key_id=me\n[two]\naws_access_key_id=hunter2\n", "keys:3: a second section"),
             ("{\n\"private_key\": \"hunter2\"}", "GOOGLE_SERVICE_ACCOUNT="),
             ("AWS_SECRET_ACCESS_KEY=a\\\nhunter2\n", "a backslash does not continue"),
+            ("credential_process=hunter2\n", "keys:1: no store has an option credential_process"),
             ("", "no credentials in it"),
             ("# later\nAWS_ACCESS_KEY_ID=\n", "no credentials in it"),
         ] {
             let error = read(text).unwrap_err();
             assert!(error.contains(message) && !error.contains("hunter2"), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn temporary_credentials_are_read_with_a_warning_and_their_token_goes_with_their_key() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("keys");
+        let text = "export AWS_ACCESS_KEY_ID=old\nexport AWS_SESSION_TOKEN=t\n\
+             export AWS_CREDENTIAL_EXPIRATION=2027-01-05T12:00:00+00:00\n";
+        std::fs::write(&file, text).unwrap();
+        let CredentialsFile { mut options, expiry_warning } = read_file(&file).unwrap();
+        assert_eq!(options.keys().collect::<Vec<_>>(), ["aws_access_key_id", "aws_session_token"]);
+        assert!(expiry_warning.unwrap().contains("expire at 2027-01-05T12:00:00+00:00"));
+        std::fs::write(&file, "AWS_ACCESS_KEY_ID=new\n").unwrap();
+        Credentials { file: Some(file), ..Credentials::default() }.refresh(&mut options).unwrap();
+        assert_eq!(options, Options::from([("aws_access_key_id".to_owned(), "new".to_owned())]));
     }
 
     #[test]

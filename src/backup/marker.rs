@@ -24,6 +24,22 @@ const FOREIGN_NAMES_MAX: usize = 5;
 /// The most cluster folders that are searched for an archive when the marker is missing.
 const CLUSTERS_SEARCHED_MAX: usize = 16;
 
+/// What file systems, file servers and consoles put into a folder that a user sees as empty.
+const SYSTEM_NAMES: [&str; 12] = [
+    "lost+found",
+    ".snapshot",
+    ".snapshots",
+    ".zfs",
+    "#snapshot",
+    "#recycle",
+    "@eaDir",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+    ".DS_Store",
+    ".bzEmpty",
+    ".keep",
+];
+
 /// An explanation stored in the marker, for operators who browse the bucket.
 const ABOUT: &str = "An archive of Quorate clusters. Nothing here is changed once it was written. To read it: quorate backup list, \
                      quorate restore; or zstd, and age with one of the private keys.";
@@ -117,7 +133,10 @@ async fn inspect(repository: &Repository) -> Result<bool, MarkerError> {
     let bytes = match read(repository).await? {
         Some(bytes) => bytes,
         None => {
-            let (folders, objects) = repository.top().await?;
+            let (mut folders, mut objects) = repository.top().await?;
+            for names in [&mut folders, &mut objects] {
+                names.retain(|name| !SYSTEM_NAMES.contains(&name.as_str()));
+            }
             // Another node may have created the repository since the first read.
             match read(repository).await? {
                 Some(bytes) => bytes,
@@ -246,6 +265,16 @@ mod tests {
             assert!(text.contains("holiday.jpg") && text.contains("not a Quorate repository"), "{text}");
         }
         assert_eq!(repository.top().await.unwrap(), (vec![], vec!["holiday.jpg".to_owned()]));
+    }
+
+    #[tokio::test]
+    async fn the_root_of_a_new_file_system_becomes_a_repository() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join("lost+found")).unwrap();
+        let repository = crate::backup::target::open_existing(folder.path().to_str().unwrap(), &[].into()).unwrap();
+        assert!(matches!(check(&repository).await, Err(MarkerError::Empty { .. })));
+        assert!(ensure(&repository).await.unwrap());
+        assert_eq!(repository.top().await.unwrap(), (vec!["lost+found".to_owned()], vec![REPOSITORY.to_owned()]));
     }
 
     #[tokio::test]

@@ -12,6 +12,8 @@ mod aws_profile;
 mod bucket;
 pub mod catalogue;
 pub(crate) mod catch_up;
+mod cold;
+mod connector;
 pub mod copy;
 pub mod credentials;
 pub mod layout;

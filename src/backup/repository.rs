@@ -4,6 +4,7 @@
 //! outcome. Errors are classified by what the operator must do. Reads have size limits, and requests time out, also in
 //! mid-transfer. A cancelled multipart upload is aborted in the store.
 
+mod error;
 mod resume;
 
 use std::fmt;
@@ -25,10 +26,12 @@ use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
+pub use self::error::StoreError;
+use self::error::{describe, is_conflict};
 use self::resume::{Download, PartRetries};
 use super::bucket::REQUEST_TIMEOUT;
 use crate::rate_limit::ByteRateLimiter;
-use crate::types::{WallTime, redact_urls};
+use crate::types::WallTime;
 
 /// The minimum part size of a multipart upload, in bytes (see [`part_bytes`]). It is above the stores' minimum, and
 /// small enough to keep a few parts in memory.
@@ -68,118 +71,6 @@ const SENDING_RATE_MIN: u64 = 64 * 1024;
 /// The number of retries, and the first delay, for a create that conflicts with a concurrent request for the same name.
 const CONFLICTS_MAX: usize = 5;
 const CONFLICT_DELAY: Duration = Duration::from_millis(100);
-
-/// Why a request to the store failed.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum StoreError {
-    /// There is no such object.
-    #[error("{name} is missing")]
-    Missing {
-        /// The object's name.
-        name: String,
-    },
-    /// There is another object of that name.
-    #[error("{name} exists already")]
-    Exists {
-        /// The object's name.
-        name: String,
-    },
-    /// The credentials are refused.
-    #[error("the store does not accept the credentials ({why}); are they set, and not expired?")]
-    Unauthenticated {
-        /// The store's error.
-        why: String,
-    },
-    /// The credentials lack a permission.
-    #[error("the credentials don't allow it ({why}); writing needs put, get and list, pruning also delete")]
-    Forbidden {
-        /// The store's error.
-        why: String,
-    },
-    /// There is no such bucket.
-    #[error("the bucket (or container) does not exist ({why}); create it first, or check the URL")]
-    NoBucket {
-        /// The store's error.
-        why: String,
-    },
-    /// The bucket is in another region.
-    #[error("the bucket is in another region ({why}); set the option aws_region, or AWS_REGION")]
-    Region {
-        /// The store's error.
-        why: String,
-    },
-    /// The clocks of this machine and of the store differ by too much.
-    #[error(
-        "the clock of this machine differs too much from that of the store ({why}); synchronize it, for example with NTP"
-    )]
-    Clock {
-        /// The store's error.
-        why: String,
-    },
-    /// The store is full.
-    #[error("the store is full ({why}); free up space, or shorten the retention ([backup.keep])")]
-    NoRoom {
-        /// The store's error.
-        why: String,
-    },
-    /// An object exceeds the size limit for its kind.
-    #[error("{name} has {bytes} bytes, more than the limit of {bytes_max} for this kind of object")]
-    TooLarge {
-        /// The object's name.
-        name: String,
-        /// Its length.
-        bytes: u64,
-        /// The size limit.
-        bytes_max: u64,
-    },
-    /// Everything else: the network, the disk, the store.
-    #[error("{why}")]
-    Failed {
-        /// A description of the failure.
-        why: String,
-    },
-}
-
-impl StoreError {
-    /// Whether trying again later may help.
-    #[must_use]
-    pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Failed { .. } | Self::NoRoom { .. })
-    }
-
-    fn silent(after: Duration) -> Self {
-        Self::Failed { why: format!("the store has not answered for {} s", after.as_secs()) }
-    }
-
-    fn of(name: &str, error: &object_store::Error) -> Self {
-        use object_store::Error;
-        let message = describe(error);
-        // A request URL may hold a signature, such as a SAS token of Azure.
-        let why = shortened(&redact_urls(&message));
-        let mentions = |codes: &[&str]| codes.iter().any(|code| message.contains(code));
-        match error {
-            _ if mentions(&NO_BUCKET) => Self::NoBucket { why },
-            _ if mentions(&OTHER_REGION) => Self::Region { why },
-            _ if mentions(&CLOCK_DIFFERS) => Self::Clock { why },
-            _ if mentions(&BAD_CREDENTIALS) => Self::Unauthenticated { why },
-            _ if mentions(&NO_ROOM) => Self::NoRoom { why },
-            _ if is_conflict(&message) => Self::Failed { why },
-            _ if mentions(&NO_LINKS) => Self::Failed {
-                why: format!(
-                    "the file system of the folder does not support hard links (exFAT and FAT do not); use one that \
-                     does ({why})"
-                ),
-            },
-            // For a denied listing, the client returns only a generic error with the store's text.
-            _ if mentions(&FORBIDDEN) => Self::Forbidden { why },
-            Error::NotFound { .. } => Self::Missing { name: name.to_owned() },
-            Error::AlreadyExists { .. } | Error::Precondition { .. } => Self::Exists { name: name.to_owned() },
-            Error::PermissionDenied { .. } => Self::Forbidden { why },
-            Error::Unauthenticated { .. } => Self::Unauthenticated { why },
-            _ => Self::Failed { why },
-        }
-    }
-}
 
 /// The part size for an object of at most `object_bytes`. All parts but the last have this size, as some stores
 /// require.
@@ -233,97 +124,6 @@ fn content(name: &str, found: GetResult) -> BoxStream<'static, Result<Bytes, Sto
         GetResultPayload::Stream(pieces) => pieces,
     };
     with_item_timeout(name, pieces)
-}
-
-/// The error and its distinct causes, on one line.
-fn describe(error: &object_store::Error) -> String {
-    let mut out = error.to_string();
-    let mut cause = std::error::Error::source(error);
-    while let Some(next) = cause {
-        let text = next.to_string();
-        if !out.contains(&text) {
-            out.push_str(": ");
-            out.push_str(&text);
-        }
-        cause = next.source();
-    }
-    out.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// Error texts for a missing bucket. Some come with the same status as a missing object.
-const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"];
-
-/// S3's error texts for a bucket in another region, including a redirect without a location.
-const OTHER_REGION: [&str; 4] =
-    ["AuthorizationHeaderMalformed", "PermanentRedirect", "incorrectly configured region", "IllegalLocationConstraint"];
-
-/// The error texts of S3, Azure and Google for clock skew. The latter two also contain their text for wrong
-/// credentials.
-const CLOCK_DIFFERS: [&str; 3] = ["RequestTimeTooSkewed", "Request date header", "in a reasonable timeframe"];
-
-/// Error texts for unknown, wrong or expired credentials, some with the status of a missing permission. Also the
-/// metadata addresses that clients fall back to if they have no other credentials.
-const BAD_CREDENTIALS: [&str; 9] = [
-    "InvalidAccessKeyId",
-    "SignatureDoesNotMatch",
-    "ExpiredToken",
-    "InvalidToken",
-    "TokenRefreshRequired",
-    "AuthenticationFailed",
-    "invalid_grant",
-    "169.254.169.254",
-    "metadata.google.internal",
-];
-
-/// Error texts for a missing permission or a locked object, including those in Azure's batch delete responses.
-const FORBIDDEN: [&str; 7] = [
-    "(code: 403)",
-    "immutable due to a policy",
-    "AccessDenied",
-    "AllAccessDisabled",
-    "AuthorizationFailure",
-    "AuthorizationPermissionMismatch",
-    "status code: 403",
-];
-
-/// Error texts for a full disk or an exceeded quota.
-const NO_ROOM: [&str; 4] = ["No space left on device", "Disk quota exceeded", "QuotaExceeded", "InsufficientStorage"];
-
-/// Whether S3 reports that two concurrent requests for one name conflicted and neither was applied. The HTTP status
-/// alone does not distinguish this from an existing object.
-fn is_conflict(message: &str) -> bool {
-    ["ConditionalRequestConflict", "OperationAborted"].iter().any(|code| message.contains(code))
-}
-
-/// S3's error text for an upload without a checksum to a bucket with a default object lock.
-const CHECKSUM_MISSING: &str = "x-amz-checksum- HTTP header is required";
-
-/// Error texts for a file system without hard links. Create-only writes need them, because a rename would overwrite.
-const NO_LINKS: [&str; 3] = [
-    "Unable to rename file: Operation not permitted",
-    "Unable to rename file: Operation not supported",
-    "Unable to rename file: Function not implemented",
-];
-
-/// Store errors are truncated to this many characters.
-const WHY_CHARS_MAX: usize = 400;
-
-/// Extracts the code and message from a store's XML error, and truncates the result.
-fn shortened(message: &str) -> String {
-    let tag = |name: &str| {
-        let (_, rest) = message.split_once(&format!("<{name}>"))?;
-        rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
-    };
-    match (tag("Code"), tag("AuthenticationErrorDetail").or_else(|| tag("Message"))) {
-        (Some(code), Some(message)) if message.contains(CHECKSUM_MISSING) => {
-            format!("{code}: {message}; set the option checksum_algorithm to sha256")
-        }
-        (Some(code), Some(message)) => format!("{code}: {message}"),
-        _ => message.to_owned(),
-    }
-    .chars()
-    .take(WHY_CHARS_MAX)
-    .collect()
 }
 
 /// The name, size and upload time of a stored object.
@@ -409,7 +209,7 @@ impl Repository {
             let Err(error) = with_timeout(upload_timeout(content.len()), put).await? else { return Ok(()) };
             match waits.next().filter(|_| is_conflict(&describe(&error))) {
                 Some(wait) => tokio::time::sleep(wait).await,
-                None => break StoreError::of(name, &error),
+                None => break StoreError::of_create(name, &error),
             }
         };
         // A retried request may find the object that its first attempt stored.
@@ -492,6 +292,13 @@ impl Repository {
         Ok((bytes, stream::iter(ranges).buffered(RANGES_AHEAD).boxed()))
     }
 
+    /// Checks that an object, which is not empty, can be read.
+    pub(super) async fn read_first_byte(&self, name: &str) -> Result<(), StoreError> {
+        let options = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
+        let found = with_timeout(ANSWER_TIMEOUT, self.store.get_opts(&self.path(name), options)).await?;
+        found.map(drop).map_err(|error| StoreError::of(name, &error))
+    }
+
     /// The size and upload time of an object.
     ///
     /// # Errors
@@ -514,6 +321,8 @@ impl Repository {
         };
         let listed = with_item_timeout(folder, stream).map_ok(|meta| self.listed(&meta));
         let mut listed: Vec<ObjectInfo> = listed.try_collect().await?;
+        // A bucket's console makes a folder as an empty object with the folder's name.
+        listed.retain(|object| object.name != folder);
         listed.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(listed)
     }
@@ -546,7 +355,12 @@ impl Repository {
         let listed = with_timeout(ANSWER_TIMEOUT, self.store.list_with_delimiter(Some(path))).await?;
         let listed = listed.map_err(|error| StoreError::of("the repository", &error))?;
         let name = |path: &Path| path.filename().map(ToOwned::to_owned);
-        let objects = listed.objects.iter().filter_map(|meta| name(&meta.location)).collect();
+        let objects = listed
+            .objects
+            .iter()
+            .filter(|meta| meta.location != *path)
+            .filter_map(|meta| name(&meta.location))
+            .collect();
         Ok((listed.common_prefixes.iter().filter_map(name).collect(), objects))
     }
 
@@ -656,44 +470,6 @@ mod tests {
     use super::*;
     use crate::backup::faults::{Fault, Faults};
     use crate::clock;
-
-    fn error(text: &str) -> object_store::Error {
-        object_store::Error::Generic { store: "S3", source: text.to_owned().into() }
-    }
-
-    #[test]
-    fn a_signature_in_a_request_url_is_not_shown() {
-        let error = StoreError::of("x", &error("Error performing GET https://a.example/b?sv=1&sig=hunter2 in 2s"));
-        assert!(error.to_string().ends_with("GET https://a.example/b?*** in 2s"), "{error}");
-    }
-
-    #[test]
-    fn store_errors_are_classified_by_what_the_operator_must_fix() {
-        let of = |text: &str| StoreError::of("x", &error(text));
-        assert!(matches!(of("<Code>NoSuchBucket</Code>"), StoreError::NoBucket { .. }));
-        assert!(matches!(
-            of("Received redirect without LOCATION, this normally indicates an incorrectly configured region"),
-            StoreError::Region { .. }
-        ));
-        assert!(matches!(of("403: <Code>RequestTimeTooSkewed</Code>"), StoreError::Clock { .. }));
-        assert!(matches!(of("400: <Code>ExpiredToken</Code>"), StoreError::Unauthenticated { .. }));
-        assert!(matches!(of("PUT http://169.254.169.254/latest/api/token"), StoreError::Unauthenticated { .. }));
-        let full = std::io::Error::from_raw_os_error(28);
-        let full = object_store::Error::Generic { store: "LocalFileSystem", source: full.into() };
-        let full = StoreError::of("x", &full);
-        assert!(full.is_transient() && full.to_string().contains("free up space"), "{full}");
-        let exfat = std::io::Error::from_raw_os_error(1);
-        let exfat = of(&format!("Unable to rename file: {exfat}"));
-        assert!(exfat.is_transient() && exfat.to_string().contains("not support hard links"), "{exfat}");
-        let unavailable = of("503 Service Unavailable");
-        assert!(matches!(&unavailable, StoreError::Failed { .. }) && unavailable.is_transient());
-        let page =
-            "500: <?xml?><Error><Code>InternalError</Code><Message>We had a problem.</Message><HostId>x</HostId>";
-        assert_eq!(of(page).to_string(), "InternalError: We had a problem.");
-        assert!(of(&"x".repeat(10_000)).to_string().len() <= WHY_CHARS_MAX);
-        let denied = object_store::Error::PermissionDenied { path: "x".into(), source: "AccessDenied".into() };
-        assert!(matches!(StoreError::of("x", &denied), StoreError::Forbidden { .. }));
-    }
 
     #[tokio::test]
     async fn create_is_idempotent_and_never_overwrites() {

@@ -16,6 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
 use super::catch_up::CatchUpPlan;
+use super::cold;
 use super::layout::Kind;
 use super::manifest::Object;
 use super::plan::{Plan, RestorePoint};
@@ -255,7 +256,13 @@ impl Stage {
                 .await?;
             Ok::<_, StageError>(())
         };
-        stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE).try_collect::<()>().await?;
+        match stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE).try_collect().await {
+            Ok(()) => {}
+            Err(StageError::Fetch(FetchError::Store(error))) if error.cold_class().is_some() => {
+                return Err(FetchError::Store(cold::thaw_error(repository, &missing, error).await).into());
+            }
+            Err(error) => return Err(error),
+        }
         File::open(&self.0).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.0))?;
         Ok(())
     }

@@ -109,6 +109,21 @@ pub fn check_options(url: &str, options: &Options) -> Result<(), TargetError> {
     }
 }
 
+/// Like [`check_options`], for options that the environment will not complete. An invalid URL is not reported.
+pub(crate) fn check_complete(url: &str, options: &Options) -> Result<(), String> {
+    cloud_of(url).map_or(Ok(()), |cloud| cloud.check_complete(options))
+}
+
+/// All that [`open`] would now take from `options`, the environment and files of credentials. `None` for a directory,
+/// and if something can't be read.
+pub(crate) fn current_settings(url: &str, options: &Options) -> Option<Options> {
+    cloud_of(url)?.settings(options).ok()
+}
+
+fn cloud_of(url: &str) -> Option<Cloud> {
+    Cloud::of(address::parse(url).ok()?.scheme())
+}
+
 /// The directory of a `file://` URL; `None` for other URLs.
 #[must_use]
 pub fn folder_of(url: &str) -> Option<PathBuf> {

@@ -46,9 +46,10 @@ const OPTIONS_IN_ADDRESS: [&str; 8] = [
 
 /// Options that need `backup_declare_allow`. They choose where a node sends its credentials, which role it assumes, or
 /// which file it reads.
-const OPTIONS_RESTRICTED: [&str; 12] = [
+const OPTIONS_RESTRICTED: [&str; 13] = [
     "application_credentials",
     "base_url",
+    "ca_bundle",
     "endpoint",
     "endpoint_url",
     "endpoint_url_s3",

@@ -102,7 +102,7 @@ impl ClientTls {
         Self::build(None, identity)
     }
 
-    fn build(trust: Option<TrustStore>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
+    pub(super) fn build(trust: Option<TrustStore>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
         install();
         let client =
             ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(trust)));

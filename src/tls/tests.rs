@@ -1,11 +1,38 @@
-//! A server that rejects client certificates, for the tests of all clients.
+//! TLS servers for the tests of all clients.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::{CertificateAuthority, ClientTls, NodeTls, TlsFiles};
+
+/// Starts a server with a certificate like that of `openssl req -x509`. Returns its URL and the certificate's file.
+pub(crate) async fn self_signed_server(response: String) -> (String, NamedTempFile) {
+    super::install();
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = params.self_signed(&key).unwrap().der().clone();
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), super::pem::encode_certificate(&certificate)).unwrap();
+    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let config = config.with_single_cert(vec![certificate], key.serialize_der().try_into().unwrap()).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let Ok(mut stream) = acceptor.accept(stream).await else { continue };
+            let _ = stream.read(&mut vec![0; 64 * 1024]).await;
+            let _ = stream.write_all(response.as_bytes()).await;
+            let _ = stream.shutdown().await;
+        }
+    });
+    (url, file)
+}
 
 /// Requires a client certificate, and closes every connection without a response.
 pub(crate) struct MtlsServer {

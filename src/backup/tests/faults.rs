@@ -46,6 +46,8 @@ pub(crate) enum Fault {
     Cut(&'static str),
     /// Objects with this name suffix are listed, but reads don't find them.
     Missing(&'static str),
+    /// Objects whose name contains this text are in S3's class `GLACIER`.
+    Cold(&'static str),
     /// Like `Missing`, but only for this many reads, as if the object were created in between.
     NotYet(usize, &'static str),
     /// Multipart uploads fail from this part on.
@@ -241,6 +243,10 @@ impl ObjectStore for Faults {
         found.meta = Self::timed(&self.stored_ahead.lock(), found.meta);
         if options.head {
             return Ok(found);
+        }
+        if matches!(&fault, Some(Fault::Cold(part)) if location.as_ref().contains(part)) {
+            let source = "<Code>InvalidObjectState</Code><StorageClass>GLACIER</StorageClass>".into();
+            return Err(Error::PermissionDenied { path: location.to_string(), source });
         }
         let (meta, range, attributes) = (found.meta.clone(), found.range.clone(), found.attributes.clone());
         let parts: Vec<Result<Bytes>> = match fault {

@@ -65,14 +65,19 @@ fn options(pairs: &[(&str, &str)]) -> Options {
 
 /// An S3 bucket at an address.
 fn bucket(endpoint: &str) -> Repository {
-    let options = options(&[
+    bucket_with(endpoint, &[])
+}
+
+fn bucket_with(endpoint: &str, more: &[(&str, &str)]) -> Repository {
+    let mut all = options(&[
         ("aws_endpoint", endpoint),
         ("aws_region", "eu-central-1"),
         ("aws_access_key_id", "me"),
         ("aws_secret_access_key", "hunter2"),
         ("checksum_algorithm", "sha256"),
     ]);
-    target::open("s3://bucket/prefix", &options).unwrap()
+    all.extend(options(more));
+    target::open("s3://bucket/prefix", &all).unwrap()
 }
 
 /// The error from probing an S3 bucket at `endpoint`.
@@ -195,6 +200,66 @@ async fn a_missing_checksum_error_names_the_option_to_set() {
     let error = bucket(&address).create("a", "content".into()).await.unwrap_err().to_string();
     assert!(error.contains("set the option checksum_algorithm to sha256"), "{error}");
     serving.abort();
+}
+
+#[tokio::test]
+async fn a_store_without_conditional_writes_is_named_as_such() {
+    let message = "A header you provided implies functionality that is not implemented";
+    let (address, serving) = store("501 Not Implemented", &error_body("NotImplemented", message)).await;
+    let error = bucket(&address).create("a", "content".into()).await.unwrap_err().to_string();
+    assert!(error.contains("conditional writes (If-None-Match") && error.contains("MinIO"), "{error}");
+    serving.abort();
+}
+
+#[tokio::test]
+async fn a_cold_object_is_not_blamed_on_the_credentials() {
+    let s3 = "<Error><Code>InvalidObjectState</Code><Message>The operation is not valid for the object's storage \
+        class</Message><StorageClass>DEEP_ARCHIVE</StorageClass></Error>";
+    let blob = error_body("BlobArchived", "This operation is not permitted on an archived blob.");
+    for (open, status, body, class) in [
+        (bucket as fn(&str) -> Repository, "403 Forbidden", s3, "DEEP_ARCHIVE"),
+        (azure, "409 Conflict", &blob, "Archive"),
+    ] {
+        let (address, serving) = store(status, body).await;
+        let error = open(&address).get("a", 1).await.unwrap_err();
+        assert!(error.cold_class() == Some(class) && !error.is_transient(), "{error}");
+        serving.abort();
+    }
+}
+
+#[tokio::test]
+async fn a_folder_from_the_console_of_a_bucket_is_empty() {
+    let listing = "<ListBucketResult><Contents><Key>prefix/</Key><Size>0</Size>\
+        <LastModified>2027-01-01T00:00:00.000Z</LastModified></Contents></ListBucketResult>";
+    let (address, serving) = store("200 OK", listing).await;
+    assert_eq!(bucket(&address).top().await.unwrap(), (vec![], vec![]));
+    serving.abort();
+}
+
+#[tokio::test]
+async fn an_object_is_deleted_without_a_bulk_request_and_a_kms_key_alone_encrypts() {
+    let (address, serving, requests) = scripted_store(vec![answer("200 OK", "text/plain", "")]).await;
+    let repository = bucket_with(&address, &[("sse_kms_key_id", "alias/backups")]);
+    repository.create("a", "content".into()).await.unwrap();
+    repository.delete("a").await.unwrap();
+    let requests = requests.lock().clone();
+    for header in ["x-amz-server-side-encryption: aws:kms", "encryption-aws-kms-key-id: alias/backups"] {
+        assert!(requests[0].contains(header), "{requests:?}");
+    }
+    assert!(requests[1].starts_with("DELETE /bucket/prefix/a "), "{requests:?}");
+    serving.abort();
+}
+
+#[tokio::test]
+async fn a_self_signed_certificate_is_trusted_only_if_the_operator_names_it() {
+    let (address, certificate) = crate::tls::tests::self_signed_server(answer("200 OK", "text/plain", "x")).await;
+    let named = ("aws_ca_bundle", certificate.path().to_str().unwrap());
+    assert_eq!(bucket_with(&address, &[named]).get("a", 1).await.unwrap(), "x");
+    let (_, other) = crate::tls::tests::self_signed_server(String::new()).await;
+    let error = bucket_with(&address, &[("ca_bundle", other.path().to_str().unwrap())]).get("a", 1).await.unwrap_err();
+    assert!(error.to_string().contains("name its CA, or the certificate itself, in the option ca_bundle"), "{error}");
+    let by_other_name = bucket_with(&address.replace("127.0.0.1", "localhost"), &[named]);
+    assert!(by_other_name.get("a", 1).await.unwrap_err().to_string().contains("not valid for name"));
 }
 
 fn azure(endpoint: &str) -> Repository {

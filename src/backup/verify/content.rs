@@ -110,7 +110,10 @@ impl Fetcher<'_> {
             Err(FetchError::Store(StoreError::Missing { .. })) => {
                 Err(Finding::damage(Some(&object.name), "it can't be downloaded: it is missing", UNUSABLE_OBJECT))
             }
-            Err(FetchError::Store(error)) => return Err(error.into()),
+            Err(FetchError::Store(error)) => match error.cold_class() {
+                Some(class) => Err(Finding::cold(object, class)),
+                None => return Err(error.into()),
+            },
             Err(FetchError::Local { path, source }) => return Err(VerifyError::Scratch { path, source }),
             Err(FetchError::Open { source: OpenError::NoIdentity, .. }) => return Err(VerifyError::NoIdentity),
             Err(FetchError::Open { source: error @ OpenError::WrongIdentity, .. }) => {

@@ -2,7 +2,7 @@
 //!
 //! | level | what it does | what it reads |
 //! |---|---|---|
-//! | 1 | every object that belongs to the archive exists and has the right size | newest manifests, listings |
+//! | 1 | every object of the archive exists, has the right size, and is not in a cold class | newest manifests, listings, a byte of a few objects |
 //! | 2 | the manifest chain is complete and consistent | manifests since the oldest full list, at most 8192 |
 //! | 3 | every object is downloaded, matches its SHA-256, decrypts, and decodes to what the manifest says | everything |
 //! | 4 | snapshots and log are replayed in a separate engine; the state hash matches the recorded one | everything |
@@ -21,6 +21,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::catalogue::{Catalogue, Head};
+use super::cold;
 use super::layout::{self, Kind, Layout, is_encrypted};
 use super::manifest::Object;
 use super::marker::{self, MarkerError};
@@ -111,6 +112,14 @@ pub struct Finding {
 impl Finding {
     fn damage(object: Option<&str>, what: impl Into<String>, advice: &'static str) -> Self {
         Self { severity: Severity::Damage, object: object.map(ToOwned::to_owned), what: what.into(), advice }
+    }
+
+    fn cold(object: &Object, class: &str) -> Self {
+        Self::damage(
+            Some(&object.name),
+            format!("it is in the storage class {class}, which a restore can't read"),
+            cold::ADVICE,
+        )
     }
 
     fn note(object: Option<&str>, what: impl Into<String>, advice: &'static str) -> Self {
@@ -297,6 +306,9 @@ pub async fn verify(
             return Err(VerifyError::NoIdentity);
         }
         content::check(repository, &catalogue, scope, &mut report, progress).await?;
+    } else {
+        let cold = cold::find(repository, cold::sample(&catalogue, &listed)).await?;
+        report.findings.extend(cold.iter().map(|(object, class)| Finding::cold(object, class)));
     }
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     Ok(report)

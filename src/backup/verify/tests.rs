@@ -101,6 +101,15 @@ async fn a_missing_or_truncated_object_is_detected_at_verification_level_1() {
 }
 
 #[tokio::test]
+async fn snapshots_or_log_in_a_cold_storage_class_fail_verification_at_every_level() {
+    let setup = setup(true).await;
+    for folder in ["/full/", "/log/"] {
+        setup.faults.set(Fault::Cold(folder));
+        setup.assert_fails_from(Level::Exist, "it is in the storage class GLACIER").await;
+    }
+}
+
+#[tokio::test]
 async fn a_flipped_byte_is_detected_at_verification_level_3() {
     for encrypted in [false, true] {
         let setup = setup(encrypted).await;

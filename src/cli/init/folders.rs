@@ -10,7 +10,9 @@ use serde_json::json;
 
 use super::node::Node;
 use crate::backup::seal::Identities;
+use crate::backup::{credentials, target};
 use crate::cli::Failure;
+use crate::cli::failure::note;
 use crate::cli::tls::{CA_DAYS, CERTIFICATE_DAYS};
 use crate::config::{Name, NodeSettings, ResolvedConfig};
 use crate::service::NewToken;
@@ -76,6 +78,7 @@ impl Operator {
     pub(super) fn create(
         folder: &Path,
         cluster: &Name,
+        url: &str,
         credentials: Option<&Path>,
         settings: impl FnOnce(&str) -> String,
     ) -> Result<Self, Failure> {
@@ -92,7 +95,10 @@ impl Operator {
             if !file.is_file() {
                 return Err(Failure::usage(format!("--credentials-file {} must be a regular file", file.display())));
             }
-            crate::config::credentials(file).map_err(usage)?;
+            let content = credentials::read_file(file).map_err(usage)?;
+            target::check_complete(url, &content.options)
+                .map_err(|why| Failure::usage(format!("--credentials-file {}: {why}", file.display())))?;
+            content.expiry_warning.inspect(|warning| note(&format!("warning: {warning}")));
             write(&folder.join(CREDENTIALS), read(file)?)?;
         }
         Ok(Self { folder: folder.to_owned(), authority })

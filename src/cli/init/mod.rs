@@ -112,7 +112,7 @@ impl Init {
         }
         created.create(&folder)?;
         let settings = |recipient: &str| self.common_settings(url, recipient);
-        let operator = Operator::create(&folder, &self.cluster, self.credentials_file.as_deref(), settings)?;
+        let operator = Operator::create(&folder, &self.cluster, url, self.credentials_file.as_deref(), settings)?;
         let list: Vec<String> = self.nodes.iter().map(|node| format!("{}={}", node.name, node.peer)).collect();
         for node in &self.nodes {
             operator.write_node(dir, node, &format!("initial_cluster = {}\n", json!(list)), created)?;

@@ -19,10 +19,11 @@ const FOLDER: &str = "log";
 const FILE: &str = "backup-targets.json";
 
 /// Name suffixes of the store options that locate a store. All other options may be secret.
-const ADDRESS_OPTIONS: [&str; 11] = [
+const ADDRESS_OPTIONS: [&str; 12] = [
     "account_name",
     "allow_http",
     "base_url",
+    "ca_bundle",
     "endpoint",
     "endpoint_url",
     "endpoint_url_s3",

@@ -14,6 +14,7 @@ use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, Peer
 use super::window_requests::WindowRequests;
 use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
+use crate::backup::credentials::read_file;
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::repository::Repository;
 use crate::backup::settings::TargetSettings;
@@ -166,11 +167,27 @@ impl BackupTarget {
 /// # Errors
 /// A credential can't be resolved on this node.
 pub(super) async fn options(settings: &TargetSettings) -> Result<Options, String> {
-    let (mut options, credentials) = (settings.options.clone(), settings.credentials.clone());
+    store_access(settings).await.map(|access| access.options)
+}
+
+/// All that a store is opened with.
+#[derive(PartialEq, Eq)]
+pub(super) struct StoreAccess {
+    pub(super) options: Options,
+    /// The options together with `~/.aws` and key files, to detect a change of those.
+    merged: Option<Options>,
+    pub(super) expiry_warning: Option<String>,
+}
+
+/// Reads the current credentials of a store.
+pub(super) async fn store_access(settings: &TargetSettings) -> Result<StoreAccess, String> {
+    let (mut options, credentials, url) =
+        (settings.options.clone(), settings.credentials.clone(), settings.url.clone());
     // A credentials file may be on a slow disk.
     let resolving = host::blocking(move || {
-        options.extend(credentials.resolve()?);
-        Ok(options)
+        credentials.refresh(&mut options)?;
+        let expiry_warning = credentials.file.and_then(|file| read_file(&file).ok()?.expiry_warning);
+        Ok(StoreAccess { merged: target::current_settings(&url, &options), options, expiry_warning })
     });
     resolving.await.map_err(|error| error.to_string())?
 }
@@ -191,11 +208,11 @@ pub(super) async fn open(
 }
 
 /// Returns once the store is failing and its credentials have changed from those in use.
-pub(super) async fn renewed(target: &BackupTarget, in_use: &Options) {
+pub(super) async fn renewed(target: &BackupTarget, in_use: &StoreAccess) {
     loop {
         tokio::time::sleep(CREDENTIALS_CHECK_INTERVAL).await;
         let fails = target.failure(&target.status()).is_some();
-        if fails && options(&target.settings).await.is_ok_and(|options| options != *in_use) {
+        if fails && store_access(&target.settings).await.is_ok_and(|access| access != *in_use) {
             return;
         }
     }
@@ -233,6 +250,19 @@ mod tests {
         assert_ne!(url_hash("s3://bucket/team"), url_hash("s3://bucket/te%20am"));
     }
 
+    #[tokio::test]
+    async fn a_change_of_a_file_that_only_the_store_client_reads_is_a_change_of_credentials() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let options = Options::from([("google_service_account".to_owned(), file.path().display().to_string())]);
+        let settings = TargetSettings { url: "gs://bucket".into(), options, ..TargetSettings::sample() };
+        let with_key = async |key: &str| {
+            std::fs::write(file.path(), format!(r#"{{"private_key":"{key}"}}"#)).unwrap();
+            store_access(&settings).await.unwrap()
+        };
+        assert!(with_key("old").await == with_key("old").await);
+        assert!(with_key("old").await != with_key("new").await);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn credentials_that_were_renewed_are_detected_once_the_store_fails() {
         let folder = tempfile::tempdir().unwrap();
@@ -243,7 +273,7 @@ mod tests {
             TargetSettings { credentials, ..TargetSettings::sample() },
             Histogram::new(EXPOSURE_BUCKETS),
         );
-        let in_use = options(&target.settings).await.unwrap();
+        let in_use = store_access(&target.settings).await.unwrap();
         let noticed = || tokio::time::timeout(3 * CREDENTIALS_CHECK_INTERVAL, renewed(&target, &in_use));
         target.set_open_error(Some("expired".into()));
         assert!(noticed().await.is_err(), "the credentials are unchanged");

@@ -17,12 +17,12 @@ use tokio_util::task::TaskTracker;
 
 use super::context::ArchiverContext;
 use super::source::RaftSource;
-use super::target::{self, BackupTarget};
+use super::target::{self, BackupTarget, StoreAccess};
 use super::{audit, drills, windows};
 use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
-use crate::backup::target::{Options, StoreProvider};
+use crate::backup::target::StoreProvider;
 use crate::raft::lower_thread_priority;
 use crate::{host, latest_value};
 
@@ -161,7 +161,7 @@ async fn archive(
         );
     }
     loop {
-        let Ok((repository, options)) = set_up(target, &context.stores).await.inspect_err(|error| {
+        let Ok((repository, access)) = set_up(target, &context.stores).await.inspect_err(|error| {
             tracing::warn!(backup = target.settings.name, error, "cannot open the backup target; retrying");
             target.set_open_error(Some(error.clone()));
         }) else {
@@ -195,8 +195,8 @@ async fn archive(
             () = maintainer.run(active.clone()) => return,
             () = drills::run(target, context, active, drill_slot, &repository) => return,
             () = audit::run(context, &target.settings.recipients, &repository) => return,
-            () = windows::serve(target, context.cluster, &repository, &options) => return,
-            () = target::renewed(target, &options) => {
+            () = windows::serve(target, context.cluster, &repository, &access.options) => return,
+            () = target::renewed(target, &access) => {
                 tracing::info!(backup = target.settings.name, "credentials of the backup target changed; reopening it");
             }
         }
@@ -204,8 +204,11 @@ async fn archive(
 }
 
 /// Opens the store with its current credentials.
-async fn set_up(target: &BackupTarget, stores: &StoreProvider) -> Result<(Repository, Options), String> {
-    let options = target::options(&target.settings).await?;
-    let repository = target::open(stores, &target.settings, options.clone()).await?;
-    Ok((repository, options))
+async fn set_up(target: &BackupTarget, stores: &StoreProvider) -> Result<(Repository, StoreAccess), String> {
+    let access = target::store_access(&target.settings).await?;
+    let repository = target::open(stores, &target.settings, access.options.clone()).await?;
+    if let Some(warning) = &access.expiry_warning {
+        tracing::warn!(backup = target.settings.name, "{warning}");
+    }
+    Ok((repository, access))
 }

@@ -65,6 +65,8 @@ rejects "context 'prod' already exists" prod --dir other --node a=n1.example --b
 rejects 'name a is used twice' other --node a=n1.example --node a=n2.example --backup s3://bucket/prefix
 rejects 'has a port' other --node a=n1.example:1 --backup s3://bucket/prefix
 rejects 's3://' other --node a=n1.example --backup nonsense
+echo AWS_ACCESS_KEY_ID=me >half.env
+rejects 'no aws_secret_access_key' other --node a=n1.example --backup s3://other --credentials-file half.env
 rejects 'give one of n1, n2, n3' prod --node n4=10.0.0.4 --replaces n9
 rejects "can't create prod/operator" prod --add --node n4=10.0.0.4 --node operator=10.0.0.5
 

@@ -1,0 +1,92 @@
+//! Finds the objects that a lifecycle rule has moved to a storage class that can't be read, such as S3's Glacier.
+//!
+//! Such an object is listed, and has its size. Only a read shows that it must be thawed first.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::catalogue::Catalogue;
+use super::layout::Kind;
+use super::manifest::Object;
+use super::repository::{ObjectInfo, Repository, StoreError};
+
+const READS_AT_ONCE: usize = 32;
+
+/// By default, S3's lifecycle rules don't move smaller objects.
+const MOVED_BYTES_MIN: u64 = 128 * 1024;
+
+pub(super) const ADVICE: &str = "thaw it (on S3: 'aws s3api restore-object'), copy it to a class that can be read at \
+     once, and change the bucket's lifecycle rule";
+
+/// The objects that a verification reads a byte of. Lifecycle rules move by age, so the oldest log stands for the rest.
+pub(super) fn sample<'a>(catalogue: &'a Catalogue, listed: &BTreeMap<String, ObjectInfo>) -> Vec<&'a Object> {
+    let stored = |object: &Object| listed.get(&object.name).filter(|stored| stored.bytes == object.bytes);
+    let oldest = |bytes_min: u64| {
+        let segments = catalogue.objects().filter(|object| object.kind == Kind::Log && object.bytes >= bytes_min);
+        segments.filter_map(|object| Some((stored(object)?.stored_at, object))).min_by_key(|(at, _)| *at)
+    };
+    let mut objects = catalogue.fulls();
+    objects.retain(|full| stored(full).is_some());
+    objects.extend([oldest(0), oldest(MOVED_BYTES_MIN)].into_iter().flatten().map(|(_, object)| object));
+    objects.dedup();
+    objects
+}
+
+/// The objects that are in a cold class, each with its class.
+pub(super) async fn find<'a>(
+    repository: &Repository,
+    objects: Vec<&'a Object>,
+) -> Result<Vec<(&'a Object, String)>, StoreError> {
+    let reads: Vec<_> = objects.into_iter().map(|object| class_of(repository, object)).collect();
+    let classes: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
+    Ok(classes.into_iter().flatten().collect())
+}
+
+async fn class_of<'a>(repository: &Repository, object: &'a Object) -> Result<Option<(&'a Object, String)>, StoreError> {
+    match repository.read_first_byte(&object.name).await {
+        Ok(()) => Ok(None),
+        Err(error) if error.is_transient() => Err(error),
+        Err(error) => Ok(error.cold_class().map(|class| (object, class.to_owned()))),
+    }
+}
+
+/// Extends the `error` of one cold object to all of the `needed` objects, because thawing takes hours.
+pub(super) async fn thaw_error(repository: &Repository, needed: &[Object], error: StoreError) -> StoreError {
+    let cold = find(repository, needed.iter().collect()).await.unwrap_or_default();
+    let names = |kind: Kind| -> BTreeSet<&str> {
+        cold.iter().filter(|(object, _)| object.kind == kind).map(|(object, _)| object.name.as_str()).collect()
+    };
+    let (mut objects, log): (Vec<String>, _) =
+        (names(Kind::Full).into_iter().map(String::from).collect(), names(Kind::Log));
+    objects.extend(log.first().zip(log.last()).map(|(first, last)| match log.len() {
+        1 => (*first).to_owned(),
+        count => format!("{count} log objects from {first} to {last}"),
+    }));
+    match cold.first() {
+        Some((_, class)) => StoreError::cold(class, &objects.join(", and ")),
+        None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::backup::faults::{Fault, Faults};
+    use crate::backup::plan::{RestorePoint, plan};
+    use crate::backup::sample::Archive;
+    use crate::backup::seal::{Identities, Recipients};
+    use crate::backup::stage::Stage;
+
+    #[tokio::test]
+    async fn a_restore_names_all_objects_that_it_needs_thawed() {
+        let (repository, faults) = Faults::repository();
+        let (archive, sample) = Archive::filled(repository, Recipients::default()).await;
+        let plan = plan(&archive.catalogue, RestorePoint::Index(sample.entries[55].position.index)).unwrap();
+        faults.set(Fault::Cold(".zst"));
+        let stage = Stage::open(&sample.folder.path().join("stage")).unwrap();
+        let error = stage.fill(&archive.repository, &plan, &Identities::default(), |_| ()).await.unwrap_err();
+        let (full, first, last) = (&plan.full.name, &plan.segments[0].name, &plan.segments[2].name);
+        let expected = format!("GLACIER can't be read; thaw {full}, and 3 log objects from {first} to {last} (");
+        assert!(error.to_string().contains(&expected), "{error}");
+    }
+}

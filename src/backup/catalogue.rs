@@ -12,6 +12,8 @@
 //! Manifests that are appended while the archive is being emptied remain, but can't be read. [`Catalogue::resume`]
 //! skips them: the next manifest lists all objects, has no predecessor, and has a higher number than theirs.
 
+mod gap;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -19,6 +21,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
+pub(crate) use self::gap::ChainGap;
 use super::layout::{self, Kind, Layout};
 use super::manifest::{FORMAT_VERSION, Manifest, ManifestError, Object, Sha};
 use super::marker;

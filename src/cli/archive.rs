@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use super::failure::note;
 use super::{Failure, secret_file};
-use crate::backup::catalogue::{Catalogue, CatalogueError};
+use crate::backup::catalogue::{Catalogue, CatalogueError, ChainGap};
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::manifest::ManifestError;
 use crate::backup::marker::{self, MarkerError};
@@ -137,17 +138,24 @@ impl KeyArgs {
     }
 }
 
-/// A cluster and its catalogue, or the reason why the catalogue can't be read.
-pub(super) type ClusterArchive = (ClusterId, Result<Catalogue, Failure>);
+/// The part of an archive that can be read.
+pub(super) struct ReadableArchive {
+    pub(super) catalogue: Catalogue,
+    /// Says which manifest is missing, if later ones exist.
+    pub(super) gap: Option<String>,
+}
+
+/// A cluster and its archive, or the reason why that can't be read.
+pub(super) type ClusterArchive = (ClusterId, Result<ReadableArchive, Failure>);
 
 /// The repository's archives: the unreadable ones first, then the others by their last write, oldest first.
 pub(super) async fn catalogues(repository: &Repository) -> Result<Vec<ClusterArchive>, Failure> {
     let mut found = Vec::new();
     for cluster in clusters(repository).await? {
-        found.push((cluster, read(repository, cluster).await));
+        found.push((cluster, read_to_gap(repository, cluster).await));
     }
     found.sort_by_key(|(_, read)| {
-        let head = read.as_ref().ok().and_then(Catalogue::head);
+        let head = read.as_ref().ok().and_then(|archive| archive.catalogue.head());
         head.map(|head| head.written_at)
     });
     Ok(found)
@@ -159,13 +167,46 @@ pub(super) async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, 
 
 /// The catalogue of a cluster.
 pub(super) async fn read(repository: &Repository, cluster: ClusterId) -> Result<Catalogue, Failure> {
-    let read = Catalogue::read(repository, cluster).await;
-    read.map_err(|error| catalogue_failure(repository, &format!("cluster {}: ", cluster_name(cluster)), &error))
+    Catalogue::read(repository, cluster).await.map_err(|error| read_failure(repository, cluster, &error))
 }
 
-/// The catalogue of the selected cluster.
-pub(super) async fn catalogue(repository: &Repository, wanted: &ClusterArg) -> Result<Catalogue, Failure> {
-    read(repository, cluster(repository, wanted).await?).await
+/// Like [`read`], but stops at a missing manifest.
+pub(super) async fn read_to_gap(repository: &Repository, cluster: ClusterId) -> Result<ReadableArchive, Failure> {
+    let read = Catalogue::read_to_gap(repository, cluster).await;
+    let (catalogue, gap) = read.map_err(|error| read_failure(repository, cluster, &error))?;
+    let gap = gap.map(|ChainGap { missing, later }| {
+        format!(
+            "the manifest {missing} is missing, so the chain is broken, and later manifests ({later}) can't be used"
+        )
+    });
+    Ok(ReadableArchive { catalogue, gap })
+}
+
+fn read_failure(repository: &Repository, cluster: ClusterId, error: &CatalogueError) -> Failure {
+    catalogue_failure(repository, &format!("cluster {}: ", cluster_name(cluster)), error)
+}
+
+/// The catalogue to restore the selected cluster from. With a gap, the end is not the newest archived state, so the
+/// operator must name a point.
+pub(super) async fn catalogue(
+    repository: &Repository,
+    wanted: &ClusterArg,
+    has_point: bool,
+) -> Result<Catalogue, Failure> {
+    let ReadableArchive { catalogue, gap } = read_to_gap(repository, cluster(repository, wanted).await?).await?;
+    let Some(gap) = gap else { return Ok(catalogue) };
+    let url = repository.url();
+    match catalogue.end().map(|end| end.index) {
+        Some(end) if has_point => {
+            note(&format!("warning: {url}: {gap}; writes after log entry {end} may have been acknowledged"));
+            Ok(catalogue)
+        }
+        Some(end) => Err(Failure::integrity(format!(
+            "{url}: {gap}. In a replica of a bucket, it may still arrive. To restore the last state before it, and \
+             lose the later writes, give --to-index {end}"
+        ))),
+        None => Err(Failure::integrity(format!("{url}: {gap}; put it back, or use another copy of the archive"))),
+    }
 }
 
 /// The cluster that `--cluster` names, or else the repository's only cluster.
@@ -189,7 +230,7 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
             let all = catalogues(repository).await?;
             let choices = all.iter().map(|(cluster, read)| {
                 let name = cluster_name(*cluster);
-                let Ok(catalogue) = read else { return format!("{name} (can't be read)") };
+                let Ok(ReadableArchive { catalogue, .. }) = read else { return format!("{name} (can't be read)") };
                 let written = catalogue.head().map_or("?".to_owned(), |head| rfc3339(WallTime::new(head.written_at)));
                 let revision = catalogue.objects().filter_map(|object| Some(object.state?.revision)).max().unwrap_or(0);
                 format!("{name} (last written {written}, revision {revision} or later)")
@@ -211,6 +252,7 @@ fn no_archive(url: &str) -> Failure {
 pub(super) fn store(repository: &Repository, error: &StoreError) -> Failure {
     let line = format!("{}: {error}", repository.url());
     match error {
+        _ if error.cold_class().is_some() => Failure::usage(line),
         StoreError::Failed { .. } | StoreError::NoRoom { .. } => Failure::unavailable(line),
         StoreError::Missing { .. } | StoreError::TooLarge { .. } => Failure::integrity(line),
         StoreError::Unauthenticated { .. }

@@ -161,7 +161,7 @@ impl Restore {
         }
         let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
         let repository = self.store.open(&self.from)?;
-        let catalogue = archive::catalogue(&repository, &self.cluster).await?;
+        let catalogue = archive::catalogue(&repository, &self.cluster, self.has_point()).await?;
         let (plan, after_change) = self.plans(&repository, &catalogue).await?;
         let failed = report_failed_check(&repository, plan.cluster).await;
         let fields = [self.fields(&repository, &catalogue, &plan), failed].concat();
@@ -215,6 +215,10 @@ impl Restore {
             ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
         ]);
         print(global, fields, result, &created, &node)
+    }
+
+    fn has_point(&self) -> bool {
+        self.point.target() != RestorePoint::Latest || self.subtree.change_points().is_some()
     }
 
     /// The plan for the restore point. With `--change`, also the plan for the state after that change.
@@ -312,8 +316,11 @@ impl Restore {
     async fn include_other_clusters(&self, repository: &Repository, plan: &mut Plan) -> Result<(), Failure> {
         for cluster in archive::clusters(repository).await?.into_iter().filter(|cluster| *cluster != plan.cluster) {
             let name = cluster_name(cluster);
-            let highest = match archive::read(repository, cluster).await {
-                Ok(catalogue) => plan::revision_max_of(&catalogue),
+            let highest = match archive::read_to_gap(repository, cluster).await {
+                Ok(archive) => {
+                    archive.gap.inspect(|gap| failure::note(&format!("not all revisions are considered: {gap}")));
+                    plan::revision_max_of(&archive.catalogue)
+                }
                 // An unreadable archive of another cluster must not prevent this restore.
                 Err(error) => {
                     failure::note(&format!("the revisions of cluster {name} are not considered: {error}"));

@@ -110,7 +110,8 @@ impl ToEtcd {
 
     async fn replay(&self, url: &str, folder: &Path) -> Result<(StateMachine, ClusterId), Failure> {
         let repository = self.store.open(url)?;
-        let catalogue = archive::catalogue(&repository, &self.cluster).await?;
+        let has_point = self.point.target() != RestorePoint::Latest;
+        let catalogue = archive::catalogue(&repository, &self.cluster, has_point).await?;
         let plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
         plan.astray.into_iter().for_each(|anomaly| note(&super::restore::warning(anomaly)));
         report_failed_check(&repository, plan.cluster).await;

@@ -11,7 +11,7 @@ use crate::backup::manifest::Object;
 use crate::backup::plan;
 use crate::backup::report::{self, ReportKind, StoredReport};
 use crate::backup::repository::Repository;
-use crate::cli::archive::{self, ClusterArchive, ClusterArg, StoreArgs};
+use crate::cli::archive::{self, ClusterArchive, ClusterArg, ReadableArchive, StoreArgs};
 use crate::cli::connect::Global;
 use crate::cli::failure::Exit;
 use crate::cli::fields::{self, Field, size, time};
@@ -78,7 +78,9 @@ fn is_unavailable(failure: &Failure) -> bool {
 /// The summary of a cluster's archive, or the error from reading it.
 fn listed((cluster, read): &ClusterArchive) -> Vec<Field> {
     match read {
-        Ok(catalogue) => summary_fields(catalogue),
+        Ok(ReadableArchive { catalogue, gap }) => {
+            summary_fields(catalogue).into_iter().chain(gap.iter().map(|gap| ("error", json!(gap)))).collect()
+        }
         Err(failure) => vec![
             ("cluster", json!(cluster_name(*cluster))),
             ("cluster_id", json!(cluster.get())),
@@ -101,21 +103,22 @@ fn windows(catalogue: &Catalogue) -> Vec<String> {
 }
 
 fn row((cluster, read): &ClusterArchive) -> Vec<String> {
-    let catalogue = match read {
-        Ok(catalogue) => catalogue,
+    let ReadableArchive { catalogue, gap } = match read {
+        Ok(archive) => archive,
         Err(failure) => {
             let unknown = std::iter::repeat_n("?".to_owned(), 4);
             return std::iter::once(cluster_name(*cluster)).chain(unknown).chain([failure.to_string()]).collect();
         }
     };
     let windows = windows(catalogue);
+    let restorable = if windows.is_empty() { "nothing".to_owned() } else { windows.join("; ") };
     vec![
         cluster_name(catalogue.cluster()),
         written(catalogue).unwrap_or_else(|| "-".to_owned()),
         catalogue.fulls().len().to_string(),
         catalogue.segments().len().to_string(),
         size(bytes(catalogue.objects())),
-        if windows.is_empty() { "nothing".to_owned() } else { windows.join("; ") },
+        restorable + &gap.as_ref().map(|gap| format!("; {gap}")).unwrap_or_default(),
     ]
 }
 
@@ -138,7 +141,8 @@ impl Show {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let location = Location::resolve(global, &self.repository, &self.store).await?;
         let repository = location.open()?;
-        let catalogue = archive::read(&repository, location.cluster(&repository, &self.cluster).await?).await?;
+        let cluster = location.cluster(&repository, &self.cluster).await?;
+        let ReadableArchive { catalogue, gap } = archive::read_to_gap(&repository, cluster).await?;
         let gaps = gaps(&catalogue);
         let reports = latest_reports(&repository, catalogue.cluster()).await?;
         let mut out = global.out();
@@ -152,7 +156,8 @@ impl Show {
             }
             Format::Text => text(&mut out, &catalogue, &gaps, &reports)?,
         }
-        out.finish()
+        out.finish()?;
+        gap.map_or(Ok(()), |gap| Err(Failure::integrity(format!("{}: {gap}", repository.url()))))
     }
 }
 

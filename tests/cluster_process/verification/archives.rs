@@ -75,6 +75,37 @@ async fn a_corrupt_member_archives_the_log_but_neither_its_hash_nor_its_revision
     assert_eq!(restored["state_mismatches"], Value::Null);
 }
 
+#[apply(concurrent_test!)]
+async fn a_replica_that_lacks_a_manifest_restores_up_to_it_but_only_to_a_named_point() {
+    let (cluster, url) = with_corrupt_archiver(1).await;
+    let node = &cluster.nodes[0];
+    repair(node).await;
+    assert_eq!(put_offsite(node, "kept", "50s").await, 201);
+    let (index, state) = (archived(node).await, node.status().await.unwrap().state_hash);
+    let folder = |url: &str| fs::read_dir(&url["file://".len()..]).unwrap().map(|entry| entry.unwrap().path());
+    let chain = folder(&url).find(|path| path.is_dir()).unwrap().join("chain");
+    let manifests =
+        || folder(&format!("file://{}", chain.display())).filter(|path| path.extension().unwrap() == "json");
+    let count = manifests().count();
+    for key in ["lost", "later"] {
+        assert_eq!(put_offsite(node, key, "50s").await, 201);
+    }
+    let missing = format!("{:020}.json", count + 1);
+    fs::remove_file(chain.join(&missing)).unwrap();
+
+    let (code, output) = quorate(node, "", &format!("restore plan --from {url}")).await;
+    assert!(code == 4 && output.contains(&missing) && output.contains("give --to-index"), "{code}: {output}");
+    let (restored, warnings) = restore(node, &url, &format!(" --to-index {index}")).await;
+    assert!(restored["state_hash"] == state && warnings.contains(&missing), "{restored}: {warnings}");
+    for (command, expected) in [("list", 0), ("show", 4)] {
+        let (code, output) = quorate(node, "", &format!("backup {command} {url}")).await;
+        assert!(code == expected && output.contains(&missing) && output.contains("revision"), "{code}: {output}");
+    }
+    for command in ["verify", "prune --window 1d"] {
+        assert_eq!(quorate(node, "", &format!("backup {command} {url}")).await.0, 4, "{command}");
+    }
+}
+
 /// A corrupt one-member cluster archives wrong state hashes, as any corrupt member did in release 0.2.0.
 #[apply(concurrent_test!)]
 async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {

@@ -39,7 +39,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const KEY_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The option for a file of further trusted certificates. It is Quorate's own, and AWS's tools have it too.
-const CA_BUNDLE: &str = "ca_bundle";
+pub(super) const CA_BUNDLE: &str = "ca_bundle";
 
 const KEY_PAIR: [&str; 2] = ["aws_access_key_id", "aws_secret_access_key"];
 
@@ -277,7 +277,7 @@ fn trusted_certificates(settings: &mut Options, options: &Options) -> Result<Ser
     if !settings.get("disable_system_certificates").is_some_and(|value| is_true(value)) {
         trust.add_system();
     }
-    if let Some(pem) = settings.get("proxy_ca_certificate") {
+    if let Some(pem) = settings.get("proxy_ca_certificate").filter(|_| settings.contains_key("proxy_url")) {
         trust.add_pem(pem).map_err(|error| format!("the option proxy_ca_certificate: {error}"))?;
     }
     if let Some(Err(error)) = settings.remove(CA_BUNDLE).map(|path| trust.add_file(path.as_ref())) {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 
 use super::catalogue::Catalogue;
 use super::layout::Kind;
@@ -33,27 +33,22 @@ pub(super) fn sample<'a>(catalogue: &'a Catalogue, listed: &BTreeMap<String, Obj
     objects
 }
 
-/// The objects that are in a cold class, each with its class.
-pub(super) async fn find<'a>(
-    repository: &Repository,
-    objects: Vec<&'a Object>,
-) -> Result<Vec<(&'a Object, String)>, StoreError> {
-    let reads: Vec<_> = objects.into_iter().map(|object| class_of(repository, object)).collect();
-    let classes: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
-    Ok(classes.into_iter().flatten().collect())
+/// The objects whose first byte can't be read, each with the error.
+pub(super) async fn unreadable<'a>(repository: &Repository, objects: Vec<&'a Object>) -> Vec<(&'a Object, StoreError)> {
+    let reads: Vec<_> = objects.into_iter().map(|object| read_error(repository, object)).collect();
+    let errors: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).collect().await;
+    errors.into_iter().flatten().collect()
 }
 
-async fn class_of<'a>(repository: &Repository, object: &'a Object) -> Result<Option<(&'a Object, String)>, StoreError> {
-    match repository.read_first_byte(&object.name).await {
-        Ok(()) => Ok(None),
-        Err(error) if error.is_transient() => Err(error),
-        Err(error) => Ok(error.cold_class().map(|class| (object, class.to_owned()))),
-    }
+async fn read_error<'a>(repository: &Repository, object: &'a Object) -> Option<(&'a Object, StoreError)> {
+    Some((object, repository.read_first_byte(&object.name).await.err()?))
 }
 
-/// Extends the `error` of one cold object to all of the `needed` objects, because thawing takes hours.
-pub(super) async fn thaw_error(repository: &Repository, needed: &[Object], error: StoreError) -> StoreError {
-    let cold = find(repository, needed.iter().collect()).await.unwrap_or_default();
+/// The error for all of the `needed` objects that are cold, because thawing takes hours. One of them has `class`.
+pub(super) async fn thaw_error(repository: &Repository, needed: &[Object], class: &str) -> Option<StoreError> {
+    let mut cold = unreadable(repository, needed.iter().collect()).await;
+    // If the store did not answer, the object may be cold too.
+    cold.retain(|(_, error)| error.cold_class().is_some() || error.is_transient());
     let names = |kind: Kind| -> BTreeSet<&str> {
         cold.iter().filter(|(object, _)| object.kind == kind).map(|(object, _)| object.name.as_str()).collect()
     };
@@ -63,10 +58,7 @@ pub(super) async fn thaw_error(repository: &Repository, needed: &[Object], error
         1 => (*first).to_owned(),
         count => format!("{count} log objects from {first} to {last}"),
     }));
-    match cold.first() {
-        Some((_, class)) => StoreError::cold(class, &objects.join(", and ")),
-        None => error,
-    }
+    (!objects.is_empty()).then(|| StoreError::cold(class, &objects.join(", and ")))
 }
 
 #[cfg(test)]

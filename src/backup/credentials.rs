@@ -125,17 +125,19 @@ const EXPIRY_NAMES: [&str; 5] =
     ["aws_credential_expiration", "aws_session_expiration", "aws_expiration", "expiration", "x_security_token_expires"];
 
 /// Settings of AWS's tools that choose neither an identity nor a server. So do all that begin with `cli_`.
-const IGNORED_NAMES: [&str; 9] = [
+const IGNORED_NAMES: [&str; 8] = [
     "output",
     "aws_default_output",
     "aws_pager",
     "aws_account_id",
-    "aws_security_token",
     "x_principal_arn",
     "retry_mode",
     "max_attempts",
     "parameter_validation",
 ];
+
+/// An unknown name is shown only if it begins like a setting, because a stray line may be a secret.
+const SETTING_PREFIXES: [&str; 7] = ["aws_", "azure_", "google_", "credential_", "mfa_", "source_", "sso_"];
 
 /// The content of a credentials file.
 pub(crate) struct CredentialsFile {
@@ -214,9 +216,12 @@ fn parse_line(line: &str) -> Result<(String, &str), String> {
         .find(|shell| line.get(..shell.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(shell)));
     let (key, value) = line[shell.map_or(0, |shell| shell.len())..].split_once('=').unwrap_or_default();
     let key = key.trim_matches(text_file::is_blank).to_ascii_lowercase();
+    // Some login tools still write the earlier name of the session token.
+    let key = if key == "aws_security_token" { "aws_session_token".to_owned() } else { key };
     let is_ignored = IGNORED_NAMES.contains(&key.as_str()) || key.starts_with("cli_");
     if !bucket::is_option(&key) && !is_ignored && !EXPIRY_NAMES.contains(&key.as_str()) {
-        let is_name = key.contains('_') && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        let is_name = SETTING_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+            && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
         let cause = if is_name { format!("no store has an option {key}; ") } else { String::new() };
         return Err(format!("{cause}expected KEY=VALUE with an option of a store, such as AWS_ACCESS_KEY_ID=…"));
     }
@@ -238,10 +243,10 @@ mod tests {
         credentials.variables.insert("aws_secret_access_key".into(), "QUORATE_BACKUP_NO_SUCH_VARIABLE".into());
         let error = credentials.resolve().unwrap_err();
         assert!(error.contains("QUORATE_BACKUP_NO_SUCH_VARIABLE") && error.contains("this node"), "{error}");
-        for line in ["hunter2", "hunter2=", "hunter2=x", "=hunter2"] {
+        for line in ["hunter2", "my_hunter=", "hunter2=", "hunter2=x", "=hunter2"] {
             std::fs::write(&file, format!("{line}\n")).unwrap();
             let error = credentials.resolve().unwrap_err();
-            assert!(error.contains("keys:1") && !error.contains("hunter2"), "{error}");
+            assert!(error.contains("keys:1") && !error.contains("hunter"), "{error}");
         }
     }
 

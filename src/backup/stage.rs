@@ -256,13 +256,15 @@ impl Stage {
                 .await?;
             Ok::<_, StageError>(())
         };
-        match stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE).try_collect().await {
-            Ok(()) => {}
-            Err(StageError::Fetch(FetchError::Store(error))) if error.cold_class().is_some() => {
-                return Err(FetchError::Store(cold::thaw_error(repository, &missing, error).await).into());
-            }
-            Err(error) => return Err(error),
+        let downloaded = stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE);
+        let downloaded = downloaded.try_collect::<()>().await;
+        if let Err(StageError::Fetch(FetchError::Store(error))) = &downloaded
+            && let Some(class) = error.cold_class()
+            && let Some(error) = cold::thaw_error(repository, &missing, class).await
+        {
+            return Err(FetchError::Store(error).into());
         }
+        downloaded?;
         File::open(&self.0).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.0))?;
         Ok(())
     }

@@ -13,10 +13,13 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use url::Url;
 
-use super::address;
 use super::bucket::{self, Cloud};
 use super::repository::Repository;
+use super::{address, text_file};
 use crate::tls;
+
+/// A larger `ca_bundle` is not compared for changes.
+const CA_BUNDLE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Maps the URL of a backup target to an object store.
 #[derive(Debug, Clone, Default)]
@@ -114,10 +117,14 @@ pub(crate) fn check_complete(url: &str, options: &Options) -> Result<(), String>
     cloud_of(url).map_or(Ok(()), |cloud| cloud.check_complete(options))
 }
 
-/// All that [`open`] would now take from `options`, the environment and files of credentials. `None` for a directory,
-/// and if something can't be read.
+/// All that [`open`] would now take from `options`, the environment, and files of credentials and certificates. `None`
+/// for a directory, and if something can't be read.
 pub(crate) fn current_settings(url: &str, options: &Options) -> Option<Options> {
-    cloud_of(url)?.settings(options).ok()
+    let mut settings = cloud_of(url)?.settings(options).ok()?;
+    if let Some(bundle) = settings.get_mut(bucket::CA_BUNDLE) {
+        *bundle = text_file::read(bundle.as_ref(), CA_BUNDLE_BYTES_MAX).unwrap_or_default();
+    }
+    Some(settings)
 }
 
 fn cloud_of(url: &str) -> Option<Cloud> {

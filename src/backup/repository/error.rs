@@ -99,8 +99,14 @@ impl StoreError {
 
     /// Like [`Self::of`], for a create-only write.
     pub(super) fn of_create(name: &str, error: &object_store::Error) -> Self {
+        let message = describe(error);
+        let is_unsupported = NOT_IMPLEMENTED.iter().any(|text| message.contains(text));
         match Self::of(name, error) {
-            Self::Failed { why } if NOT_IMPLEMENTED.iter().any(|text| describe(error).contains(text)) => Self::Failed {
+            Self::Failed { why } if is_unsupported && ENCRYPTION.iter().any(|text| message.contains(text)) => {
+                let advice = "set up its KMS, or remove the options aws_sse_kms_key_id and aws_server_side_encryption";
+                Self::Failed { why: format!("the store can't encrypt objects ({why}); {advice}") }
+            }
+            Self::Failed { why } if is_unsupported => Self::Failed {
                 why: format!(
                     "the store does not seem to support conditional writes (If-None-Match on PutObject), which \
                      Quorate needs ({why}); upgrade it, or use Amazon S3, Cloudflare R2, MinIO, SeaweedFS 4.18, Azure \
@@ -176,6 +182,9 @@ const COLD_PREFIX: &str = "objects in the storage class ";
 
 /// Error texts for a request with a header that the store does not know.
 const NOT_IMPLEMENTED: [&str; 2] = ["NotImplemented", "501 Not Implemented"];
+
+/// Error texts for a request for server-side encryption.
+const ENCRYPTION: [&str; 2] = ["Server side encryption", "server-side-encryption"];
 
 /// The texts of rustls for a certificate that no trusted CA has signed.
 const UNTRUSTED: [&str; 2] = ["invalid peer certificate: UnknownIssuer", "invalid peer certificate: BadSignature"];

@@ -48,6 +48,8 @@ pub(crate) enum Fault {
     Missing(&'static str),
     /// Objects whose name contains this text are in S3's class `GLACIER`.
     Cold(&'static str),
+    /// Reads of objects whose name contains this text are denied.
+    Unreadable(&'static str),
     /// Like `Missing`, but only for this many reads, as if the object were created in between.
     NotYet(usize, &'static str),
     /// Multipart uploads fail from this part on.
@@ -247,6 +249,9 @@ impl ObjectStore for Faults {
         if matches!(&fault, Some(Fault::Cold(part)) if location.as_ref().contains(part)) {
             let source = "<Code>InvalidObjectState</Code><StorageClass>GLACIER</StorageClass>".into();
             return Err(Error::PermissionDenied { path: location.to_string(), source });
+        }
+        if matches!(&fault, Some(Fault::Unreadable(part)) if location.as_ref().contains(part)) {
+            return Err(Error::PermissionDenied { path: location.to_string(), source: "AccessDenied".into() });
         }
         let (meta, range, attributes) = (found.meta.clone(), found.range.clone(), found.attributes.clone());
         let parts: Vec<Result<Bytes>> = match fault {

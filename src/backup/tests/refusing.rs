@@ -203,12 +203,16 @@ async fn a_missing_checksum_error_names_the_option_to_set() {
 }
 
 #[tokio::test]
-async fn a_store_without_conditional_writes_is_named_as_such() {
-    let message = "A header you provided implies functionality that is not implemented";
-    let (address, serving) = store("501 Not Implemented", &error_body("NotImplemented", message)).await;
-    let error = bucket(&address).create("a", "content".into()).await.unwrap_err().to_string();
-    assert!(error.contains("conditional writes (If-None-Match") && error.contains("MinIO"), "{error}");
-    serving.abort();
+async fn a_store_without_conditional_writes_or_without_kms_is_named_as_such() {
+    for (message, expected) in [
+        ("A header you provided implies functionality that is not implemented", "conditional writes (If-None-Match"),
+        ("Server side encryption specified but KMS is not configured", "remove the options aws_sse_kms_key_id"),
+    ] {
+        let (address, serving) = store("501 Not Implemented", &error_body("NotImplemented", message)).await;
+        let error = bucket(&address).create("a", "content".into()).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        serving.abort();
+    }
 }
 
 #[tokio::test]

@@ -1,8 +1,9 @@
-//! Verification levels 1 and 2: checks that need only manifests and listings, and read no data objects.
+//! Verification levels 1 and 2: checks that need only manifests and listings, and download no data objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::catalogue::{Catalogue, CatalogueError};
+use super::super::cold;
 use super::super::layout::Layout;
 use super::super::manifest::{ManifestPosition, ManifestState, Object};
 use super::super::probe::SKEW_MILLIS_MAX;
@@ -23,6 +24,7 @@ const ORPHANS: &str = "no action is needed: they are left from interrupted uploa
 const LOST_ARCHIVE: &str = "they belong to an earlier archive whose manifests are lost. To restore from them, copy \
      full/ and log/ to another prefix, and add the former chain/ from older object versions \
      in the bucket. To delete them, run 'quorate backup prune --lost'";
+const DENIED: &str = "a restore needs other credentials; test them with 'quorate backup drill'";
 const SKEW: &str = "synchronize the clocks, for example with NTP; point-in-time recovery and retention \
      depend on them";
 
@@ -116,6 +118,29 @@ pub(super) fn existence(
         let what = "there is no snapshot: nothing can be restored";
         report.findings.push(Finding::damage(None, what, "upload one with 'quorate backup run NAME'"));
     }
+}
+
+/// Level 1: checks that a restore could read these objects.
+pub(super) async fn readability(
+    repository: &Repository,
+    objects: Vec<&Object>,
+    report: &mut Report,
+) -> Result<(), StoreError> {
+    let mut denied = None;
+    for (object, error) in cold::unreadable(repository, objects).await {
+        match (error.cold_class(), &error) {
+            (Some(class), _) => report.findings.push(Finding::cold(object, class)),
+            // Only a note, because operators may keep the nodes from reading their backups.
+            (None, StoreError::Forbidden { why }) => {
+                denied = Some(Finding::note(Some(&object.name), format!("reading it is denied ({why})"), DENIED));
+            }
+            // It was pruned after the listing.
+            (None, StoreError::Missing { .. }) => {}
+            (None, _) => return Err(error),
+        }
+    }
+    report.findings.extend(denied);
+    Ok(())
 }
 
 /// Reports clock skew between the store and the writer of the last manifest.

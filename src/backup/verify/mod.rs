@@ -307,8 +307,7 @@ pub async fn verify(
         }
         content::check(repository, &catalogue, scope, &mut report, progress).await?;
     } else {
-        let cold = cold::find(repository, cold::sample(&catalogue, &listed)).await?;
-        report.findings.extend(cold.iter().map(|(object, class)| Finding::cold(object, class)));
+        chain::readability(repository, cold::sample(&catalogue, &listed), &mut report).await?;
     }
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     Ok(report)

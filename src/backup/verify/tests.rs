@@ -110,6 +110,14 @@ async fn snapshots_or_log_in_a_cold_storage_class_fail_verification_at_every_lev
 }
 
 #[tokio::test]
+async fn credentials_that_cannot_read_the_data_get_one_note() {
+    let setup = setup(true).await;
+    setup.faults.set(Fault::Unreadable(".zst"));
+    let report = setup.check(Level::Chain).await.unwrap();
+    assert!(report.passed() && matches!(&report.findings[..], [note] if note.what.contains("denied")), "{report:?}");
+}
+
+#[tokio::test]
 async fn a_flipped_byte_is_detected_at_verification_level_3() {
     for encrypted in [false, true] {
         let setup = setup(encrypted).await;

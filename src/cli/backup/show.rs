@@ -150,6 +150,7 @@ impl Show {
             Format::Json => {
                 let mut fields = fields::object(summary_fields(&catalogue));
                 fields.insert("gaps".into(), json!(gaps));
+                fields.extend(gap.iter().map(|gap| ("error".into(), json!(gap))));
                 fields.insert("proofs".into(), json!(reports));
                 fields.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
                 out.json(&fields)?;

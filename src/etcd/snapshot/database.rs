@@ -42,6 +42,7 @@ pub(super) struct DatabaseLayout {
     pub(super) embedded: EmbeddedSnapshot,
     pub(super) record_bytes_max: usize,
     pub(super) has_leases: bool,
+    pub(super) added_tombstones: u64,
 }
 
 /// Encodes the pages after the meta pages.
@@ -138,7 +139,8 @@ impl DatabaseEncoder {
         let root = self.pages.end_tree();
         self.pages.extend_to(offset);
         let has_leases = !self.tables.lease_ttls_ms.is_empty();
-        Ok(DatabaseLayout { root, embedded, record_bytes_max: self.record_bytes_max, has_leases })
+        let (record_bytes_max, added_tombstones) = (self.record_bytes_max, self.history.added_tombstones);
+        Ok(DatabaseLayout { root, embedded, record_bytes_max, has_leases, added_tombstones })
     }
 
     fn write_tree(&mut self, rows: Rows) -> u64 {

@@ -62,12 +62,19 @@ fn of_users(users: &Users) -> [Option<String>; 5] {
     ]
 }
 
-fn of_database(layout: &DatabaseLayout) -> [Option<String>; 3] {
+fn of_database(layout: &DatabaseLayout) -> [Option<String>; 4] {
     let (bytes, largest) = (layout.embedded.offset, layout.record_bytes_max);
     [
         layout
             .has_leases
             .then(|| "leases start again with their full TTL, in whole seconds, and have no owner".to_owned()),
+        (layout.added_tombstones > 0).then(|| {
+            format!(
+                "where one transaction deleted a key and put it again (cases: {}), the history shows the delete one \
+                 revision earlier; current values are not affected",
+                layout.added_tombstones
+            )
+        }),
         (bytes > ETCD_QUOTA_BYTES / 2).then(|| {
             format!("the database has {bytes} bytes; check etcd's --quota-backend-bytes, which is 2 GiB by default")
         }),

@@ -26,6 +26,8 @@ pub(super) struct HistoryRows {
     revision: Revision,
     tombstones: Vec<Row>,
     rows: Vec<Row>,
+    /// How many tombstones were added.
+    pub(super) added_tombstones: u64,
 }
 
 pub(super) fn revision_key(revision: Revision, sub: u64, is_delete: bool) -> Vec<u8> {
@@ -46,6 +48,7 @@ impl HistoryRows {
             return complete;
         };
         if !self.live.insert(hash) && create_revision == revision {
+            self.added_tombstones += 1;
             let previous = Revision::new(revision.get().saturating_sub(1));
             self.tombstones.push((revision_key(previous, ADDED_SUB_MIN + sub, true), tombstone.encode_to_vec()));
         }
@@ -95,6 +98,7 @@ mod tests {
             rows.extend(history.add(VersionedRecord { key, revision, sub, change }));
         }
         rows.extend(history.take());
+        assert_eq!(history.added_tombstones, 1);
         assert!(rows.is_sorted_by(|one, next| one.0 < next.0));
         let shown = rows.iter().map(|(name, value)| {
             let key = KeyValue::decode(&value[..]).unwrap().key;

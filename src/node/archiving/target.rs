@@ -253,14 +253,16 @@ mod tests {
     #[tokio::test]
     async fn a_change_of_a_file_that_only_the_store_client_reads_is_a_change_of_credentials() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let options = Options::from([("google_service_account".to_owned(), file.path().display().to_string())]);
-        let settings = TargetSettings { url: "gs://bucket".into(), options, ..TargetSettings::sample() };
-        let with_key = async |key: &str| {
-            std::fs::write(file.path(), format!(r#"{{"private_key":"{key}"}}"#)).unwrap();
-            store_access(&settings).await.unwrap()
-        };
-        assert!(with_key("old").await == with_key("old").await);
-        assert!(with_key("old").await != with_key("new").await);
+        for option in ["google_service_account", "ca_bundle"] {
+            let options = Options::from([(option.to_owned(), file.path().display().to_string())]);
+            let settings = TargetSettings { url: "gs://bucket".into(), options, ..TargetSettings::sample() };
+            let with_key = async |key: &str| {
+                std::fs::write(file.path(), format!(r#"{{"private_key":"{key}"}}"#)).unwrap();
+                store_access(&settings).await.unwrap()
+            };
+            assert!(with_key("old").await == with_key("old").await, "{option}");
+            assert!(with_key("old").await != with_key("new").await, "{option}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@
 //! `<part>.copying`, copied in, and renamed to `<part>.copied`.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::error::DirectoryError;
@@ -22,7 +22,7 @@ use super::files::{exists, failed, names, sync};
 use super::forced_start::FORCED_MARKER;
 use super::parts::{self, LOST_AND_FOUND, PARTS};
 use crate::audit;
-use crate::encryption::KEYRING;
+use crate::encryption::{DataFile, KEYRING};
 
 /// The prefix of the folder with the new contents; a number follows.
 pub(super) const NEW_PREFIX: &str = "recovery-";
@@ -32,6 +32,9 @@ pub(super) const OLD_PREFIX: &str = "before-recovery-";
 
 /// A file in the new folder that describes the operation, so that it can be resumed. It is not swapped in.
 const NOTE: &str = "note.json";
+
+/// Like [`NOTE`], for the report of a salvage. It names keys, so it is encrypted if the directory is.
+const SALVAGE: &str = "salvage.json";
 
 /// The suffix of an incomplete folder.
 const UNFINISHED: &str = ".tmp";
@@ -116,6 +119,14 @@ impl Preparation {
         write().map_err(failed("write", &path))
     }
 
+    /// Like [`Self::write_note`], for the report of a salvage.
+    pub(in crate::node) fn write_salvage(&self, report: &[u8]) -> Result<(), DirectoryError> {
+        let path = self.path().join(SALVAGE);
+        let written =
+            DataFile::create(&path).and_then(|mut file| file.write_all(report).and_then(|()| file.sync_all()));
+        written.map_err(failed("write", &path))
+    }
+
     /// Marks the new contents as complete. They must be durable already, except for the entries of the folder itself.
     pub(in crate::node) fn complete(self) -> Result<Swap, DirectoryError> {
         let (made, swap) = (self.path(), Swap { dir: self.dir, number: self.number });
@@ -136,6 +147,16 @@ impl Swap {
         let path = self.new_folder().join(NOTE);
         match fs::read(&path) {
             Ok(note) => Ok(Some(note)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("read", &path)(error)),
+        }
+    }
+
+    /// The report from [`Preparation::write_salvage`], if there is one.
+    pub(in crate::node) fn salvage(&self) -> Result<Option<Vec<u8>>, DirectoryError> {
+        let (path, mut report) = (self.new_folder().join(SALVAGE), Vec::new());
+        match DataFile::open(&path).and_then(|mut file| file.read_to_end(&mut report)) {
+            Ok(_) => Ok(Some(report)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed("read", &path)(error)),
         }

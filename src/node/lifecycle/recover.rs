@@ -341,7 +341,7 @@ impl Survivor {
 impl UnfinishedRecovery {
     /// The report of the interrupted recovery, if that was a salvage.
     pub(crate) fn salvage(&self) -> Result<Option<raft::SalvageReport>, RecoverError> {
-        Ok(self.swap.note()?.and_then(|note| serde_json::from_slice(&note).ok()))
+        Ok(self.swap.salvage()?.and_then(|report| serde_json::from_slice(&report).ok()))
     }
 
     /// Completes the swap.

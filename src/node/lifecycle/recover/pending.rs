@@ -79,7 +79,7 @@ impl<'a> PendingRecovery<'a> {
 
     /// Keeps the report of a salvage until the swap has ended, for a run that finishes an interrupted swap.
     pub(crate) fn record_salvage(&self, report: &SalvageReport) -> Result<(), RecoverError> {
-        Ok(self.preparation.write_note(&serde_json::to_vec(report).expect("serializing plain data can't fail"))?)
+        Ok(self.preparation.write_salvage(&serde_json::to_vec(report).expect("serializing plain data can't fail"))?)
     }
 
     /// Completes the new data, and swaps it in.

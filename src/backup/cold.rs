@@ -19,7 +19,7 @@ const MOVED_BYTES_MIN: u64 = 128 * 1024;
 pub(super) const ADVICE: &str = "thaw it (on S3: 'aws s3api restore-object'), copy it to a class that can be read at \
      once, and change the bucket's lifecycle rule";
 
-/// The objects that a verification reads a byte of. Lifecycle rules move by age, so the oldest log stands for the rest.
+/// The objects that a verification probes: all snapshots, and the oldest log objects, which lifecycle rules move first.
 pub(super) fn sample<'a>(catalogue: &'a Catalogue, listed: &BTreeMap<String, ObjectInfo>) -> Vec<&'a Object> {
     let stored = |object: &Object| listed.get(&object.name).filter(|stored| stored.bytes == object.bytes);
     let oldest = |bytes_min: u64| {

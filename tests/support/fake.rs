@@ -97,7 +97,7 @@ impl Server {
     }
 }
 
-/// An address where nobody listens. Its port is reserved, so that no server of another test takes it.
+/// An address that refuses connections. Its port is reserved, so that other tests can't bind it.
 pub(crate) fn nobody() -> String {
     format!("http://127.0.0.1:{}", crate::ports::reserve(1))
 }

@@ -2,7 +2,7 @@
 //!
 //! | level | what it does | what it reads |
 //! |---|---|---|
-//! | 1 | every object of the archive exists, has the right size, and is not in a cold class | newest manifests, listings, a byte of a few objects |
+//! | 1 | every object exists and has the right size; a sample is not in a cold class | newest manifests, listings, one byte of each sampled object |
 //! | 2 | the manifest chain is complete and consistent | manifests since the oldest full list, at most 8192 |
 //! | 3 | every object is downloaded, matches its SHA-256, decrypts, and decodes to what the manifest says | everything |
 //! | 4 | snapshots and log are replayed in a separate engine; the state hash matches the recorded one | everything |

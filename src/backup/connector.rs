@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{ClientConfigKey as Setting, ClientOptions};
-use rand::seq::SliceRandom as _;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, NoProxy, Proxy};
 
-use crate::net::names::{Names, Server};
+use crate::net::http_resolver::HttpResolver;
+use crate::net::names::Server;
 use crate::tls::{ClientTls, ServerTrust};
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -31,7 +30,7 @@ impl HttpConnector for Connector {
 impl Connector {
     fn client(&self, settings: &Settings<'_>) -> Result<reqwest::Client, BoxError> {
         let allows_plain = settings.flag(Setting::AllowHttp)?;
-        let resolver = Resolver {
+        let resolver = HttpResolver {
             server: if allows_plain { Server::Unverified } else { Server::Verified },
             shuffles: settings.flag(Setting::RandomizeAddresses)?,
         };
@@ -111,25 +110,5 @@ pub(super) fn boolean(value: &str) -> Option<bool> {
         "1" | "true" | "on" | "yes" | "y" => Some(true),
         "0" | "false" | "off" | "no" | "n" => Some(false),
         _ => None,
-    }
-}
-
-/// A lookup that outlasts the connect timeout serves the retry.
-struct Resolver {
-    server: Server,
-    /// Whether connections are spread over the store's servers.
-    shuffles: bool,
-}
-
-impl Resolve for Resolver {
-    fn resolve(&self, name: Name) -> Resolving {
-        let Self { server, shuffles } = *self;
-        Box::pin(async move {
-            let mut addresses = Names::system().resolve(name.as_str(), server).await?;
-            if shuffles {
-                addresses.shuffle(&mut rand::rng());
-            }
-            Ok(Box::new(addresses.into_iter()) as Addrs)
-        })
     }
 }

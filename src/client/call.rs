@@ -14,7 +14,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
 use super::credentials::Credentials;
-use super::{Client, Error, Response, legacy, resolver};
+use super::{Client, Error, Response, legacy};
+use crate::net::http_resolver;
 use crate::clock::{self, Instant};
 use crate::tls;
 use crate::types::Revision;
@@ -403,7 +404,7 @@ impl Client {
     ) -> Result<RawResponse, AttemptError> {
         // With several endpoints, the connect timeout moves on to the next one, and the lookup continues.
         if self.inner.endpoints.len() == 1 && self.inner.network.is_none() {
-            let prepared = Box::pin(tokio::time::timeout_at(until, resolver::prepare(endpoint))).await;
+            let prepared = Box::pin(tokio::time::timeout_at(until, http_resolver::prepare(endpoint))).await;
             let prepared = prepared.map_err(|_| AttemptError::Unsent("no name server responded in time".into()))?;
             prepared.map_err(|error| AttemptError::Unsent(error.to_string()))?;
         }

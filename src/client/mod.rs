@@ -19,7 +19,6 @@ mod leases;
 mod legacy;
 mod options;
 mod quotas;
-mod resolver;
 mod series;
 mod snapshot;
 mod syncs;
@@ -60,6 +59,7 @@ use endpoints::Endpoints;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 
+use crate::net::http_resolver::HttpResolver;
 use crate::net::names::Server;
 use crate::tls;
 use crate::types::{Revision, UserName};
@@ -285,9 +285,10 @@ pub(crate) fn http_client(
             http.tls_backend_preconfigured(tls.config())
         }
     };
+    let server = if is_encrypted { Server::Verified } else { Server::Unverified };
     http.default_headers(headers)
         .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
-        .dns_resolver(resolver::Resolver(if is_encrypted { Server::Verified } else { Server::Unverified }))
+        .dns_resolver(HttpResolver { server, shuffles: false })
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE_TIMEOUT)
         .tcp_nodelay(true)

@@ -4,6 +4,7 @@
 //! Connections are limited in total, per address and by the file limit of the process.
 
 mod activity;
+pub(crate) mod http_resolver;
 mod limiter;
 mod listener;
 pub(crate) mod names;

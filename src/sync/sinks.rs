@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream;
+use tokio::net::TcpStream;
 
 use self::kafka::Kafka;
 use self::nats::Nats;
@@ -23,7 +24,8 @@ use self::webhook::Webhook;
 use super::EventSink;
 use super::event::Event;
 use super::files::SyncFiles;
-use crate::types::{Sink, SinkKind};
+use crate::net::names::{Names, Server};
+use crate::types::{Brokers, Sink, SinkKind};
 use crate::wire::SyncDeclaration;
 
 /// The media type of an event in the structured mode of CloudEvents.
@@ -31,6 +33,9 @@ const EVENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";
 
 /// The largest event with a value, for a sink that does not announce a limit.
 const EVENT_BYTES_MAX: usize = 512 * 1024;
+
+/// The time for a TCP connection to a broker, without the first lookup of its name.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why events were not delivered.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -99,6 +104,21 @@ impl SinkClient {
                 Ok(())
             }
         }
+    }
+}
+
+fn server_of(brokers: &Brokers) -> Server {
+    if brokers.is_encrypted { Server::Verified } else { Server::Unverified }
+}
+
+/// Connects to the first address of a broker that responds.
+async fn connect_to_broker(names: &Names, host: &str, port: u16, server: Server) -> Result<TcpStream, String> {
+    let failed = |error: std::io::Error| format!("{host}:{port}: {error}");
+    let name = host.trim_matches(['[', ']']);
+    names.prepare(name, server).await.map_err(failed)?;
+    match tokio::time::timeout(CONNECT_TIMEOUT, names.connect(name, port, server)).await {
+        Ok(connected) => connected.map_err(failed),
+        Err(_) => Err(format!("{host}:{port}: no response within {} s", CONNECT_TIMEOUT.as_secs())),
     }
 }
 

@@ -7,6 +7,8 @@
 //! and replaces a value that is too large by itself with a `dataref`. It gives status events a key if the topic is
 //! compacted.
 
+mod relay;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +21,10 @@ use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandl
 use rskafka::client::{Client, ClientBuilder, Credentials, SaslConfig};
 use rskafka::record::Record;
 
-use super::{EVENT_BYTES_MAX, EVENT_TYPE};
+use self::relay::Relay;
+use super::{EVENT_BYTES_MAX, EVENT_TYPE, server_of};
 use crate::clock;
+use crate::net::names::Names;
 use crate::sync::event::{DELETE, Event, SPEC_VERSION};
 use crate::sync::files::SyncFiles;
 use crate::tls::ClientTls;
@@ -44,6 +48,8 @@ pub(in crate::sync) struct Kafka {
     /// Whether a delete is a record without a value.
     tombstones: bool,
     partitions: Vec<Partition>,
+    /// `None` if the client connects by itself.
+    relay: Option<Relay>,
 }
 
 /// The client of a partition, and the topic's limits as learned from rejected batches.
@@ -61,28 +67,23 @@ impl Kafka {
         declaration: &SyncDeclaration,
         files: &SyncFiles,
     ) -> Result<Self, String> {
-        let backoff = BackoffConfig { deadline: Some(RETRY_TIME), ..BackoffConfig::default() };
-        let servers = brokers.servers.iter().map(ToString::to_string).collect();
-        let mut builder = ClientBuilder::new(servers).client_id("quorate").backoff_config(backoff);
-        if brokers.is_encrypted {
-            let tls = match files.tls(declaration)? {
-                Some(tls) => tls,
-                None => ClientTls::new(None, None).map_err(|error| error.to_string())?,
-            };
-            builder = builder.tls_config(Arc::new(tls.config()));
+        let open = async |builder: ClientBuilder| -> Result<Self, String> {
+            let client = with_timeout(builder.build()).await.map_err(|why| format!("Kafka can't be reached: {why}"))?;
+            let topic = brokers.name.clone();
+            let mut kafka = Self { client, topic, tombstones, partitions: Vec::new(), relay: None };
+            kafka.find_partitions().await?;
+            Ok(kafka)
+        };
+        if let Ok(relay) = Relay::start(Names::system().clone(), server_of(brokers)).await {
+            let builder = client_builder(brokers, declaration, files)?.socks5_proxy(relay.address.to_string());
+            match (open(builder).await, relay.take_error()) {
+                (Ok(kafka), _) => return Ok(Self { relay: Some(relay), ..kafka }),
+                (Err(error), Some(cause)) => return Err(with_cause(error, Some(cause))),
+                // The client can't send an IPv6 address to a proxy, and brokers may advertise one.
+                (Err(_), None) => {}
+            }
         }
-        if let (Some(user), Some(password)) = (declaration.user.clone(), files.sink_token(declaration)?) {
-            let credentials = Credentials::new(user, password);
-            builder = builder.sasl_config(match declaration.sasl.unwrap_or_default() {
-                SaslMechanism::Plain => SaslConfig::Plain(credentials),
-                SaslMechanism::ScramSha256 => SaslConfig::ScramSha256(credentials),
-                SaslMechanism::ScramSha512 => SaslConfig::ScramSha512(credentials),
-            });
-        }
-        let client = with_timeout(builder.build()).await.map_err(|why| format!("Kafka can't be reached: {why}"))?;
-        let mut kafka = Self { client, topic: brokers.name.clone(), tombstones, partitions: Vec::new() };
-        kafka.find_partitions().await?;
-        Ok(kafka)
+        open(client_builder(brokers, declaration, files)?).await
     }
 
     /// Finds the partitions of the topic; there may be more than before.
@@ -106,6 +107,12 @@ impl Kafka {
     }
 
     pub(super) async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
+        let sent = self.send_to_partitions(events).await;
+        let cause = self.relay.as_ref().and_then(Relay::take_error);
+        sent.map_err(|error| with_cause(error, cause))
+    }
+
+    async fn send_to_partitions(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
         if events.iter().any(|event| event.key.is_none()) {
             self.find_partitions().await?;
         }
@@ -175,6 +182,36 @@ impl Partition {
             Err(Error::ServerError { protocol_error, .. }) => Ok(Some(protocol_error)),
             Err(error) => Err(error),
         }
+    }
+}
+
+fn client_builder(brokers: &Brokers, declaration: &SyncDeclaration, files: &SyncFiles) -> Result<ClientBuilder, String> {
+    let backoff = BackoffConfig { deadline: Some(RETRY_TIME), ..BackoffConfig::default() };
+    let servers = brokers.servers.iter().map(ToString::to_string).collect();
+    let mut builder = ClientBuilder::new(servers).client_id("quorate").backoff_config(backoff);
+    if brokers.is_encrypted {
+        let tls = match files.tls(declaration)? {
+            Some(tls) => tls,
+            None => ClientTls::new(None, None).map_err(|error| error.to_string())?,
+        };
+        builder = builder.tls_config(Arc::new(tls.config()));
+    }
+    if let (Some(user), Some(password)) = (declaration.user.clone(), files.sink_token(declaration)?) {
+        let credentials = Credentials::new(user, password);
+        builder = builder.sasl_config(match declaration.sasl.unwrap_or_default() {
+            SaslMechanism::Plain => SaslConfig::Plain(credentials),
+            SaslMechanism::ScramSha256 => SaslConfig::ScramSha256(credentials),
+            SaslMechanism::ScramSha512 => SaslConfig::ScramSha512(credentials),
+        });
+    }
+    Ok(builder)
+}
+
+/// Adds the relay's reason for a failed connection to the client's error.
+fn with_cause(error: String, cause: Option<String>) -> String {
+    match cause {
+        Some(cause) => format!("{error}; the last failed connection was to {cause}"),
+        None => error,
     }
 }
 

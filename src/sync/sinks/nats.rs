@@ -5,16 +5,20 @@
 //! `max_msg_size`.
 
 use std::error::Error as _;
+use std::net::SocketAddr;
 
 use async_nats::ConnectOptions;
 use async_nats::jetstream::context::{Context, ContextBuilder, PublishError, PublishErrorKind};
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, ErrorCode};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 
-use super::{DeliveryError, EVENT_TYPE, send_by_key};
+use super::{DeliveryError, EVENT_TYPE, connect_to_broker, send_by_key, server_of};
+use crate::net::names::{Names, Server};
 use crate::sync::event::Event;
 use crate::sync::files::SyncFiles;
-use crate::types::Brokers;
+use crate::types::{Brokers, HostPort};
 use crate::wire::SyncDeclaration;
 
 /// The most unacknowledged events.
@@ -35,27 +39,25 @@ impl Nats {
         declaration: &SyncDeclaration,
         files: &SyncFiles,
     ) -> Result<Self, String> {
-        // Without a limit the client would keep reconnecting after the feed has ended.
-        let tries = brokers.servers.len();
-        let mut options = ConnectOptions::new().name("quorate").require_tls(brokers.is_encrypted).max_reconnects(tries);
-        options = match (declaration.user.clone(), files.sink_token(declaration)?) {
-            (Some(user), Some(password)) => options.user_and_password(user, password),
-            (_, Some(token)) if token.starts_with(CREDENTIALS) => {
-                // Omit the parser's error, which may quote the secret NKey seed.
-                let invalid = |_| "the token file is not a valid NATS credentials file".to_owned();
-                options.credentials(&token).map_err(invalid)?
+        // The client can't use `net::names`, so it gets an address that has just accepted a connection.
+        let probe = |server| async move { (server, reachable_address(server, server_of(brokers)).await) };
+        let mut probes: FuturesUnordered<_> = brokers.servers.iter().map(probe).collect();
+        let mut errors = Vec::new();
+        while let Some((server, address)) = probes.next().await {
+            let options = options(brokers, server, declaration, files)?;
+            let connected = match address {
+                Ok(address) => options.connect(address.to_string()).await.map_err(|error| format!("{server}: {error}")),
+                Err(error) => Err(error),
+            };
+            match connected {
+                Ok(client) => {
+                    let context = ContextBuilder::new().max_ack_inflight(IN_FLIGHT_MAX).build(client);
+                    return Ok(Self { context, subject: brokers.name.clone() });
+                }
+                Err(error) => errors.push(error),
             }
-            (_, Some(token)) => options.token(token),
-            (_, None) => options,
-        };
-        if let Some(tls) = files.tls(declaration)? {
-            options = options.tls_client_config(tls.config());
         }
-        let scheme = if brokers.is_encrypted { "tls" } else { "nats" };
-        let servers: Vec<String> = brokers.servers.iter().map(|server| format!("{scheme}://{server}")).collect();
-        let client = options.connect(servers).await.map_err(|error| format!("NATS can't be reached: {error}"))?;
-        let context = ContextBuilder::new().max_ack_inflight(IN_FLIGHT_MAX).build(client);
-        Ok(Self { context, subject: brokers.name.clone() })
+        Err(format!("NATS can't be reached: {}", errors.join("; ")))
     }
 
     pub(super) async fn send(&self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
@@ -87,6 +89,39 @@ impl Nats {
             PublishMessage::build().payload(event.json.clone()).header("content-type", EVENT_TYPE).message_id(id);
         self.context.send_publish(self.subject.clone(), message).await?.await.map(drop)
     }
+}
+
+async fn reachable_address(server: &HostPort, kind: Server) -> Result<SocketAddr, String> {
+    let connection = connect_to_broker(Names::system(), server.host(), server.port(), kind).await?;
+    connection.peer_addr().map_err(|error| format!("{server}: {error}"))
+}
+
+/// The options for a connection to one of the addresses of `server`.
+fn options(
+    brokers: &Brokers,
+    server: &HostPort,
+    declaration: &SyncDeclaration,
+    files: &SyncFiles,
+) -> Result<ConnectOptions, String> {
+    // The feed connects again after a failure, with a new lookup. The client must not go on after the feed has ended.
+    let mut options = ConnectOptions::new().name("quorate").max_reconnects(brokers.servers.len());
+    options = options.tls_server_name(server.host().trim_matches(['[', ']']));
+    options = match (declaration.user.clone(), files.sink_token(declaration)?) {
+        (Some(user), Some(password)) => options.user_and_password(user, password),
+        (_, Some(token)) if token.starts_with(CREDENTIALS) => {
+            // Omit the parser's error, which may quote the secret NKey seed.
+            let invalid = |_| "the token file is not a valid NATS credentials file".to_owned();
+            options.credentials(&token).map_err(invalid)?
+        }
+        (_, Some(token)) => options.token(token),
+        (_, None) => options,
+    };
+    Ok(match files.tls(declaration)? {
+        Some(tls) => options.require_tls(true).tls_client_config(tls.config()),
+        None if brokers.is_encrypted => options.require_tls(true),
+        // The server can still require TLS.
+        None => options.tls_optional(),
+    })
 }
 
 /// Whether the event exceeds the server's `max_payload`, which the client checks before it sends, or the stream's

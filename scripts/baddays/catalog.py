@@ -2,10 +2,10 @@
 
 from collections.abc import Collection
 
-from baddays import corruption, formula, names, slow, space
+from baddays import corruption, formula, names, sinks, slow, space
 from baddays.case import Case
 
-CASES = {case.name: case for module in (names, slow, space, corruption, formula) for case in module.CASES}
+CASES = {case.name: case for module in (names, sinks, slow, space, corruption, formula) for case in module.CASES}
 GROUPS = tuple(dict.fromkeys(case.group for case in CASES.values()))
 DEFAULT_GROUPS = tuple(group for group in GROUPS if group != "formula")
 

@@ -38,9 +38,14 @@ impl Credentials {
     /// # Errors
     /// Why a value can't be read. The message contains no value.
     pub fn resolve(&self) -> Result<Options, String> {
-        let mut options = match &self.file {
-            Some(path) => read(path)?,
-            None => Options::new(),
+        self.read_all().map(|current| current.options)
+    }
+
+    /// The content of the file, with the values of the variables.
+    fn read_all(&self) -> Result<CredentialsFile, String> {
+        let CredentialsFile { mut options, expiry_warning } = match &self.file {
+            Some(path) => read_file(path)?,
+            None => CredentialsFile { options: Options::new(), expiry_warning: None },
         };
         for (option, variable) in &self.variables {
             let found = std::env::vars_os().find(|(name, _)| name == variable.as_str());
@@ -55,12 +60,12 @@ impl Credentials {
             }
             options.insert(option.to_ascii_lowercase(), value.to_owned());
         }
-        Ok(options)
+        Ok(CredentialsFile { options, expiry_warning })
     }
 
-    /// Adds the current values to `options`, which may hold earlier ones.
-    pub(crate) fn refresh(&self, options: &mut Options) -> Result<(), String> {
-        let current = self.resolve()?;
+    /// Adds the current values to `options`, which may hold earlier ones. Returns a warning if they expire.
+    pub(crate) fn refresh(&self, options: &mut Options) -> Result<Option<String>, String> {
+        let CredentialsFile { options: current, expiry_warning } = self.read_all()?;
         let key = |options: &Options| {
             options
                 .iter()
@@ -72,7 +77,7 @@ impl Credentials {
             options.retain(|name, _| !bucket::is_same_option(name, "aws_session_token"));
         }
         options.extend(current);
-        Ok(())
+        Ok(expiry_warning)
     }
 
     /// Checks that `variable` may supply `option`, so that a signing secret is never sent to a store as a name or
@@ -196,8 +201,8 @@ pub(crate) fn read_file(path: &Path) -> Result<CredentialsFile, String> {
             let is_time = value.bytes().all(|byte| byte.is_ascii_digit() || b"-+:.TZUC ".contains(&byte));
             let when = if is_time { format!(" at {value}") } else { String::new() };
             expiry_warning = Some(format!(
-                "the credentials in {shown} expire{when}, and archiving stops then; renew the file before that, or use \
-                 a permanent key"
+                "the credentials in {shown} expire{when}, and the store then refuses the node; renew the file before \
+                 that, or use a permanent key"
             ));
         }
     }

@@ -287,7 +287,7 @@ impl Maintainer {
         if proof.passed {
             tracing::info!(url = self.repository.url(), verify_level = proof.level, "an archive was verified");
         } else {
-            tracing::error!(url = self.repository.url(), findings = ?proof.findings, "an archive is corrupt");
+            tracing::error!(url = self.repository.url(), findings = ?proof.findings, "an archive failed its verification");
         }
         Ok(())
     }

@@ -118,7 +118,7 @@ pub enum PlanError {
     /// The time is after the end of the archive.
     #[error(
         "the archive ends at {}: it does not show whether more was written between then and {}; to restore its last \
-         state, omit the restore point or use the archive's end time", rfc3339(*.end), rfc3339(*.wanted)
+         state, use the archive's end time", rfc3339(*.end), rfc3339(*.wanted)
     )]
     Beyond {
         /// The requested restore point.

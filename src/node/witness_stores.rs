@@ -26,11 +26,21 @@ pub(super) struct StoreOpener {
     parser: DeclarationParser,
     stores: StoreProvider,
     permits: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    /// The last warning of expiring credentials. The store is opened again and again, and each warning is logged once.
+    expiry_warning: Mutex<Option<String>>,
 }
 
 impl StoreOpener {
     pub(super) fn new(config: &ArchiveConfig) -> Self {
-        Self { parser: config.declare.clone(), stores: config.stores.clone(), permits: <_>::default() }
+        let parser = config.declare.clone();
+        Self { parser, stores: config.stores.clone(), permits: <_>::default(), expiry_warning: <_>::default() }
+    }
+
+    fn warn_of_expiry(&self, warning: Option<String>) {
+        let before = std::mem::replace(&mut *self.expiry_warning.lock(), warning.clone());
+        if let Some(warning) = warning.filter(|warning| before.as_ref() != Some(warning)) {
+            tracing::warn!(store = "witness", "{warning}");
+        }
     }
 
     fn permits(&self, url: &str) -> Arc<Semaphore> {
@@ -60,10 +70,14 @@ impl WitnessStores for StoreOpener {
             let mut settings = (self.parser.read)(&location.declaration, &self.parser.allow)?;
             let (permits, stores) = (self.permits(&location.url), self.stores.clone());
             let opening = blocking(&permits, move || {
-                settings.options.extend(settings.credentials.resolve()?);
-                stores.open_existing(&settings.url, &settings.options).map_err(|error| error.to_string())
+                let expiry_warning = settings.credentials.refresh(&mut settings.options)?;
+                let store =
+                    stores.open_existing(&settings.url, &settings.options).map_err(|error| error.to_string())?;
+                Ok((store, expiry_warning))
             });
-            let store: Arc<dyn WitnessStore> = Arc::new(opening.await?);
+            let (store, expiry_warning) = opening.await?;
+            self.warn_of_expiry(expiry_warning);
+            let store: Arc<dyn WitnessStore> = Arc::new(store);
             Ok(if location.url.starts_with("file:") { Arc::new(SharedDirectory { store, permits }) } else { store })
         })
     }

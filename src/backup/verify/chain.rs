@@ -15,6 +15,8 @@ const WALKS_MAX: usize = 3;
 
 const BROKEN_CHAIN: &str = "the earlier part of the archive can't be trusted; restore from another repository if \
      needed, and archive to a new prefix from now on";
+const MISSING_MANIFEST: &str = "in a replica of a bucket, it may still arrive; otherwise put it back from a copy or an \
+     older object version. 'quorate backup show' lists what can be restored without it";
 pub(super) const UNUSABLE_OBJECT: &str = "restore points that need this object are unavailable; replace it from a copy of the \
      repository, or upload a new snapshot with 'quorate backup run NAME'";
 const TWO_HISTORIES: &str = "two clusters with the same id have archived here; delete nothing, archive to a new \
@@ -81,6 +83,7 @@ fn broken(error: CatalogueError) -> Result<Finding, StoreError> {
             Ok(Finding::damage(Some(&name), "it is listed, but missing", BROKEN_CHAIN))
         }
         CatalogueError::Store(error) => Err(error),
+        error @ CatalogueError::Gap { .. } => Ok(Finding::damage(None, error.to_string(), MISSING_MANIFEST)),
         error => Ok(Finding::damage(None, error.to_string(), BROKEN_CHAIN)),
     }
 }

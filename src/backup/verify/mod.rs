@@ -122,6 +122,15 @@ impl Finding {
         )
     }
 
+    /// The word that introduces the finding in a report.
+    pub(crate) fn label(&self) -> &'static str {
+        match self.severity {
+            Severity::Note => "note",
+            Severity::Damage if self.advice == cold::ADVICE => "COLD",
+            Severity::Damage => "CORRUPT",
+        }
+    }
+
     fn note(object: Option<&str>, what: impl Into<String>, advice: &'static str) -> Self {
         Self { severity: Severity::Note, ..Self::damage(object, what, advice) }
     }

@@ -149,8 +149,7 @@ fn print(global: &Global, report: &Report) -> Result<(), Failure> {
                 out.line(&format!("\n{} of objects are orphaned; 'quorate backup prune' removes them", size(waste)))?;
             }
             for finding in &report.findings {
-                let severity = if finding.severity == Severity::Damage { "CORRUPT" } else { "note" };
-                out.line(&format!("\n{severity}: {finding}"))?;
+                out.line(&format!("\n{}: {finding}", finding.label()))?;
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A directory with other content is never initialized or read as a repository. A repository with a newer format is
 //! rejected. Concurrent initializations produce the same repository. If the marker is missing but an archive exists,
-//! the archive is still read, and the next writer recreates the marker.
+//! the archive is still read, and the next writer recreates the marker, unless it requires one (`Repository`).
 
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
@@ -210,6 +210,11 @@ pub async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, MarkerE
     Ok(clusters)
 }
 
+/// Whether the marker exists.
+pub(crate) async fn is_present(repository: &Repository) -> Result<bool, StoreError> {
+    exists(repository, REPOSITORY).await
+}
+
 async fn exists(repository: &Repository, name: &str) -> Result<bool, StoreError> {
     match repository.head(name).await {
         Ok(_) => Ok(true),
@@ -313,6 +318,19 @@ mod tests {
         assert_eq!(read(&repository).await.unwrap(), None);
         assert_eq!(missing(&repository, &names[..1]).await.unwrap(), None);
         assert_eq!(read(&repository).await.unwrap(), Some(content()));
+    }
+
+    #[tokio::test]
+    async fn a_repository_that_requires_its_marker_is_not_written_without_it() {
+        let open = repository();
+        let guarded = open.clone().requiring_marker();
+        let refused = guarded.create("a", Bytes::new()).await.unwrap_err().to_string();
+        assert!(refused.contains("mount its disk") && refused.contains("quorate backup init memory:"), "{refused}");
+        assert!(guarded.upload("a").await.is_err() && ensure(&guarded).await.is_err());
+        assert!(missing(&guarded, &[]).await.is_err());
+        assert_eq!(open.top().await.unwrap(), (vec![], vec![]));
+        ensure(&open).await.unwrap();
+        guarded.create("a", Bytes::new()).await.unwrap();
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ pub use self::error::StoreError;
 use self::error::{describe, is_conflict};
 use self::resume::{Download, PartRetries};
 use super::bucket::REQUEST_TIMEOUT;
+use super::layout::REPOSITORY;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::WallTime;
 
@@ -150,6 +151,8 @@ pub struct Repository {
     reading: Arc<ByteRateLimiter>,
     /// The memory for one upload or download of a large object.
     buffer_bytes: usize,
+    /// Whether each write first checks that the marker exists.
+    requires_marker: bool,
 }
 
 impl fmt::Debug for Repository {
@@ -163,7 +166,33 @@ impl Repository {
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, url: &str) -> Self {
         let reading = Arc::new(ByteRateLimiter::new(None));
-        Self { store, prefix, url: url.into(), aborts: TaskTracker::new(), reading, buffer_bytes: usize::MAX }
+        let aborts = TaskTracker::new();
+        Self { store, prefix, url: url.into(), aborts, reading, buffer_bytes: usize::MAX, requires_marker: false }
+    }
+
+    /// Refuses writes while the marker is missing, so that none lands below an unmounted mount point.
+    pub(crate) fn requiring_marker(self) -> Self {
+        Self { requires_marker: true, ..self }
+    }
+
+    /// Fails if the marker is required and missing.
+    pub(super) async fn check_marker(&self) -> Result<(), StoreError> {
+        if !self.requires_marker {
+            return Ok(());
+        }
+        match self.head(REPOSITORY).await {
+            Err(StoreError::Missing { .. }) => Err(StoreError::Failed { why: self.missing_marker_message() }),
+            found => found.map(drop),
+        }
+    }
+
+    /// The error for a directory that has lost its marker.
+    pub(crate) fn missing_marker_message(&self) -> String {
+        format!(
+            "the directory has no {REPOSITORY}, although this cluster has archived to it; mount its disk. If the \
+             archive is lost, or was deleted on purpose, start a new one with 'quorate backup init {}'",
+            self.url
+        )
     }
 
     /// Limits the memory of each upload and download, but not below [`PART_BYTES`].
@@ -199,6 +228,7 @@ impl Repository {
     /// # Errors
     /// [`StoreError`]; [`StoreError::Exists`] if there is another object of that name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
+        self.check_marker().await?;
         let path = self.path(name);
         let mut waits =
             backon::ExponentialBuilder::new().with_min_delay(CONFLICT_DELAY).with_max_times(CONFLICTS_MAX).build();
@@ -226,6 +256,7 @@ impl Repository {
     /// # Errors
     /// [`StoreError`].
     pub async fn upload(&self, name: &str) -> Result<Upload, StoreError> {
+        self.check_marker().await?;
         let path = self.path(name);
         let retries = Arc::new(PartRetries::default());
         let options = PutMultipartOptions::default().with_retry_policy(retries.clone());

@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 
 use super::credentials::Credentials;
 use super::{Client, Error, Response, legacy};
-use crate::net::http_resolver;
 use crate::clock::{self, Instant};
+use crate::net::http_resolver;
 use crate::tls;
 use crate::types::Revision;
 use crate::wire::{Code, OutcomeKind, Problem, ProblemBody, Reason};

@@ -81,7 +81,9 @@ impl Batch {
                 command::Operation::Expire { leases, term, turn } => Operation::Expire { leases, term, turn },
                 command::Operation::Users(change) => Operation::Users(change),
                 command::Operation::Mirror(change) => Operation::Mirror(change),
-                newer @ command::Operation::OrderedTxn(_) => return Err(BatchError::NewerKind(newer.kind())),
+                newer @ (command::Operation::OrderedTxn(_) | command::Operation::BackupDirectory(_)) => {
+                    return Err(BatchError::NewerKind(newer.kind()));
+                }
             };
             commands.push(Command { proposed_at, principal, request, operation });
         }

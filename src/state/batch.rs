@@ -37,7 +37,9 @@ impl Operation {
             Self::Target(_) => BATCH_WITH_TARGETS,
             Self::Raise(_) | Self::Compact(_) => BATCH_WITH_COMPACTION,
             Self::Quota(_) => BATCH_WITH_QUOTAS,
-            Self::Expire { .. } | Self::Users(_) | Self::Mirror(_) | Self::OrderedTxn(_) => BATCH_OF_KINDS,
+            Self::Expire { .. } | Self::Users(_) | Self::Mirror(_) | Self::OrderedTxn(_) | Self::BackupDirectory(_) => {
+                BATCH_OF_KINDS
+            }
         }
     }
 
@@ -57,6 +59,7 @@ impl Operation {
             Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
             Self::Mirror(_) => 8,
             Self::OrderedTxn(_) => 10,
+            Self::BackupDirectory(_) => 11,
         }
     }
 }
@@ -76,7 +79,7 @@ const BATCH_VERSION: u8 = BATCH_OF_KINDS;
 const KIND_OF_LEVEL_NINE: u32 = 9;
 
 /// How many kinds of commands this program knows.
-const KINDS: u32 = 11;
+const KINDS: u32 = 12;
 
 /// Commands that are sent and logged together, encoded once: a version byte, then postcard.
 ///
@@ -543,8 +546,8 @@ mod tests {
             bytes[at] = byte;
             decode(bytes)
         };
-        let newer = with(2, 11).unwrap_err();
-        assert_eq!((newer.is_newer(), &newer), (true, &BatchError::NewerKind(11)));
+        let newer = with(2, 12).unwrap_err();
+        assert_eq!((newer.is_newer(), &newer), (true, &BatchError::NewerKind(12)));
         assert!(newer.to_string().contains("upgrade it"), "{newer}");
         let cut = whole[..whole.len() - 1].to_vec();
         let longer = [&whole[..], b"x"].concat();

@@ -81,6 +81,8 @@ pub enum Operation {
     /// A transaction whose changes are numbered in the order of its operations, not of their keys. From format level 11
     /// on.
     OrderedTxn(Txn),
+    /// Records that the cluster archives to the directory with this normalized URL. From format level 12 on.
+    BackupDirectory(String),
 }
 
 impl Operation {

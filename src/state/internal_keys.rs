@@ -26,6 +26,7 @@ pub(super) const USER: u8 = 9;
 pub(super) const TOKEN: u8 = 10;
 pub(super) const MIRROR: u8 = 11;
 const RESPONSE_SHARE: u8 = 12;
+pub(super) const BACKUP_DIRECTORY: u8 = 13;
 
 /// The key of an internal record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -28,7 +28,7 @@ use super::space::RecordSpace;
 use super::store::Store;
 use super::txn::{self, commit_effects};
 use super::value_origins::ValueOrigins;
-use super::{authorize, internal, leases, mirrors, responses, users};
+use super::{authorize, backup_directories, internal, leases, mirrors, responses, users};
 use crate::storage::{Engine, Error, Section};
 use crate::types::{LogPosition, Revision, Term, WallTime};
 
@@ -127,6 +127,7 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
             }
             outcome
         }
+        Operation::BackupDirectory(url) => backup_directories::record(&store.internal, applied, url)?,
         Operation::Raise(level) => {
             let before = applied.level;
             applied.raise(*level, command.proposed_at);

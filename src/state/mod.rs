@@ -7,6 +7,7 @@
 
 mod authorize;
 mod backlog;
+mod backup_directories;
 mod backup_targets;
 mod batch;
 mod browse;

@@ -65,6 +65,7 @@ impl Operation {
             | Self::Compact(_)
             | Self::Quota(_)
             | Self::Expire { .. }
+            | Self::BackupDirectory(_)
             | Self::Users(_) => false,
         };
         if is_unstorable {

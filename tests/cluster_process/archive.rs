@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -211,6 +212,17 @@ async fn alarms(node: &Member) -> Vec<String> {
     reply.alarms.into_iter().map(|alarm| alarm.name).filter(|name| !name.starts_with("disk_")).collect()
 }
 
+/// The number of nodes that refuse the directory because it has no marker.
+fn unmarked_nodes(info: &BackupInfo) -> usize {
+    info.troubles.iter().filter(|trouble| trouble.error.contains("quorate backup init file:///")).count()
+}
+
+/// Runs a command whose last argument is a path.
+fn run_with_path(arguments: &[&str], path: &Path) {
+    let output = Command::new(env!("CARGO_BIN_EXE_quorate")).args(arguments).arg(path).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 /// Writes one key with off-site durability. Returns the response's status and body.
 async fn put_offsite(node: &Member, key: &str, timeout: &str) -> (u16, String) {
     let request = http().put(node.url(&format!("/v1/kv/{key}?durability=offsite")));
@@ -390,7 +402,7 @@ async fn a_repeated_undo_of_an_offsite_key_succeeds_only_once_it_is_archived() {
 }
 
 #[apply(concurrent_test!)]
-async fn an_emptied_archive_raises_an_alarm_and_confirms_no_write_until_it_is_recreated() {
+async fn an_emptied_directory_raises_an_alarm_and_confirms_no_write_until_it_is_initialized() {
     let archived = Archived::start("flush_interval = '1h'", &[]).await;
     archived.until("the target is healthy", |info| info.active.is_some() && info.full.is_some()).await;
     let (status, body) = put_offsite(&archived.cluster.nodes[0], "before", "40s").await;
@@ -398,6 +410,11 @@ async fn an_emptied_archive_raises_an_alarm_and_confirms_no_write_until_it_is_re
     // Delete everything, including the marker, as an operator might by mistake.
     std::fs::remove_dir_all(&archived.folder).unwrap();
     std::fs::create_dir(&archived.folder).unwrap();
+    archived.until("all nodes refuse the directory", |info| unmarked_nodes(info) == 3).await;
+    let (status, body) = put_offsite(&archived.cluster.nodes[0], "refused", "1s").await;
+    assert_eq!(status, 504, "{body}");
+    assert_eq!(std::fs::read_dir(&archived.folder).unwrap().count(), 0);
+    run_with_path(&["backup", "init"], &archived.folder);
     for number in 0..5 {
         let key = format!("behind/{number}");
         let (status, body) = put_offsite(&archived.cluster.nodes[number % 3], &key, "20s").await;
@@ -420,6 +437,37 @@ async fn an_emptied_archive_raises_an_alarm_and_confirms_no_write_until_it_is_re
         active.contains(&"backup_lost".to_owned()),
         "the alarm must outlast the start of a new archive: {active:?}"
     );
+}
+
+#[apply(concurrent_test!)]
+async fn a_recovered_or_restored_cluster_does_not_write_to_the_unmounted_directory() {
+    let mut archived = Archived::start("", &[]).await;
+    let (status, body) = put_offsite(&archived.cluster.nodes[0], "before", "40s").await;
+    assert_eq!(status, 201, "{body}");
+    archived.cluster.converged().await;
+    archived.cluster.nodes.iter_mut().for_each(Member::kill);
+    archived.cluster.nodes.truncate(1);
+    let (url, disk) = (archived.url(), archived.folder.with_extension("disk"));
+    let peer = archived.cluster.nodes[0].peer_addr.clone();
+    let recover = ["recover", "--as-new-cluster", "--yes", "--data-dir"];
+    let restore = ["restore", "--from", &url, "--yes", "--name", "n1", "--peer-addr", &peer, "--data-dir"];
+    let restored = archived.cluster.nodes[0].beside("restored");
+    run_with_path(&restore, &restored.dir);
+    run_with_path(&recover, &archived.cluster.nodes[0].dir);
+    for mut node in [archived.cluster.nodes.remove(0), restored] {
+        std::fs::rename(&archived.folder, &disk).unwrap();
+        std::fs::create_dir(&archived.folder).unwrap();
+        node.initial_cluster = None;
+        node.start();
+        node.ready().await;
+        archived.cluster.nodes = vec![node];
+        archived.until("the node refuses the directory", |info| unmarked_nodes(info) == 1).await;
+        // This fails if the directory is not empty.
+        std::fs::rename(&disk, &archived.folder).unwrap();
+        let (status, body) = put_offsite(&archived.cluster.nodes[0], "after", "40s").await;
+        assert_eq!(status, 201, "{body}");
+        archived.cluster.nodes[0].kill();
+    }
 }
 
 #[apply(long_tier!)]

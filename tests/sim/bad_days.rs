@@ -17,7 +17,7 @@ use crate::sim::invariants::Violation;
 use crate::sim::machine::{Archiving, Crash, DiskBehaviour, Settings};
 use crate::sim::network::MachineIndex;
 use crate::sim::network::names::NameServer;
-use crate::sim::plan::{AWAY, Fault, Plan};
+use crate::sim::plan::{AWAY, BUCKET, Fault, Plan};
 use crate::sim::run_through;
 use crate::sim::script::Script;
 use crate::sim::storage::{MEMBERS, put, require, scripted};
@@ -204,7 +204,7 @@ fn archive_outage(seed: u64) -> Plan {
         world.inject(&Fault::Store { behaviour: AWAY, steps: u64::MAX / 2 })?;
         (0..9).try_for_each(|_| world.update_all(0, DISK_BYTES as usize / 7 / 12_000, 12_000, AT_ONCE))
     });
-    let archive = Some(Archiving { flush: 200, flush_bytes: 1 << 20, full: "0 3 * * *" });
+    let archive = Some(Archiving { flush: 200, flush_bytes: 1 << 20, full: "0 3 * * *", url: BUCKET });
     Plan { settings: Settings { archive, ..plan.settings }, ..plan }
 }
 

@@ -82,6 +82,7 @@ pub(crate) struct Archiving {
     pub(crate) flush_bytes: u64,
     /// The cron schedule of full snapshots.
     pub(crate) full: &'static str,
+    pub(crate) url: &'static str,
 }
 
 /// The simulated behaviour of a disk.
@@ -144,7 +145,7 @@ fn backup_target(archiving: &Archiving) -> TargetSettings {
     let schedule = |text: &str| text.parse().expect("a schedule");
     TargetSettings {
         name: "main".into(),
-        url: "s3://simulated".into(),
+        url: archiving.url.into(),
         options: BTreeMap::new(),
         credentials: Credentials::default(),
         recipients: Recipients::default(),

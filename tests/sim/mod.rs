@@ -31,6 +31,7 @@ mod store;
 mod survivor;
 mod syncs;
 mod trace;
+mod unmounted;
 mod users;
 mod watchdog;
 mod watchers;
@@ -121,6 +122,7 @@ fn plan_of(seed: u64, steps: u64) -> Plan {
         .or_else(|| witness::plan(seed))
         .or_else(|| storage::plan(seed))
         .or_else(|| bad_days::plan(seed))
+        .or_else(|| unmounted::plan(seed))
         .unwrap_or_else(|| Plan::draw(seed, steps))
 }
 

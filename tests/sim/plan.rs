@@ -41,6 +41,10 @@ const DAMAGES: [Damage; 6] = [
 /// The prefixes that get quotas: all keys, the most written keys, a few of those, and the register keys.
 pub(crate) const PREFIXES: [&str; 4] = ["", "k", "k00", "h"];
 
+/// The URLs under which the nodes know the simulated store.
+pub(crate) const BUCKET: &str = "s3://simulated";
+pub(crate) const DIRECTORY: &str = "file:///simulated";
+
 /// An object store that rejects every request.
 pub(crate) const AWAY: StoreBehaviour = StoreBehaviour { delay: (1, 5), refused: 1_000, unanswered: 0 };
 
@@ -397,6 +401,7 @@ impl Plan {
 
 pub(crate) fn archiving(random: &mut SmallRng) -> Archiving {
     Archiving {
+        url: BUCKET,
         flush: random.random_range(100..1_500),
         flush_bytes: *[4 << 10, 64 << 10, 1 << 20].choose(random).expect("not empty"),
         full: ["* * * * *", "0 3 * * *"].choose(random).expect("not empty"),

@@ -4,7 +4,7 @@
 //! seed. Objects are dated by the simulation's true clock. Replacing or changing an object is recorded as a violation.
 //! Bit rot and lagging listings are not simulated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -68,6 +68,8 @@ struct StoreState {
     stored: BTreeMap<Path, u64>,
     /// The number of active cuts between each machine and the store.
     cuts: BTreeMap<MachineIndex, u32>,
+    /// The machines on which the store is a directory that is not mounted.
+    unmounted: BTreeSet<MachineIndex>,
     /// A planted bug: some log objects are dropped.
     forgets: bool,
     puts: u64,
@@ -102,6 +104,7 @@ impl Store {
             now: 0,
             stored: BTreeMap::new(),
             cuts: BTreeMap::new(),
+            unmounted: BTreeSet::new(),
             forgets: false,
             puts: 0,
             offences: Vec::new(),
@@ -195,6 +198,20 @@ impl Store {
         *cuts = if on { *cuts + 1 } else { cuts.saturating_sub(1) };
     }
 
+    pub(crate) fn set_mounted(&self, place: MachineIndex, is_mounted: bool) {
+        let unmounted = &mut self.inside.lock().unmounted;
+        if is_mounted {
+            unmounted.remove(&place);
+        } else {
+            unmounted.insert(place);
+        }
+    }
+
+    /// The objects as a machine sees them: none while it lacks the mount.
+    fn seen_by(&self, place: MachineIndex) -> Arc<InMemory> {
+        if self.inside.lock().unmounted.contains(&place) { Arc::default() } else { Arc::clone(&self.objects) }
+    }
+
     /// Takes the oldest forbidden request.
     pub(crate) fn offence(&self) -> Option<String> {
         self.inside.lock().offences.pop()
@@ -257,6 +274,16 @@ struct Line {
     from: MachineIndex,
 }
 
+impl Line {
+    fn check_mounted(&self, location: &Path) -> Result<()> {
+        if self.store.inside.lock().unmounted.contains(&self.from) {
+            self.store.offend(format!("machine {} puts {location} below an unmounted mount point", self.from));
+            return Err(failed("not mounted"));
+        }
+        Ok(())
+    }
+}
+
 impl fmt::Debug for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Line").field("from", &self.from).finish_non_exhaustive()
@@ -272,6 +299,7 @@ impl fmt::Display for Line {
 #[async_trait]
 impl ObjectStore for Line {
     async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        self.check_mounted(location)?;
         let putting = async {
             if opts.mode != PutMode::Create {
                 self.store.offend(format!("machine {} puts {location} without asking that it be new", self.from));
@@ -289,13 +317,14 @@ impl ObjectStore for Line {
     }
 
     async fn put_multipart_opts(&self, location: &Path, opts: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        self.check_mounted(location)?;
         let upload = self.store.ask(self.from, self.store.objects.put_multipart_opts(location, opts)).await?;
         let (store, location) = (self.store.clone(), location.clone());
         Ok(Box::new(LineUpload { upload, store, from: self.from, location }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let mut found = self.store.ask(self.from, self.store.objects.get_opts(location, options)).await?;
+        let mut found = self.store.ask(self.from, self.store.seen_by(self.from).get_opts(location, options)).await?;
         found.meta = self.store.timed(found.meta);
         Ok(found)
     }
@@ -317,14 +346,15 @@ impl ObjectStore for Line {
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let (store, from, prefix) = (self.store.clone(), self.from, prefix.cloned());
         let listing = async move {
-            let listed = store.objects.list(prefix.as_ref()).map_ok(|meta| store.timed(meta)).try_collect::<Vec<_>>();
+            let listed =
+                store.seen_by(from).list(prefix.as_ref()).map_ok(|meta| store.timed(meta)).try_collect::<Vec<_>>();
             store.ask(from, listed).await
         };
         stream::once(listing).map_ok(|listed| stream::iter(listed.into_iter().map(Ok))).try_flatten().boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.store.ask(self.from, self.store.objects.list_with_delimiter(prefix)).await
+        self.store.ask(self.from, self.store.seen_by(self.from).list_with_delimiter(prefix)).await
     }
 
     async fn copy_opts(&self, _from: &Path, to: &Path, _options: CopyOptions) -> Result<()> {

@@ -147,7 +147,9 @@ impl<S: LogSource> Archiver<S> {
             if std::mem::replace(&mut sent, sent_now) != sent_now {
                 pauses = self::pauses();
             }
-            self.record_failure(&error);
+            // Objects that seem to be missing from an unmounted directory are not lost.
+            let unmarked = self.context.repository.check_marker().await.err();
+            self.record_failure(&unmarked.map_or(error, |error| AttemptError::Archive(error.into())));
             tokio::time::sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
         }
     }

@@ -189,6 +189,14 @@ impl ArchiverHandle {
         self.full_wanted.store(false, Ordering::Release);
     }
 
+    /// Records that the archiver was cancelled. The next one tests the store before it counts as healthy.
+    pub(crate) fn interrupt(&self) {
+        self.update_status(|status| {
+            status.healthy = false;
+            status.full_under_way = false;
+        });
+    }
+
     /// Changes the status and notifies its subscribers.
     pub(super) fn update_status(&self, change: impl FnOnce(&mut ArchiverStatus)) {
         self.status.send_modify(change);

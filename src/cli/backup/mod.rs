@@ -5,6 +5,7 @@
 
 mod check;
 mod drill;
+mod init;
 mod keys;
 mod location;
 mod maintenance;
@@ -32,6 +33,7 @@ pub(super) enum BackupCommand {
     Add(Box<targets::Add>),
     Set(targets::Set),
     Remove(targets::Remove),
+    Init(init::Init),
     List(show::List),
     Show(show::Show),
     Verify(Box<verify::Verify>),
@@ -50,6 +52,7 @@ impl BackupCommand {
             Self::Add(add) => add.run(global).await,
             Self::Set(set) => set.run(global).await,
             Self::Remove(remove) => remove.run(global).await,
+            Self::Init(init) => init.run(global).await,
             Self::List(list) => list.run(global).await,
             Self::Show(show) => show.run(global).await,
             Self::Verify(verify) => verify.run(global).await,

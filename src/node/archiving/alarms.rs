@@ -211,7 +211,7 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
             detail: format!("the archive in {url} failed its last verification or drill: {finding}"),
             action: "run 'quorate backup verify NAME --level 4' to list all findings, with --identity if the archive is \
                      encrypted; the alarm clears once it passes. 'quorate backup run NAME' uploads a full snapshot that \
-                     does not depend on the corrupt objects",
+                     does not depend on those objects",
         });
     }
     let most = unverified_max(schedule, health.verified.unwrap_or(health.since));

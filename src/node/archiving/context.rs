@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::directories::Directories;
 use crate::audit::AuditLog;
 use crate::backup::target::StoreProvider;
 use crate::types::ClusterId;
@@ -16,6 +17,7 @@ pub(super) struct ArchiverContext {
     pub(super) scratch: PathBuf,
     /// Opens the object stores.
     pub(super) stores: StoreProvider,
+    pub(super) directories: Directories,
     /// The node's audit log, if it has one.
     pub(super) audit: Option<AuditLog>,
     /// The memory for each upload or download of a backup; `None` for the default.

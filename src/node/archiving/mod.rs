@@ -13,6 +13,7 @@ mod alarms;
 mod audit;
 mod context;
 mod declared;
+mod directories;
 mod drills;
 mod locations;
 mod messages;
@@ -39,6 +40,7 @@ use tokio::sync::Notify;
 use self::context::ArchiverContext;
 use self::declared::IdleTarget;
 pub use self::declared::{BackupChange, BackupChangeOptions, BackupChangeResult, BackupOrigin, DeclarationParser};
+pub(super) use self::directories::Directories;
 pub use self::drills::DrillSettings;
 pub(crate) use self::locations::{ArchiveLocation, ConfiguredArchives};
 pub use self::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, VerificationStatus};
@@ -99,6 +101,7 @@ struct ArchivingState {
     applied_declarations: Mutex<Option<Targets>>,
     declare: DeclarationParser,
     stores: StoreProvider,
+    directories: Directories,
     exposure: Exposure,
     offsite: OffsiteRule,
     received: Mutex<BTreeMap<NodeId, ReceivedStatus>>,
@@ -198,7 +201,13 @@ pub enum BackupError {
 }
 
 impl Archiving {
-    pub(super) fn new(config: &ArchiveConfig, peers: Peers, board: Board, metrics: &Metrics) -> Self {
+    pub(super) fn new(
+        config: &ArchiveConfig,
+        peers: Peers,
+        directories: Directories,
+        board: Board,
+        metrics: &Metrics,
+    ) -> Self {
         let exposure = metrics.register(Exposure::register);
         let target = |settings: &TargetSettings| BackupTarget::new(settings.clone(), exposure.of(&settings.name));
         let configured: Vec<_> = config.places.iter().map(|settings| Arc::new(target(settings))).collect();
@@ -210,6 +219,7 @@ impl Archiving {
             applied_declarations: Mutex::default(),
             declare: config.declare.clone(),
             stores: config.stores.clone(),
+            directories,
             exposure,
             offsite: config.offsite.clone(),
             received: Mutex::default(),
@@ -246,7 +256,8 @@ impl Archiving {
         });
         let (cluster, stores) = (self.0.peers.cluster, self.0.stores.clone());
         let (name, scratch) = (name.to_owned(), scratch.to_owned());
-        let context = ArchiverContext { cluster, name, scratch, stores, audit, buffer_bytes };
+        let directories = self.0.directories.clone();
+        let context = ArchiverContext { cluster, name, scratch, stores, directories, audit, buffer_bytes };
         let (source, targets) = (RaftSource::new(self.0.peers.raft.clone(), verifier), self.0.targets.subscribe());
         host::spawn(background, thread::run(source, context, targets, stopping.clone()));
     }
@@ -372,7 +383,7 @@ impl Archiving {
             let mut candidates = vec![candidate(raft.id(), own.leads, own.applied, reported)];
             let received = self.peer_statuses(&reported.name, reported.url_hash);
             candidates.extend(received.iter().map(|(id, _, leads, applied, peer)| Candidate {
-                healthy: selection::is_eligible(peer, target.began.elapsed()),
+                healthy: selection::is_eligible(peer, target.open_for()),
                 ..candidate(*id, *leads, *applied, peer)
             }));
             let settled = self.0.settled.load(Ordering::Relaxed) && self.is_settled(target, received.len());
@@ -396,11 +407,19 @@ impl Archiving {
         let leads = self.0.peers.raft.leads();
         let list = self.list();
         let targets = list.iter().map(|target| {
-            let rpo = self.rpo(target).filter(|_| leads);
+            // Since its start, the cluster may never have reached the store. Nothing newer is archived then.
+            let rpo = self.rpo(target).or_else(|| self.fails_everywhere(target).then(|| target.began.elapsed()));
+            let rpo = rpo.filter(|_| leads);
             (&**target, rpo, self.peers_with_other_store(target))
         });
         let idle: Vec<_> = self.0.idle.lock().iter().map(|(name, idle)| (name.clone(), idle.clone())).collect();
         self.0.board.update(AlarmSource::Backups, alarms::detect(targets, &idle));
+    }
+
+    /// Whether neither this node nor a live peer can use a target's store.
+    fn fails_everywhere(&self, target: &BackupTarget) -> bool {
+        let peers = self.peer_statuses(&target.settings.name, target.url_hash);
+        !target.is_healthy(&target.status()) && peers.iter().all(|(.., peer)| !peer.healthy)
     }
 
     /// The names of the peers on which this target's name refers to a different store.

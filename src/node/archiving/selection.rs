@@ -62,7 +62,7 @@ pub(super) fn is_settled(declared: bool, reporting: usize, live: usize, known: D
     !declared || reporting >= live || known >= PEER_TIMEOUT
 }
 
-/// Whether a peer counts as able to archive to a target. `known` is the time since this node learned of the target.
+/// Whether a peer counts as able to archive to a target. `known` is the time since this node opened its store.
 ///
 /// At the start, all nodes test the store at once. If only those that have reported success counted, each would see
 /// itself as the only candidate, and upload its own first snapshot.

@@ -2,7 +2,7 @@
 //!
 //! Reading the status never waits for the store.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +14,6 @@ use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, Peer
 use super::window_requests::WindowRequests;
 use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
-use crate::backup::credentials::read_file;
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::repository::Repository;
 use crate::backup::settings::TargetSettings;
@@ -37,6 +36,8 @@ pub(super) struct BackupTarget {
     pub(super) active: latest_value::Sender<bool>,
     /// When this node learned of the target.
     pub(super) began: Instant,
+    /// When this node first opened the store.
+    opened_at: OnceLock<Instant>,
     /// The results of verifications and drills; `None` until the reports were read.
     pub(super) health: latest_value::Sender<Option<ArchiveHealth>>,
     /// Since when the store can't be opened, and why.
@@ -58,6 +59,7 @@ impl BackupTarget {
             handle: Arc::new(ArchiverHandle::new(exposure)),
             active: latest_value::Sender::new(false),
             began: clock::now(),
+            opened_at: OnceLock::new(),
             health: latest_value::Sender::new(None),
             open_error: Mutex::new(None),
             declared: None,
@@ -113,6 +115,20 @@ impl BackupTarget {
         *open_error = why.map(|why| (open_error.as_ref().map_or_else(clock::wall, |(since, _)| *since), why));
     }
 
+    pub(super) fn set_opened(&self) {
+        self.opened_at.get_or_init(clock::now);
+        self.set_open_error(None);
+    }
+
+    /// The time since this node first opened the store, or else since it learned of the target.
+    pub(super) fn open_for(&self) -> Duration {
+        self.opened_at.get().unwrap_or(&self.began).elapsed()
+    }
+
+    pub(super) fn is_healthy(&self, status: &ArchiverStatus) -> bool {
+        status.healthy && self.open_error.lock().is_none()
+    }
+
     /// Why this node can't open the store, while that is so.
     pub(super) fn open_error(&self) -> Option<String> {
         self.open_error.lock().as_ref().map(|(_, why)| why.clone())
@@ -144,7 +160,7 @@ impl BackupTarget {
             url: self.url.clone(),
             durable: self.settings.durable,
             encrypted: !self.settings.recipients.is_empty(),
-            healthy: status.healthy && self.open_error.lock().is_none(),
+            healthy: self.is_healthy(&status),
             active: *self.active.borrow(),
             continues,
             archived,
@@ -185,8 +201,7 @@ pub(super) async fn store_access(settings: &TargetSettings) -> Result<StoreAcces
         (settings.options.clone(), settings.credentials.clone(), settings.url.clone());
     // A credentials file may be on a slow disk.
     let resolving = host::blocking(move || {
-        credentials.refresh(&mut options)?;
-        let expiry_warning = credentials.file.and_then(|file| read_file(&file).ok()?.expiry_warning);
+        let expiry_warning = credentials.refresh(&mut options)?;
         Ok(StoreAccess { merged: target::current_settings(&url, &options), options, expiry_warning })
     });
     resolving.await.map_err(|error| error.to_string())?

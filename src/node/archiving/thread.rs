@@ -22,7 +22,6 @@ use super::{audit, drills, windows};
 use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
-use crate::backup::target::StoreProvider;
 use crate::raft::lower_thread_priority;
 use crate::{host, latest_value};
 
@@ -161,15 +160,17 @@ async fn archive(
         );
     }
     loop {
-        let Ok((repository, access)) = set_up(target, &context.stores).await.inspect_err(|error| {
-            tracing::warn!(backup = target.settings.name, error, "cannot open the backup target; retrying");
+        let Ok((repository, access)) = set_up(target, context).await.inspect_err(|error| {
+            if target.open_error().as_ref() != Some(error) {
+                tracing::warn!(backup = target.settings.name, error, "cannot open the backup target; retrying");
+            }
             target.set_open_error(Some(error.clone()));
         }) else {
             tokio::time::sleep(SETUP_PAUSE.min(PAUSE_MAX)).await;
             continue;
         };
         let repository = repository.tracked(aborts.clone()).with_buffer_bytes(context.buffer_bytes);
-        target.set_open_error(None);
+        target.set_opened();
         let (settings, handle) = (target.settings.clone(), Arc::clone(&target.handle));
         let maintainer = Maintainer {
             cluster: context.cluster,
@@ -196,17 +197,22 @@ async fn archive(
             () = drills::run(target, context, active, drill_slot, &repository) => return,
             () = audit::run(context, &target.settings.recipients, &repository) => return,
             () = windows::serve(target, context.cluster, &repository, &access.options) => return,
+            () = context.directories.until_unmarked(&repository) => {
+                tracing::warn!(backup = target.settings.name, "the backup directory has lost its repository marker");
+            }
             () = target::renewed(target, &access) => {
                 tracing::info!(backup = target.settings.name, "credentials of the backup target changed; reopening it");
             }
         }
+        target.handle.interrupt();
     }
 }
 
 /// Opens the store with its current credentials.
-async fn set_up(target: &BackupTarget, stores: &StoreProvider) -> Result<(Repository, StoreAccess), String> {
+async fn set_up(target: &BackupTarget, context: &ArchiverContext) -> Result<(Repository, StoreAccess), String> {
     let access = target::store_access(&target.settings).await?;
-    let repository = target::open(stores, &target.settings, access.options.clone()).await?;
+    let repository = target::open(&context.stores, &target.settings, access.options.clone()).await?;
+    let repository = context.directories.admit(repository).await?;
     if let Some(warning) = &access.expiry_warning {
         tracing::warn!(backup = target.settings.name, "{warning}");
     }

@@ -17,7 +17,7 @@ use crate::audit::AuditLog;
 use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
-use crate::node::archiving::{Archiving, ConfiguredArchives};
+use crate::node::archiving::{Archiving, ConfiguredArchives, Directories};
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
@@ -198,7 +198,8 @@ impl Node {
         let archiving = parts.archiving.get_or_init(|| {
             ConfiguredArchives::of(&config.archive).record(&config.data_dir);
             let board = parts.alarms.clone();
-            Archiving::new(&config.archive, peers.clone(), board, metrics)
+            let directories = Directories::new(parts.context.clone(), raft.clone(), self.1.clone());
+            Archiving::new(&config.archive, peers.clone(), directories, board, metrics)
         });
         let leases = parts
             .leases

@@ -184,6 +184,7 @@ impl Command {
             }
             Operation::Mirror(_)
             | Operation::Target(_)
+            | Operation::BackupDirectory(_)
             | Operation::Raise(_)
             | Operation::Compact(_)
             | Operation::Quota(_)

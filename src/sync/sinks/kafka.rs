@@ -185,7 +185,11 @@ impl Partition {
     }
 }
 
-fn client_builder(brokers: &Brokers, declaration: &SyncDeclaration, files: &SyncFiles) -> Result<ClientBuilder, String> {
+fn client_builder(
+    brokers: &Brokers,
+    declaration: &SyncDeclaration,
+    files: &SyncFiles,
+) -> Result<ClientBuilder, String> {
     let backoff = BackoffConfig { deadline: Some(RETRY_TIME), ..BackoffConfig::default() };
     let servers = brokers.servers.iter().map(ToString::to_string).collect();
     let mut builder = ClientBuilder::new(servers).client_id("quorate").backoff_config(backoff);

@@ -136,6 +136,7 @@ impl Generator {
 
     fn operation(&mut self, state: &Applied) -> Operation {
         match self.below(20) {
+            0 if self.one_in(4) => Operation::BackupDirectory(self.name()),
             0 => Operation::Target(self.target_change(state)),
             1 if self.one_in(2) => Operation::Raise(Level::new(self.random.random_range(0..=self.level.get()))),
             1 => Operation::Compact(if self.one_in(2) { state.revision } else { self.revision() }),

@@ -43,6 +43,12 @@ pub(super) const CA_BUNDLE: &str = "ca_bundle";
 
 const KEY_PAIR: [&str; 2] = ["aws_access_key_id", "aws_secret_access_key"];
 
+const VIRTUAL_HOSTED: &str = "aws_virtual_hosted_style_request";
+
+/// The domains of S3, R2, B2 and Wasabi. On another host, a part that looks like the bucket may be the server's name.
+const PROVIDER_DOMAINS: [&str; 4] =
+    [".amazonaws.com", ".r2.cloudflarestorage.com", ".backblazeb2.com", ".wasabisys.com"];
+
 /// A supported object store API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cloud {
@@ -233,6 +239,9 @@ impl Cloud {
         let mut settings = self.settings(options)?;
         let trust = trusted_certificates(&mut settings, options)?;
         self.complete(&mut settings, !trust.is_empty())?;
+        if self == Self::S3 {
+            match_addressing_style(&mut settings, bucket);
+        }
         self.build_client(bucket, settings, Connector(trust)).map_err(|error| redact_urls(&error.to_string()))
     }
 
@@ -268,6 +277,25 @@ impl Cloud {
                 Arc::new(builder.with_http_connector(http).with_retry(retry).build()?)
             }
         })
+    }
+}
+
+/// Makes the store client add the bucket to a provider's endpoint exactly if the endpoint lacks it. Consoles show
+/// endpoints with the bucket, and other tools add it to the host name for the virtual-hosted style.
+fn match_addressing_style(settings: &mut Options, bucket: &str) {
+    let Ok(Some(url)) = Cloud::S3.address(settings) else { return };
+    let Some(host) = url.host_str().filter(|host| PROVIDER_DOMAINS.iter().any(|domain| host.ends_with(*domain))) else {
+        return;
+    };
+    let path = url.path().trim_matches('/');
+    let is_in_host = host.starts_with(&format!("{bucket}."));
+    if path == bucket || (is_in_host && path.is_empty()) {
+        // With this option, the client uses the endpoint as it is, even with a slash at its end.
+        settings.insert(VIRTUAL_HOSTED.to_owned(), "true".to_owned());
+        settings.remove("aws_endpoint_url_s3");
+        settings.insert("aws_endpoint".to_owned(), url.as_str().trim_end_matches('/').to_owned());
+    } else if host.starts_with("s3.") && path.is_empty() {
+        settings.remove(VIRTUAL_HOSTED);
     }
 }
 
@@ -436,6 +464,22 @@ mod tests {
             let error = complete(cloud, &[(option, "me:hunter2@localhost")], true).unwrap_err();
             assert!(error.contains("must begin with https://") && !error.contains("hunter2"), "{error}");
         }
+    }
+
+    #[test]
+    fn the_addressing_style_follows_the_endpoint_of_a_known_provider() {
+        let style = |endpoint: &str, given: &str| {
+            let mut settings = pairs(&[("aws_endpoint", endpoint), (VIRTUAL_HOSTED, given)]);
+            match_addressing_style(&mut settings, "backup");
+            (settings.get(VIRTUAL_HOSTED).is_some_and(|value| is_true(value)), settings["aws_endpoint"].clone())
+        };
+        assert_eq!(Cloud::S3.option(VIRTUAL_HOSTED).as_deref(), Some(VIRTUAL_HOSTED));
+        for endpoint in ["https://id.r2.cloudflarestorage.com/backup", "https://backup.s3.eu-west-1.amazonaws.com"] {
+            assert_eq!(style(&format!("{endpoint}/"), "false"), (true, endpoint.to_owned()));
+        }
+        assert!(!style("https://s3.eu-central-1.wasabisys.com", "true").0);
+        assert!(!style("https://backup.example", "false").0, "a server may have the name of its bucket");
+        assert!(style("https://s3.example", "true").0, "a host name may stand for a bucket");
     }
 
     #[test]

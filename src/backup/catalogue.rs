@@ -13,6 +13,7 @@
 //! skips them: the next manifest lists all objects, has no predecessor, and has a higher number than theirs.
 
 mod gap;
+mod listing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,6 +23,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 pub(crate) use self::gap::ChainGap;
+use self::listing::stored;
 use super::layout::{self, Kind, Layout};
 use super::manifest::{FORMAT_VERSION, Manifest, ManifestError, Object, Sha};
 use super::marker;
@@ -605,18 +607,6 @@ async fn stored_at(repository: &Repository, name: &str) -> Result<Option<WallTim
 /// gap after it. A walk finds gaps before it ([`hole`]).
 async fn seqs(repository: &Repository, cluster: ClusterId, after: Option<u64>) -> Result<Vec<u64>, CatalogueError> {
     Ok(newest_run(numbers(&stored(repository, cluster, after).await?)))
-}
-
-/// The numbers of all stored manifests, ascending, and when each was stored.
-async fn stored(
-    repository: &Repository,
-    cluster: ClusterId,
-    after: Option<u64>,
-) -> Result<Vec<(u64, WallTime)>, StoreError> {
-    let layout = Layout::new(cluster);
-    let start_after = after.map(|seq| layout.manifest(seq));
-    let listed = repository.list(&layout.chain(), start_after.as_deref()).await?;
-    Ok(listed.iter().filter_map(|object| Some((layout.manifest_seq(&object.name)?, object.stored_at))).collect())
 }
 
 fn numbers(stored: &[(u64, WallTime)]) -> Vec<u64> {

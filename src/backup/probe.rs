@@ -6,6 +6,8 @@
 
 pub(crate) mod race;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::layout::{self, REPOSITORY};
@@ -19,6 +21,14 @@ const ABSENT_OBJECT: &str = "quorate-probe-of-delete";
 
 /// The start of the names for which writers race.
 const RACE_PREFIX: &str = "quorate-probe-of-create-";
+
+/// How many listings may lack a new object, and the pause after each.
+const LISTINGS_MAX: usize = 6;
+const LISTING_PAUSE: Duration = Duration::from_millis(500);
+
+const NOT_LISTED: &str = "the store accepts an object, but does not list it; if the option \
+     aws_virtual_hosted_style_request is set, add the bucket to the endpoint's host name, or remove the option; if the \
+     store's listings lag, try again later";
 
 /// Clock skew between this machine and a store is reported above this many milliseconds.
 pub const SKEW_MILLIS_MAX: u64 = 60_000;
@@ -55,7 +65,8 @@ pub enum ProbeError {
     /// The store overwrites objects on create-only writes.
     #[error(
         "{url} overwrites an existing object on a create-only request: writers could destroy each other's archive \
-         there; use a store with conditional writes (for S3: If-None-Match on PutObject)"
+         there; use a store with conditional writes (for S3: If-None-Match on PutObject); on Ceph, try a bucket \
+         without versioning"
     )]
     Replaces {
         /// The URL of the backup target.
@@ -87,11 +98,16 @@ pub async fn probe(repository: &Repository) -> Result<ProbeResult, ProbeError> {
         MarkerError::Store(error) => probe_error(repository, "put", error),
         error => ProbeError::Marker(error),
     })?;
+    let had_marker = found.is_some();
     try_to_replace(repository, &found.unwrap_or_else(marker::content)).await?;
     let clusters: Vec<_> = folders.iter().filter_map(|folder| layout::cluster_of(folder)).collect();
     // An existing archive is continued: a race needs two archiving nodes, but a refusal would end all backups.
     if clusters.is_empty() {
         check_atomic(repository).await?;
+    }
+    // Only an object that exists shows whether reads are allowed.
+    if !had_marker {
+        marker::read(repository).await.map_err(|error| probe_error(repository, "get", error))?;
     }
     Ok(ProbeResult {
         made,
@@ -100,6 +116,22 @@ pub async fn probe(repository: &Repository) -> Result<ProbeResult, ProbeError> {
         skew_millis: if made { skew(repository).await } else { None },
         clusters,
     })
+}
+
+/// Checks that S3 lists a folder that has objects. If the endpoint lacks the bucket, S3 takes the prefix for a bucket.
+/// Writes can then succeed, while a restore finds nothing.
+async fn check_listing(repository: &Repository, folder: Option<&str>) -> Result<(), StoreError> {
+    if !repository.url().starts_with("s3") {
+        return Ok(());
+    }
+    for _ in 0..LISTINGS_MAX {
+        // Callers report a failed listing themselves, and this one may time out on leftovers of races.
+        if repository.lists_objects(folder).await.unwrap_or(true) {
+            return Ok(());
+        }
+        tokio::time::sleep(LISTING_PAUSE).await;
+    }
+    Err(StoreError::Failed { why: NOT_LISTED.to_owned() })
 }
 
 /// Checks that only one of several concurrent create-only writes succeeds. Only S3 has many implementations, so other
@@ -198,6 +230,30 @@ mod tests {
         assert_eq!(repository.top().await.unwrap(), (vec![], vec![REPOSITORY.to_owned()]));
         repository.create(&layout::Layout::new(ClusterId::new(7)).manifest(1), "x".into()).await.unwrap();
         probe(&repository).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_does_not_list_its_objects_is_rejected() {
+        let (_, faults) = Faults::repository();
+        let repository = Repository::new(faults.clone(), "prefix".into(), "s3://bucket/prefix");
+        faults.set(Fault::Unlisted(""));
+        let error = probe(&repository).await.unwrap_err();
+        assert!(error.to_string().contains("does not list it"), "{error}");
+        repository.create("witness/probe", "x".into()).await.unwrap();
+        assert!(race::run(&repository, "witness/0-probe-", true).await.is_err());
+        faults.clear();
+        race::run(&repository, "witness/0-probe-", true).await.unwrap();
+        probe(&repository).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_denied_read_of_a_missing_object_passes_but_denied_reads_in_an_empty_store_do_not() {
+        let (repository, faults) = Faults::repository();
+        faults.set(Fault::ForbidMissing);
+        assert!(probe(&repository).await.unwrap().made);
+        let (repository, faults) = Faults::repository();
+        faults.set(Fault::Forbid("get"));
+        assert!(matches!(probe(&repository).await, Err(ProbeError::Right { right: "get", .. })));
     }
 
     #[tokio::test]

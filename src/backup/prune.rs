@@ -193,6 +193,9 @@ async fn drop_objects(
         if plan.drops.is_empty() || options.dry_run {
             return Ok(plan);
         }
+        let kept = catalogue.objects().filter(|object| plan.kept.contains_key(&object.name));
+        let kept: Vec<String> = kept.map(|object| object.name.clone()).collect();
+        repository.add_unlisted(listed, kept).await?;
         for object in catalogue.objects().filter(|object| plan.kept.contains_key(&object.name)) {
             let why = match listed.get(&object.name) {
                 Some(found) if found.bytes == object.bytes => continue,

@@ -7,6 +7,7 @@
 mod error;
 mod resume;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, SeekFrom};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 use bytes::{Bytes, BytesMut};
+use futures::future::join_all;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
@@ -27,7 +29,7 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
 pub use self::error::StoreError;
-use self::error::{describe, is_conflict};
+use self::error::{describe, is_contended};
 use self::resume::{Download, PartRetries};
 use super::bucket::REQUEST_TIMEOUT;
 use super::layout::REPOSITORY;
@@ -69,9 +71,12 @@ const JOINING_RATE_MIN: u64 = 4 * 1024 * 1024;
 /// The slowest supported upload rate, in bytes per second.
 const SENDING_RATE_MIN: u64 = 64 * 1024;
 
-/// The number of retries, and the first delay, for a create that conflicts with a concurrent request for the same name.
+/// The number of retries, and the first delay, for a write that conflicts with another request for the same name.
 const CONFLICTS_MAX: usize = 5;
 const CONFLICT_DELAY: Duration = Duration::from_millis(100);
+
+/// How many objects are looked up concurrently.
+const LOOKUPS_AT_ONCE: usize = 32;
 
 /// The part size for an object of at most `object_bytes`. All parts but the last have this size, as some stores
 /// require.
@@ -92,6 +97,23 @@ async fn with_timeout<T>(
     request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<object_store::Result<T>, StoreError> {
     tokio::time::timeout(limit, request).await.map_err(|_| StoreError::silent(limit))
+}
+
+/// Like [`with_timeout`], but repeats a write while the store rejects it because of other writes.
+async fn write_with_retries<T, F: Future<Output = object_store::Result<T>>>(
+    limit: Duration,
+    write: impl Fn() -> F,
+) -> Result<object_store::Result<T>, StoreError> {
+    let mut waits =
+        backon::ExponentialBuilder::new().with_min_delay(CONFLICT_DELAY).with_max_times(CONFLICTS_MAX).build();
+    loop {
+        let result = with_timeout(limit, write()).await?;
+        let is_retried = result.as_ref().is_err_and(|error| is_contended(&describe(error)));
+        match waits.next().filter(|_| is_retried) {
+            Some(wait) => tokio::time::sleep(wait).await,
+            None => return Ok(result),
+        }
+    }
 }
 
 /// Applies [`ANSWER_TIMEOUT`] to each item of a streamed response.
@@ -230,18 +252,13 @@ impl Repository {
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
         self.check_marker().await?;
         let path = self.path(name);
-        let mut waits =
-            backon::ExponentialBuilder::new().with_min_delay(CONFLICT_DELAY).with_max_times(CONFLICTS_MAX).build();
-        let error = loop {
+        let put = || {
             let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-            let put = self.store.put_opts(&path, PutPayload::from_bytes(content.clone()), options);
-            // After a timeout, skip the check below: a hanging store would not answer it either.
-            let Err(error) = with_timeout(upload_timeout(content.len()), put).await? else { return Ok(()) };
-            match waits.next().filter(|_| is_conflict(&describe(&error))) {
-                Some(wait) => tokio::time::sleep(wait).await,
-                None => break StoreError::of_create(name, &error),
-            }
+            self.store.put_opts(&path, PutPayload::from_bytes(content.clone()), options)
         };
+        // After a timeout, skip the check below: a hanging store would not answer it either.
+        let Err(error) = write_with_retries(upload_timeout(content.len()), put).await? else { return Ok(()) };
+        let error = StoreError::of_create(name, &error);
         // A retried request may find the object that its first attempt stored.
         let is_ambiguous =
             matches!(error, StoreError::Exists { .. } | StoreError::Failed { .. } | StoreError::NoRoom { .. });
@@ -294,7 +311,10 @@ impl Repository {
         // Wait for the rate limit first, so that the wait does not count towards the request's timeout.
         self.reading.turn(0).await;
         let found = with_timeout(ANSWER_TIMEOUT, self.store.get_opts(&path, GetOptions::default())).await?;
-        let found = found.map_err(|error| StoreError::of(name, &error))?;
+        let found = match found {
+            Ok(found) => found,
+            Err(error) => return Err(self.read_error(name, &error).await),
+        };
         let bytes = found.meta.size;
         if bytes <= RANGE_BYTES {
             self.reading.charge(bytes);
@@ -327,7 +347,8 @@ impl Repository {
     pub(super) async fn read_first_byte(&self, name: &str) -> Result<(), StoreError> {
         let options = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
         let found = with_timeout(ANSWER_TIMEOUT, self.store.get_opts(&self.path(name), options)).await?;
-        found.map(drop).map_err(|error| StoreError::of(name, &error))
+        let Err(error) = found.map(drop) else { return Ok(()) };
+        Err(self.read_error(name, &error).await)
     }
 
     /// The size and upload time of an object.
@@ -336,8 +357,52 @@ impl Repository {
     /// [`StoreError`].
     pub async fn head(&self, name: &str) -> Result<ObjectInfo, StoreError> {
         let path = self.path(name);
-        let meta = with_timeout(ANSWER_TIMEOUT, self.store.head(&path)).await?;
-        meta.map(|meta| self.listed(&meta)).map_err(|error| StoreError::of(name, &error))
+        let found = with_timeout(ANSWER_TIMEOUT, self.store.head(&path)).await?;
+        match found {
+            Ok(meta) => Ok(self.listed(&meta)),
+            Err(error) => Err(self.read_error(name, &error).await),
+        }
+    }
+
+    /// Classifies a failed read. S3 can deny the read of a missing object to credentials that may list only a prefix,
+    /// so a listing decides whether a denied object exists.
+    async fn read_error(&self, name: &str, error: &object_store::Error) -> StoreError {
+        let error = StoreError::of(name, error);
+        if !matches!(error, StoreError::Forbidden { .. }) {
+            return error;
+        }
+        let path = self.path(name);
+        let folder = name.rsplit_once('/').map_or_else(|| self.prefix.clone(), |(folder, _)| self.path(folder));
+        // A listing starts after the given name.
+        let mut before = name.to_owned();
+        before.pop();
+        let mut listing = with_item_timeout(name, self.store.list_with_offset(Some(&folder), &self.path(&before)));
+        loop {
+            match listing.try_next().await {
+                Ok(Some(meta)) if meta.location != path => {}
+                Ok(None) => return StoreError::Missing { name: name.to_owned() },
+                Ok(Some(_)) | Err(_) => return error,
+            }
+        }
+    }
+
+    /// Adds those of `names` that `listed` lacks although they exist. Some stores list a new object late.
+    pub(super) async fn add_unlisted(
+        &self,
+        listed: &mut BTreeMap<String, ObjectInfo>,
+        mut names: Vec<String>,
+    ) -> Result<(), StoreError> {
+        names.retain(|name| !listed.contains_key(name));
+        for batch in names.chunks(LOOKUPS_AT_ONCE) {
+            for found in join_all(batch.iter().map(|name| self.head(name))).await {
+                match found {
+                    Ok(object) => drop(listed.insert(object.name.clone(), object)),
+                    Err(StoreError::Missing { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The objects in a folder, sorted by name. With `after`, only those whose names sort after it.
@@ -354,6 +419,8 @@ impl Repository {
         let mut listed: Vec<ObjectInfo> = listed.try_collect().await?;
         // A bucket's console makes a folder as an empty object with the folder's name.
         listed.retain(|object| object.name != folder);
+        // Some stores ignore where a listing should start.
+        listed.retain(|object| after.is_none_or(|after| object.name.as_str() > after));
         listed.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(listed)
     }
@@ -380,6 +447,12 @@ impl Repository {
     /// [`StoreError`].
     pub async fn folders_in(&self, folder: &str) -> Result<Vec<String>, StoreError> {
         self.list_children(&self.path(folder)).await.map(|(folders, _)| folders)
+    }
+
+    /// Whether a listing shows any object right in this folder, or right below the prefix.
+    pub(super) async fn lists_objects(&self, folder: Option<&str>) -> Result<bool, StoreError> {
+        let path = folder.map_or_else(|| self.prefix.clone(), |folder| self.path(folder));
+        self.list_children(&path).await.map(|(_, objects)| !objects.is_empty())
     }
 
     async fn list_children(&self, path: &Path) -> Result<(Vec<String>, Vec<String>), StoreError> {
@@ -410,10 +483,8 @@ impl Repository {
     /// [`StoreError`].
     pub async fn delete(&self, name: &str) -> Result<(), StoreError> {
         let path = self.path(name);
-        match with_timeout(ANSWER_TIMEOUT, self.store.delete(&path))
-            .await?
-            .map_err(|error| StoreError::of(name, &error))
-        {
+        let deleted = write_with_retries(ANSWER_TIMEOUT, || self.store.delete(&path)).await?;
+        match deleted.map_err(|error| StoreError::of(name, &error)) {
             Err(StoreError::Missing { .. }) | Ok(()) => Ok(()),
             Err(error) => Err(error),
         }
@@ -532,6 +603,32 @@ mod tests {
         repository.delete("b/1").await.unwrap();
         repository.delete("b/1").await.unwrap();
         assert!(matches!(repository.head("b/1").await, Err(StoreError::Missing { .. })));
+    }
+
+    #[tokio::test]
+    async fn a_denied_object_is_missing_only_if_a_listing_lacks_it() {
+        let (repository, faults) = Faults::repository();
+        for name in ["a/1", "a/3", "top"] {
+            repository.create(name, "x".into()).await.unwrap();
+        }
+        faults.set(Fault::Forbid("get"));
+        for name in ["a/2", "b/1", "other"] {
+            assert!(matches!(repository.head(name).await, Err(StoreError::Missing { .. })), "{name}");
+            assert!(matches!(repository.get(name, 1).await, Err(StoreError::Missing { .. })), "{name}");
+        }
+        for name in ["a/1", "a/3", "top"] {
+            assert!(matches!(repository.head(name).await, Err(StoreError::Forbidden { .. })), "{name}");
+            assert!(matches!(repository.get(name, 1).await, Err(StoreError::Forbidden { .. })), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn lookups_add_what_a_listing_omits() {
+        let (repository, _) = Faults::repository();
+        repository.create("a/1", "x".into()).await.unwrap();
+        let mut listed = BTreeMap::new();
+        repository.add_unlisted(&mut listed, vec!["a/1".to_owned(), "a/2".to_owned()]).await.unwrap();
+        assert_eq!(listed.into_keys().collect::<Vec<_>>(), ["a/1"]);
     }
 
     #[tokio::test]

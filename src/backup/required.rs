@@ -1,9 +1,10 @@
 //! Checks that a repository has every object needed to restore the newest state.
 //!
-//! The check takes two listings and two lookups, whatever the size of the archive. Objects that were removed from the
-//! chain concurrently are also reported as missing, so the caller must read the chain again. `verify` checks object
-//! contents.
+//! The check takes two listings and a few lookups, and one more for each object that a listing lacks. Objects that were
+//! removed from the chain concurrently are also reported as missing, so the caller must read the chain again. `verify`
+//! checks object contents.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::catalogue::{self, Catalogue};
@@ -49,7 +50,24 @@ impl RequiredObjects {
         };
         // A listing starts after the given name, so pass the first name without its last character.
         let listed = repository.list(folder, first.get(..first.len() - 1)).await?;
-        let is_missing = |name: &&String| listed.binary_search_by(|object| object.name.cmp(name)).is_err();
-        Ok(self.log.iter().find(is_missing).cloned())
+        let mut listed: BTreeMap<_, _> = listed.into_iter().map(|object| (object.name.clone(), object)).collect();
+        repository.add_unlisted(&mut listed, self.log.clone()).await?;
+        Ok(self.log.iter().find(|name| !listed.contains_key(*name)).cloned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::faults::{Fault, Faults};
+
+    #[tokio::test]
+    async fn a_log_object_is_missing_only_if_a_lookup_confirms_it() {
+        let (repository, faults) = Faults::repository();
+        let log = vec!["log/1.zst".to_owned(), "log/2.zst".to_owned()];
+        repository.create(&log[0], "x".into()).await.unwrap();
+        faults.set(Fault::Unlisted(".zst"));
+        let required = RequiredObjects { cluster: ClusterId::new(7), manifests: 1..=1, full: None, log };
+        assert_eq!(required.missing_data(&repository).await.unwrap().as_deref(), Some("log/2.zst"));
     }
 }

@@ -29,7 +29,12 @@ pub(crate) struct RaceReport {
 }
 
 /// Runs one race, or several if `is_thorough`. Fails if the store accepts no write to some name.
+///
+/// A thorough test also checks listings, so the folder of `prefix` must have an object.
 pub(crate) async fn run(repository: &Repository, prefix: &str, is_thorough: bool) -> Result<RaceReport, StoreError> {
+    if is_thorough {
+        super::check_listing(repository, prefix.rsplit_once('/').map(|(folder, _)| folder)).await?;
+    }
     let races = if is_thorough { THOROUGH_RACES } else { 1 };
     let results = join_all((0..races).map(|_| race(repository, prefix))).await;
     if let Some(report) = results.iter().flatten().find(|report| !report.is_atomic) {

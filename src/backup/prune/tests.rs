@@ -307,3 +307,11 @@ async fn a_run_killed_at_any_point_leaves_a_restorable_archive_and_the_next_run_
     }
     assert!(killed_after > 8, "a note, a manifest and deletions: {killed_after}");
 }
+
+#[tokio::test]
+async fn a_kept_object_that_a_listing_omits_does_not_stop_pruning() {
+    let (archive, _, faults) = archive().await;
+    faults.set(Fault::Unlisted(".zst"));
+    let pruned = run(&archive.repository, CLUSTER, options(&ONLY_NEWEST), in_days(2)).await.unwrap();
+    assert!(!pruned.plan.drops.is_empty() && pruned.deleted.is_empty(), "{pruned:?}");
+}

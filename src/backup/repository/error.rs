@@ -32,7 +32,10 @@ pub enum StoreError {
         why: String,
     },
     /// There is no such bucket.
-    #[error("the bucket (or container) does not exist ({why}); create it first, or check the URL")]
+    #[error(
+        "the bucket (or container) does not exist ({why}); create it first, or check the URL; if the option \
+         aws_virtual_hosted_style_request is set, add the bucket to the endpoint's host name, or remove the option"
+    )]
     NoBucket {
         /// The store's error.
         why: String,
@@ -102,6 +105,17 @@ impl StoreError {
         let message = describe(error);
         let is_unsupported = NOT_IMPLEMENTED.iter().any(|text| message.contains(text));
         match Self::of(name, error) {
+            Self::Missing { .. } if message.contains(NOT_FOUND) => Self::Failed {
+                why: format!("the store did not find the bucket for {name}; check that the bucket exists"),
+            },
+            // R2 locks only objects that exist.
+            Self::Forbidden { .. } if message.contains("ObjectLockedByBucketPolicy") => {
+                Self::Exists { name: name.to_owned() }
+            }
+            Self::Failed { why } if is_unsupported && message.to_ascii_lowercase().contains("-checksum-") => {
+                let advice = "remove the option aws_checksum_algorithm";
+                Self::Failed { why: format!("the store does not support this checksum ({why}); {advice}") }
+            }
             Self::Failed { why } if is_unsupported && ENCRYPTION.iter().any(|text| message.contains(text)) => {
                 let advice = "set up its KMS, or remove the options aws_sse_kms_key_id and aws_server_side_encryption";
                 Self::Failed { why: format!("the store can't encrypt objects ({why}); {advice}") }
@@ -109,8 +123,8 @@ impl StoreError {
             Self::Failed { why } if is_unsupported => Self::Failed {
                 why: format!(
                     "the store does not seem to support conditional writes (If-None-Match on PutObject), which \
-                     Quorate needs ({why}); upgrade it, or use Amazon S3, Cloudflare R2, MinIO, SeaweedFS 4.18, Azure \
-                     Blob Storage, Google Cloud Storage or a directory"
+                     Quorate needs ({why}); upgrade it, or use Amazon S3, Cloudflare R2, MinIO, Ceph, SeaweedFS 4.18, \
+                     Azure Blob Storage, Google Cloud Storage or a directory"
                 ),
             },
             error => error,
@@ -139,6 +153,21 @@ impl StoreError {
             _ if mentions(&BAD_CREDENTIALS) => Self::Unauthenticated { why },
             _ if mentions(&NO_ROOM) => Self::NoRoom { why },
             _ if is_conflict(&message) => Self::Failed { why },
+            _ if mentions(&RATE_LIMITED) => Self::Failed {
+                why: format!("the store limits the rate of requests ({why}); try again later, or raise its limit"),
+            },
+            _ if mentions(&PATH_STYLE_REFUSED) => Self::Failed {
+                why: format!(
+                    "the store needs the bucket in the host name ({why}); set the endpoint to https://BUCKET.HOST, and \
+                     the option aws_virtual_hosted_style_request to true"
+                ),
+            },
+            _ if mentions(&["list request"]) && mentions(&[NOT_FOUND]) => Self::Failed {
+                why: format!(
+                    "the store did not find the bucket to list ({why}); check that the bucket exists, and remove the \
+                     bucket from the endpoint if it is there"
+                ),
+            },
             _ if mentions(&NO_LINKS) => Self::Failed {
                 why: format!(
                     "the file system of the folder does not support hard links (exFAT and FAT do not); use one that \
@@ -181,7 +210,19 @@ pub(super) fn describe(error: &object_store::Error) -> String {
 const COLD_PREFIX: &str = "objects in the storage class ";
 
 /// Error texts for a request with a header that the store does not know.
-const NOT_IMPLEMENTED: [&str; 2] = ["NotImplemented", "501 Not Implemented"];
+const NOT_IMPLEMENTED: [&str; 3] = ["NotImplemented", "501 Not Implemented", "Unsupported header"];
+
+/// The status for a missing object. For a write or a listing, it can only mean the bucket.
+const NOT_FOUND: &str = "404 Not Found";
+
+/// The status of R2 for a second write to a name within a second.
+const TOO_MANY_REQUESTS: &str = "429 Too Many Requests";
+
+/// Error texts for a rate limit. Wasabi's comes with the status of a missing permission.
+const RATE_LIMITED: [&str; 2] = [TOO_MANY_REQUESTS, "RequestRateLimitExceeded"];
+
+/// Error texts of stores that accept only the virtual-hosted style.
+const PATH_STYLE_REFUSED: [&str; 2] = ["SecondLevelDomainForbidden", "Virtual host domain is required"];
 
 /// Error texts for a request for server-side encryption.
 const ENCRYPTION: [&str; 2] = ["Server side encryption", "server-side-encryption"];
@@ -192,9 +233,14 @@ const UNTRUSTED: [&str; 2] = ["invalid peer certificate: UnknownIssuer", "invali
 /// Error texts for a missing bucket. Some come with the same status as a missing object.
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"];
 
-/// S3's error texts for a bucket in another region, including a redirect without a location.
-const OTHER_REGION: [&str; 4] =
-    ["AuthorizationHeaderMalformed", "PermanentRedirect", "incorrectly configured region", "IllegalLocationConstraint"];
+/// The error texts of S3 and R2 for a bucket in another region, including a redirect without a location.
+const OTHER_REGION: [&str; 5] = [
+    "AuthorizationHeaderMalformed",
+    "PermanentRedirect",
+    "incorrectly configured region",
+    "IllegalLocationConstraint",
+    "InvalidRegionName",
+];
 
 /// The error texts of S3, Azure and Google for clock skew. The latter two also contain their text for wrong
 /// credentials.
@@ -230,8 +276,13 @@ const NO_ROOM: [&str; 4] = ["No space left on device", "Disk quota exceeded", "Q
 
 /// Whether S3 reports that two concurrent requests for one name conflicted and neither was applied. The HTTP status
 /// alone does not distinguish this from an existing object.
-pub(super) fn is_conflict(message: &str) -> bool {
+fn is_conflict(message: &str) -> bool {
     ["ConditionalRequestConflict", "OperationAborted"].iter().any(|code| message.contains(code))
+}
+
+/// Whether a write was rejected because of other writes. The client's own retries of a 429 can end too soon.
+pub(super) fn is_contended(message: &str) -> bool {
+    is_conflict(message) || message.contains(TOO_MANY_REQUESTS)
 }
 
 /// S3's error text for an upload without a checksum to a bucket with a default object lock.

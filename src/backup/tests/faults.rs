@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -46,6 +47,10 @@ pub(crate) enum Fault {
     Cut(&'static str),
     /// Objects with this name suffix are listed, but reads don't find them.
     Missing(&'static str),
+    /// Objects with this name suffix exist, but listings omit them.
+    Unlisted(&'static str),
+    /// Reads of missing objects are denied.
+    ForbidMissing,
     /// Objects whose name contains this text are in S3's class `GLACIER`.
     Cold(&'static str),
     /// Reads of objects whose name contains this text are denied.
@@ -175,6 +180,10 @@ fn empty_if_due(fault: &Mutex<Option<Fault>>, inner: &InMemory) {
     }
 }
 
+fn is_listed(fault: Option<&Fault>, meta: &ObjectMeta) -> bool {
+    !matches!(fault, Some(Fault::Unlisted(end)) if meta.location.as_ref().ends_with(*end))
+}
+
 async fn hang(fault: &Mutex<Option<Fault>>, operation: &'static str) {
     let hangs = *fault.lock() == Some(Fault::Hang(operation));
     if hangs {
@@ -241,6 +250,9 @@ impl ObjectStore for Faults {
         if gone {
             return Err(Error::NotFound { path: location.to_string(), source: "gone".into() });
         }
+        if fault == Some(Fault::ForbidMissing) && self.inner.head(location).await.is_err() {
+            return Err(Error::PermissionDenied { path: location.to_string(), source: "AccessDenied".into() });
+        }
         let mut found = self.inner.get_opts(location, options.clone()).await?;
         found.meta = Self::timed(&self.stored_ahead.lock(), found.meta);
         if options.head {
@@ -304,7 +316,9 @@ impl ObjectStore for Faults {
         match self.admit("list", &Path::default()) {
             Ok(()) => {
                 let times = self.stored_ahead.lock().clone();
-                self.inner.list(prefix).map_ok(move |meta| Self::timed(&times, meta)).boxed()
+                let fault = self.current_fault();
+                let shown = self.inner.list(prefix).try_filter(move |meta| ready(is_listed(fault.as_ref(), meta)));
+                shown.map_ok(move |meta| Self::timed(&times, meta)).boxed()
             }
             Err(error) => stream::once(async { Err(error) }).boxed(),
         }
@@ -312,7 +326,10 @@ impl ObjectStore for Faults {
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         self.intercept("list", &Path::default()).await?;
-        self.inner.list_with_delimiter(prefix).await
+        let mut listed = self.inner.list_with_delimiter(prefix).await?;
+        let fault = self.current_fault();
+        listed.objects.retain(|meta| is_listed(fault.as_ref(), meta));
+        Ok(listed)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {

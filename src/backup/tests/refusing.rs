@@ -216,6 +216,55 @@ async fn a_store_without_conditional_writes_or_without_kms_is_named_as_such() {
 }
 
 #[tokio::test]
+async fn the_errors_of_other_s3_stores_say_what_to_do() {
+    for (status, code, message, expected) in [
+        ("400 Bad Request", "InvalidRegionName", "Must be one of: auto", "set the option aws_region"),
+        ("400 Bad Request", "InvalidArgument", "Unsupported header 'If-None-Match'", "conditional writes"),
+        ("501 Not Implemented", "NotImplemented", "Header 'x-amz-checksum-sha256'", "remove the option aws_checksum"),
+        ("403 Forbidden", "SecondLevelDomainForbidden", "No", "aws_virtual_hosted_style_request to true"),
+        ("403 Forbidden", "RequestRateLimitExceeded", "No", "limits the rate of requests"),
+        ("404 Not Found", "NoSuchKey", "No", "check that the bucket exists"),
+        ("403 Forbidden", "ObjectLockedByBucketPolicy", "No", "a exists already"),
+    ] {
+        let (address, serving) = store(status, &error_body(code, message)).await;
+        let error = bucket(&address).create("a", "content".into()).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{code}: {error}");
+        serving.abort();
+    }
+}
+
+#[tokio::test]
+async fn a_listing_that_is_taken_for_an_object_names_the_endpoint_as_the_cause() {
+    let (address, serving) = store("404 Not Found", &error_body("NoSuchKey", "no key")).await;
+    let error = s3(&address).await.to_string();
+    assert!(error.contains("remove the bucket from the endpoint"), "{error}");
+    serving.abort();
+}
+
+#[tokio::test]
+async fn a_rate_limited_write_is_repeated_after_the_stores_client_has_given_up() {
+    let limited = vec![answer("429 Too Many Requests", "application/xml", &error_body("TooManyRequests", "Later")); 6];
+    let accepted = vec![answer("200 OK", "text/plain", "")];
+    let (address, serving, _) = scripted_store([limited.clone(), accepted.clone(), limited, accepted].concat()).await;
+    bucket(&address).create("a", "content".into()).await.unwrap();
+    bucket(&address).delete("a").await.unwrap();
+    serving.abort();
+}
+
+#[tokio::test]
+async fn a_listing_starts_after_a_name_even_if_the_store_ignores_that() {
+    let object = |name: &str| {
+        let rest = "<Size>1</Size><LastModified>2027-01-01T00:00:00Z</LastModified>";
+        format!("<Contents><Key>prefix/{name}</Key>{rest}</Contents>")
+    };
+    let listing = format!("<ListBucketResult>{}</ListBucketResult>", ["a/3", "a/1", "a/2"].map(object).concat());
+    let (address, serving) = store("200 OK", &listing).await;
+    let listed = bucket(&address).list("a", Some("a/1")).await.unwrap();
+    assert_eq!(listed.into_iter().map(|object| object.name).collect::<Vec<_>>(), ["a/2", "a/3"]);
+    serving.abort();
+}
+
+#[tokio::test]
 async fn a_cold_object_is_not_blamed_on_the_credentials() {
     let s3 = "<Error><Code>InvalidObjectState</Code><Message>The operation is not valid for the object's storage \
         class</Message><StorageClass>DEEP_ARCHIVE</StorageClass></Error>";

@@ -152,7 +152,7 @@ impl Objects<'_> {
             }
         }
         Err("the store overwrites an object on a create-only write, so both sites could get its vote; use a store with \
-             conditional writes (for S3: If-None-Match on PutObject)"
+             conditional writes (for S3: If-None-Match on PutObject); on Ceph, try a bucket without versioning"
             .to_owned())
     }
 

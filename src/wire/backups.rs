@@ -34,14 +34,14 @@ pub struct BackupInfo {
     pub archived_revision: Option<u64>,
     /// The recovery point objective: writes of the last this many milliseconds may not be archived yet.
     pub rpo_ms: Option<u64>,
-    /// The newest full snapshot that is archived.
+    /// The newest full snapshot that is archived; `null` if there is none, or until a node has read the archive.
     pub full: Option<FullSnapshotInfo>,
     /// Whether a full snapshot is being uploaded.
     pub full_under_way: bool,
-    /// Objects in the archive, without those that are dropped but not yet deleted. Unknown, and given as 0, while
-    /// both `active` and `archived_revision` are null.
+    /// Objects in the archive, without those that are dropped but not yet deleted. Unknown while `full` is `null`:
+    /// ignore the number then.
     pub objects: u64,
-    /// Their stored size in bytes.
+    /// Their stored size in bytes. Unknown while `full` is `null`.
     pub bytes: u64,
     /// Why nodes fail to archive, if some do.
     pub troubles: Vec<ArchivingFailureInfo>,

@@ -223,6 +223,24 @@ def a_drill_and_a_failing_store_are_shown(console: Console) -> None:
         expect(page.get_by_text("Failing", exact=True)).to_be_visible()
 
 
+@scenario()
+def an_archive_that_no_node_has_read_is_not_shown_as_empty(console: Console) -> None:
+    def forget_contents(route: Route) -> None:
+        reply = console.lab.call("GET", "/v1/backups")
+        for backup in reply["backups"]:
+            backup |= {"active": 1, "archived_revision": None, "full": None, "objects": 0, "bytes": 0}
+        route.fulfill(json=reply)
+
+    with target(console.lab, "unread", "unread"):
+        wait_archived(console.lab, "unread")
+        console.page.route("**/v1/backups", forget_contents)
+        page = console.open("#/recovery")
+        expect(page.get_by_role("slider")).to_be_visible()
+        figures = page.locator(".archive-figures")
+        expect(figures).to_contain_text(re.compile("Reading the archive.*Last full snapshotUnknown.*StoredUnknown"))
+        page.unroute_all(behavior="wait")
+
+
 def add_mirror(lab: Lab, name: str, source: Lab, prefix: str) -> None:
     declaration: dict[str, object] = {"source": list(source.urls.values()), "data": [{"from": "", "into": prefix}]}
     if lab.ca:

@@ -112,8 +112,8 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         (at, _) => known(at.map(ago)),
     };
     let full = backup.full.map(|full| ago(full.time_unix_ms));
-    // Only an archiving node reports what the archive holds.
-    let is_known = backup.active.is_some() || backup.archived_revision.is_some();
+    // A node that was just chosen to archive reports 0 objects until it has read the archive.
+    let is_known = backup.full.is_some();
     let store = if backup.encrypted { backup.url.clone() } else { format!("{} (NOT encrypted)", backup.url) };
     vec![
         backup.name.clone(),
@@ -170,5 +170,27 @@ impl Run {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn the_size_of_an_archive_is_unknown_until_a_node_has_read_it() {
+        let size = |active: Option<u64>, full: Value, objects: u64| {
+            let backup = json!({
+                "name": "main", "url": "s3://bucket", "encrypted": true, "durable": true, "active": active,
+                "candidates": [1], "full": full, "full_under_way": false, "objects": objects, "bytes": objects * 100,
+                "troubles": [], "origin": "api", "errors": 0,
+            });
+            row(&serde_json::from_value(backup).unwrap()).split_off(9)
+        };
+        assert_eq!(size(None, Value::Null, 0), ["-", "-"]);
+        assert_eq!(size(Some(1), Value::Null, 0), ["-", "-"]);
+        assert_eq!(size(None, json!({"revision": 1, "time_unix_ms": 1, "bytes": 100}), 3), ["3", "300"]);
     }
 }

@@ -73,14 +73,16 @@ function problems({ name, active, idle, troubles, proofs }) {
   ];
 }
 
-/** @param {Backup} backup */
-function figures({ active, rpo_ms, archived_revision, full, full_under_way, objects, bytes, proofs }) {
+/**
+ * @param {Backup} backup
+ * @param {boolean} isEmpty Whether the archive was read, and has nothing to restore.
+ */
+function figures({ active, rpo_ms, archived_revision, full, full_under_way, objects, bytes, proofs }, isEmpty) {
   /** @param {number | null | undefined} unixMs */
   const when = (unixMs) => proofs === null ? "Unknown" : unixMs ? time(unixMs) : h("span.text-warn", "Never");
   const rpo = rpo_ms === null ? h("span.text-warn", "Unknown") : rpo_ms === 0 ? "0 s" : duration(rpo_ms);
-  // Only an archiving node reports what the archive holds.
-  const isUnknown = active === null && archived_revision === null;
-  const nothing = isUnknown ? "No node is archiving" : "Nothing archived yet";
+  // The status is the same for an empty archive as for one that no node has read.
+  const nothing = active === null ? "No node is archiving" : isEmpty ? "Nothing archived yet" : "Reading the archive…";
   const reach = archived_revision === null ? nothing : `Archived to revision ${count(archived_revision)}`;
   const read = proofs?.read_unix_ms ? ["Read in full ", time(proofs.read_unix_ms)] : "Never read in full";
   const drills = proofs?.drills_here ? "Scheduled on the nodes" : ["Run ", h("code", "quorate backup drill")];
@@ -89,12 +91,12 @@ function figures({ active, rpo_ms, archived_revision, full, full_under_way, obje
     stat("Data at risk (RPO)", rpo, reach),
     stat(
       "Last full snapshot",
-      full ? time(full.time_unix_ms) : isUnknown ? "Unknown" : "None",
-      full_under_way ? "Uploading…" : size(full?.bytes),
+      full ? time(full.time_unix_ms) : isEmpty ? "None" : "Unknown",
+      full_under_way ? "Uploading…" : full && size(full.bytes),
     ),
     stat("Last verification", when(proofs?.verified_unix_ms), proofs && read),
     stat("Last drill", when(proofs?.drilled_unix_ms), proofs && drills),
-    stat("Stored", isUnknown ? "Unknown" : size(bytes), isUnknown ? null : plural(objects, "object")),
+    stat("Stored", full ? size(bytes) : isEmpty ? "–" : "Unknown", full && plural(objects, "object")),
   );
 }
 
@@ -126,6 +128,7 @@ export function archiveCard(name, refresh, context) {
       // The target may have been pointed at another store.
       if (source !== `${backup.encrypted} ${backup.url}`) [source, panel] = [`${backup.encrypted} ${backup.url}`, null];
       let note = null;
+      let isEmpty = false;
       if (archive === null) {
         note = panel ? null : loading("Reading the archive…");
       } else if (archive instanceof ApiError) {
@@ -133,12 +136,12 @@ export function archiveCard(name, refresh, context) {
         note = notice("warn", title, sentence(archive.message));
       } else if (archive.windows.length) (panel ??= restorePanel(archive, context)).show(archive);
       else {
-        panel = null;
+        [panel, isEmpty] = [null, true];
         note = notice("info", "Nothing can be restored yet", "The window begins with the first full snapshot.");
       }
       update(states, badges(backup));
       update(url, backup.url);
-      update(status, figures(backup), problems(backup), note);
+      update(status, figures(backup, isEmpty), problems(backup), note);
       if (holder.firstChild !== (panel?.element ?? null)) fill(holder, panel?.element);
       holder.hidden = !panel;
     },

@@ -40,6 +40,7 @@ fn info(status: SyncStatus) -> SyncInfo {
     };
     let source_status = seen.as_ref().filter(|seen| seen.at.is_some() && mirror.progress.source.is_some());
     let source_revision = source_status.map(|seen| seen.revision.max(revision).get());
+    let lag_status = source_status.filter(|seen| seen.knows_lag(mirror.is_feed()));
     let compared = mirror.compared.filter(|_| !mirror.is_feed());
     SyncInfo {
         name,
@@ -51,8 +52,8 @@ fn info(status: SyncStatus) -> SyncInfo {
         revision: revision.get(),
         source_revision,
         source_seen_at_unix_ms: source_status.and_then(|seen| seen.at).map(|at| at.get()),
-        behind_ms: source_status.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
-        behind_bytes: source_status.map(|seen| seen.bytes_behind(revision)),
+        behind_ms: lag_status.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
+        behind_bytes: lag_status.map(|seen| seen.bytes_behind(revision)),
         upstream: source_status.map(|seen| seen.upstream.clone()).unwrap_or_default(),
         trouble: warning.or(seen.and_then(|SourceStatus { trouble, .. }| trouble)).or(failed_switch),
         compared: compared.map(|compared| ComparedInfo {

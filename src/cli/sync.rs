@@ -398,7 +398,12 @@ async fn list(global: &Global) -> Result<(), Failure> {
             }
         }
     }
-    out.finish()
+    let is_text = out.format == Format::Text;
+    out.finish()?;
+    for SyncInfo { name, .. } in reply.syncs.iter().filter(|sync| is_text && is_unreported(sync)) {
+        note(&format!("the lag and errors of {name} are unknown: no leader has reported on it"));
+    }
+    Ok(())
 }
 
 /// Lists the syncs, from the leader if it is reachable.
@@ -446,6 +451,19 @@ fn lag(sync: &SyncInfo) -> Option<String> {
     Some(if more.is_empty() { revisions.to_string() } else { format!("{revisions} ({})", more.join(", ")) })
 }
 
+/// Like [`lag`], which is as of the last contact. A stuck mirror may have missed any number of writes since.
+fn current_lag(sync: &SyncInfo) -> Option<String> {
+    if sync.sink.is_some() || sync.trouble.is_none() {
+        return lag(sync);
+    }
+    lag(sync).filter(|_| sync.source_revision > Some(sync.revision)).map(|lag| format!("at least {lag}"))
+}
+
+/// Whether the state of a sync is only the declared one, without a report on whether the sync works.
+fn is_unreported(sync: &SyncInfo) -> bool {
+    sync.state != SyncState::Paused && sync.source_revision.is_none() && sync.trouble.is_none()
+}
+
 fn last_seen(sync: &SyncInfo) -> Option<String> {
     let at = sync.source_seen_at_unix_ms.filter(|_| sync.sink.is_none())?;
     Some(format!("the source was last seen at {}", time(WallTime::new(at))))
@@ -458,7 +476,11 @@ fn trouble(sync: &SyncInfo) -> Option<String> {
 
 /// A sync's status in one line.
 pub(super) fn describe(sync: &SyncInfo) -> String {
-    let lag = lag(sync).map(|lag| format!(", behind by {lag}")).unwrap_or_default();
+    let lag = match current_lag(sync) {
+        Some(lag) => format!(", behind by {lag}"),
+        None if is_unreported(sync) => "; its lag and errors are unknown".to_owned(),
+        None => String::new(),
+    };
     let trouble = trouble(sync).map(|why| format!(", and is stalled: {why}")).unwrap_or_default();
     format!("the sync {} is {} at revision {}{lag}{trouble}", sync.name, state(sync), sync.revision)
 }
@@ -478,7 +500,10 @@ fn row(sync: &SyncInfo) -> Vec<String> {
         sync.data.iter().map(part).collect::<Vec<_>>().join(" "),
         sync.sink.clone().unwrap_or_else(|| sync.source.join(",")),
         sync.revision.to_string(),
-        lag(sync).unwrap_or_else(|| "-".to_owned()),
+        current_lag(sync).unwrap_or_else(|| "-".to_owned()),
         verified,
     ]
 }
+
+#[cfg(test)]
+mod tests;

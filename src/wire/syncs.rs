@@ -165,10 +165,11 @@ pub struct SyncInfo {
     /// lag.
     #[serde(default)]
     pub source_seen_at_unix_ms: Option<u64>,
-    /// The lag in milliseconds, 0 if caught up; only on the leader.
+    /// The lag in milliseconds, 0 if caught up; only on the leader. `null` for a mirror that was caught up when it
+    /// became stuck.
     #[serde(default)]
     pub behind_ms: Option<u64>,
-    /// The approximate lag in bytes of keys and values.
+    /// The approximate lag in bytes of keys and values; `null` whenever `behind_ms` is.
     #[serde(default)]
     pub behind_bytes: Option<u64>,
     /// The clusters whose data reaches this one through the source, as far as it knows; only on the leader.

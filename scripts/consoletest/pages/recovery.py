@@ -275,6 +275,17 @@ def a_follower_shows_the_lag_of_mirrors_and_feeds(console: Console) -> None:
         expect(mirror).to_contain_text(re.compile("Needs attention.*Unknown.*Last contact"))
 
 
+@scenario()
+def a_mirror_is_not_shown_as_following_without_a_leader(console: Console) -> None:
+    with console.lab.other("source") as source, console.lab.other("m1", "m2") as lab:
+        source.put("a", "1")
+        add_mirror(lab, "copy", source, "copy/")
+        mirror = console.open("#/recovery", lab=lab, node="m1").locator("tbody tr", has_text="Mirror of")
+        expect(mirror).to_contain_text("Following")
+        lab.stop("m2")
+        expect(mirror.locator(".badge")).to_have_text("Unknown")
+
+
 @scenario(short=True)
 def the_page_says_what_is_missing(console: Console) -> None:
     page = console.open("#/recovery")

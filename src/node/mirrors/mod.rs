@@ -51,6 +51,11 @@ impl SourceStatus {
     pub fn bytes_behind(&self, reached: Revision) -> u64 {
         self.revision.get().saturating_sub(reached.get()).saturating_mul(self.revision_bytes)
     }
+
+    /// False for a mirror that was caught up when it became stuck: its source may have taken any number of writes since.
+    pub(crate) fn knows_lag(&self, is_feed: bool) -> bool {
+        is_feed || self.trouble.is_none() || self.behind_since.is_some()
+    }
 }
 
 /// Collects the metrics of all syncs at each scrape.
@@ -74,9 +79,13 @@ impl Collector for MirrorCollector {
         let mirrors = manager.mirrors();
         let synced = |name: &str| mirrors.get(name).map(|mirror| manager.synced_revision(name, mirror).get() as f64);
         let status = |name: &str| manager.source_status(name).filter(|status| status.at.is_some());
+        let lagging = |name: &str| {
+            let is_feed = mirrors.get(name)?.is_feed();
+            status(name).filter(|status| status.knows_lag(is_feed))
+        };
         let bytes =
-            |name: &str| Some(status(name)?.bytes_behind(manager.synced_revision(name, mirrors.get(name)?)) as f64);
-        let behind = |name: &str| Some(status(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
+            |name: &str| Some(lagging(name)?.bytes_behind(manager.synced_revision(name, mirrors.get(name)?)) as f64);
+        let behind = |name: &str| Some(lagging(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
         type Gauge<'a> = &'a dyn Fn(&str) -> Option<f64>;
         let gauges: [(_, _, Gauge<'_>); 5] = [
             (
@@ -254,4 +263,18 @@ impl MirrorManager {
 fn has_sink_options(declaration: &[u8]) -> bool {
     let json: serde_json::Value = serde_json::from_slice(declaration).unwrap_or_default();
     json["sink"].as_str().and_then(|sink| sink.parse::<Sink>().ok()).is_some_and(|sink| sink.has_options())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stuck_mirror_is_never_reported_as_caught_up() {
+        let stuck = SourceStatus { trouble: Some("the source is down".to_owned()), ..SourceStatus::default() };
+        assert!(!stuck.knows_lag(false));
+        assert!(stuck.knows_lag(true), "the source of a feed is this cluster");
+        assert!(SourceStatus { behind_since: Some(clock::now()), ..stuck }.knows_lag(false));
+        assert!(SourceStatus::default().knows_lag(false));
+    }
 }

@@ -41,13 +41,15 @@ function keysCell({ data }) {
 }
 
 /** @param {Sync} sync */
-function stateCell({ state, trouble, compared }) {
+function stateCell({ state, trouble, compared, source_revision }) {
   if (trouble) {
     const mark = state === "paused" ? badge("Paused", "warn") : badge("Needs attention", "bad");
     return [mark, h("div.small.wrap.sync-trouble", sentence(trouble))];
   }
+  // Without the leader's report, a sync that is stuck has this state too.
+  const isUnconfirmed = state === "following" && source_revision === null;
   return [
-    badge(state[0].toUpperCase() + state.slice(1), TONES[state]),
+    isUnconfirmed ? badge("Unknown") : badge(state[0].toUpperCase() + state.slice(1), TONES[state]),
     compared && h("div.muted.small", "Compared ", time(compared.at_unix_ms), `, ${count(compared.repaired)} repaired`),
   ];
 }

@@ -3,8 +3,9 @@
 use super::Failure;
 use super::connect::Global;
 use super::output::Format;
+use super::status::has_state;
 use crate::types::Revision;
-use crate::wire::{CompactReply, FormatInfo, LevelReply};
+use crate::wire::{CompactReply, FormatInfo, LevelReply, StatusReply};
 
 /// Show or raise the format level, for rolling upgrades and downgrades
 ///
@@ -57,6 +58,16 @@ impl LevelCommand {
 
 async fn format(global: &Global) -> Result<FormatInfo, Failure> {
     let status = global.client()?.status().await?.value;
+    if !has_state(&status) {
+        let name = &status.name;
+        return Err(Failure::unavailable(format!(
+            "{name} is starting, and does not know the format level yet; try again, or choose another node with --endpoint"
+        )));
+    }
+    format_of(&status)
+}
+
+fn format_of(status: &StatusReply) -> Result<FormatInfo, Failure> {
     let older = || format!("{} runs a version without format levels; choose a newer node with --endpoint", status.name);
     status.format.clone().ok_or_else(|| Failure::usage(older()))
 }
@@ -87,7 +98,7 @@ async fn show(global: &Global) -> Result<(), Failure> {
 async fn raise(global: &Global, to: Option<u8>) -> Result<(), Failure> {
     let to = match to {
         Some(to) => to,
-        None => format(global).await?.newest,
+        None => format_of(&global.client()?.status().await?.value)?.newest,
     };
     let LevelReply { level } = global.client()?.raise_level(to).await?.value;
     let mut out = global.out();

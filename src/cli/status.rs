@@ -13,7 +13,7 @@ use super::{Failure, level, quota, sync, witness};
 use crate::client::{Client, Error, Response};
 use crate::clock;
 use crate::config::Span;
-use crate::wire::StatusReply;
+use crate::wire::{NodeRole, StatusReply};
 
 /// How often `--wait` polls, and after how long it prints why it is waiting.
 const POLL: Duration = Duration::from_millis(200);
@@ -81,6 +81,7 @@ impl Status {
         let all_reject = replies
             .iter()
             .all(|reply| matches!(reply, Err(Error::Refused(problem)) if problem.is_certificate_rejection()));
+        let reports_formats = replies.iter().flatten().any(|status| status.value.format.is_some());
         let responding = replies.iter().position(Result::is_ok).map(|at| &clients[positions[at]]);
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
@@ -92,7 +93,8 @@ impl Status {
                 Ok(status) => {
                     rows.push(row(&status.value));
                     programs.push((status.value.name.clone(), Program::of(&status.value)));
-                    format = format.or(status.value.format);
+                    let has_level = has_state(&status.value);
+                    format = format.or(status.value.format.filter(|_| has_level));
                     open = open.or(status.value.alarms.into_iter().find(|alarm| alarm.name == "open_access"));
                     if quotas.is_empty() {
                         quotas = status.value.quotas;
@@ -114,8 +116,10 @@ impl Status {
         }
         out.finish()?;
         // Further details go to standard error, because scripts parse the table's columns.
-        if let Some(format) = &format {
+        if reports_formats {
             version::by_program(&programs).iter().for_each(|program| note(&format!("version {program}")));
+        }
+        if let Some(format) = &format {
             note(&level::describe(format));
         }
         open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
@@ -144,14 +148,19 @@ fn silent_row(endpoint: &str) -> Vec<String> {
     [endpoint, "-", "-", "-", "-", "-", "-", "no answer"].map(str::to_owned).to_vec()
 }
 
+/// False until a node has opened its log and state. It reports placeholders for its term and format level until then.
+pub(super) fn has_state(status: &StatusReply) -> bool {
+    status.role != NodeRole::Starting
+}
+
 fn row(status: &StatusReply) -> Vec<String> {
     vec![
         status.name.clone(),
         status.role.as_str().to_owned(),
-        status.term.to_string(),
+        known(has_state(status).then_some(status.term)),
         known(status.commit_index),
         known(status.applied_index),
-        status.revision.to_string(),
+        known(status.applied_index.map(|_| status.revision)),
         known(status.leader.as_ref().map(|leader| &leader.name)),
         match &status.not_ready_reason {
             None => "yes".to_owned(),
@@ -168,6 +177,21 @@ mod tests {
     use super::super::failure::Exit;
     use super::*;
     use crate::tls::tests::MtlsServer;
+
+    #[test]
+    fn a_starting_node_has_no_term_and_no_revision() {
+        let status = serde_json::json!({
+            "name": "n1", "id": 0, "cluster_id": 0, "version": "0.3.0", "role": "starting", "term": 0, "revision": 0,
+            "compacted_revision": 0, "state_hash": "", "ready": false, "peer_addr": "", "client_url": "", "zone": "",
+            "sizes": {"log_bytes": 0, "state_bytes": 0, "overlay_bytes": 0, "snapshot_bytes": 0},
+            "timers": {"heartbeat_ms": 150, "election_min_ms": 500, "election_max_ms": 1000, "rtt_ms": 50},
+        });
+        let starting: StatusReply = serde_json::from_value(status).unwrap();
+        assert!(!has_state(&starting));
+        assert_eq!(row(&starting)[2..6], ["-", "-", "-", "-"]);
+        let empty = StatusReply { role: NodeRole::Leader, term: 1, applied_index: Some(2), ..starting };
+        assert_eq!(row(&empty)[2..6], ["1", "-", "2", "0"]);
+    }
 
     #[tokio::test]
     async fn an_endpoint_that_rejects_the_certificate_does_not_hide_the_others() {

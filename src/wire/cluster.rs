@@ -163,7 +163,7 @@ pub struct StatusReply {
     pub role: NodeRole,
     /// The leader it knows.
     pub leader: Option<LeaderInfo>,
-    /// Its term.
+    /// Its term. Unknown, and given as 0, while `role` is `starting`.
     pub term: u64,
     /// Last entry in its log.
     pub last_log_index: Option<u64>,
@@ -175,16 +175,17 @@ pub struct StatusReply {
     pub snapshot_index: Option<u64>,
     /// Last entry that was removed from its log.
     pub purged_index: Option<u64>,
-    /// The revision of its store.
+    /// The revision of its store. Unknown, and given as 0, while `applied_index` is `null`.
     pub revision: u64,
     /// History below this revision has been compacted.
     pub compacted_revision: u64,
-    /// The format level of the cluster; `null` from a program that knows only one.
+    /// The format level of the cluster; `null` from a program that knows only one. While `role` is `starting`, only
+    /// `newest` is known.
     #[serde(default)]
     pub format: Option<FormatInfo>,
     /// The hash of its store at `applied_index`: equal on every node that has applied as much.
     pub state_hash: String,
-    /// Its disk and memory usage.
+    /// Its disk and memory usage. Unknown, and given as 0, while `role` is `starting`.
     pub sizes: SizesInfo,
     /// Whether it can serve linearizable reads.
     pub ready: bool,

@@ -5,6 +5,7 @@
 //! peer's series are looked up once, so a call only touches atomics.
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
@@ -154,8 +155,9 @@ impl TransportMetrics {
     }
 
     /// The gauge of one peer's round-trip time.
-    pub(super) fn round_trip(&self, peer: &str) -> SecondsGauge {
-        self.round_trip.get_or_create_owned(&PeerLabels { peer: LabelText::new(peer) })
+    pub(super) fn round_trip(&self, peer: &str) -> RoundTripGauge {
+        let labels = PeerLabels { peer: LabelText::new(peer) };
+        RoundTripGauge { family: self.round_trip.clone(), labels, gauge: OnceLock::new() }
     }
 
     /// Removes all series of a peer.
@@ -189,6 +191,25 @@ impl TransportMetrics {
     }
 }
 
+/// One peer's round-trip time. The series is absent until the first measurement.
+#[derive(Debug)]
+pub(super) struct RoundTripGauge {
+    family: Family<PeerLabels, SecondsGauge>,
+    labels: PeerLabels,
+    gauge: OnceLock<SecondsGauge>,
+}
+
+impl RoundTripGauge {
+    pub(super) fn set(&self, seconds: f64) {
+        self.gauge.get_or_init(|| self.family.get_or_create_owned(&self.labels)).set(seconds);
+    }
+
+    /// Keeps a call that is still in flight from creating the series of a forgotten peer.
+    pub(super) fn detach(&self) {
+        self.gauge.get_or_init(SecondsGauge::default);
+    }
+}
+
 /// The series of one peer and channel, looked up once.
 #[derive(Debug)]
 pub(super) struct ChannelMetrics {
@@ -219,5 +240,24 @@ impl ChannelMetrics {
             CallError::TooLarge { .. } => &self.too_large,
         };
         counter.inc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_trip_time_is_exported_only_once_it_is_measured() {
+        let mut registry = Registry::default();
+        let metrics = TransportMetrics::register(&mut registry);
+        let [measured, _silent, forgotten] = ["a", "b", "c"].map(|peer| metrics.round_trip(peer));
+        measured.set(0.5);
+        forgotten.detach();
+        forgotten.set(0.5);
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let samples: Vec<_> = text.lines().filter(|line| line.starts_with("peer_round_trip")).collect();
+        assert_eq!(samples, ["peer_round_trip_seconds{peer=\"a\"} 0.5"]);
     }
 }

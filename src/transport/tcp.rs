@@ -27,12 +27,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::timeout_at;
 
 use super::dial::{Dialer, PeerTls, demote};
 use super::frames::{FramedConnection, WriteError};
-use super::metrics::TransportMetrics;
+use super::metrics::{RoundTripGauge, TransportMetrics};
 use super::pipe::TcpPipe;
 use super::pool::{ChannelPool, Connection, FirstResponse, receive};
 use super::{ABANDONED, BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
@@ -102,7 +101,7 @@ pub(super) struct Peer {
     rtt_nanos: AtomicU64,
     /// When the last answer came, in nanoseconds since the transport's epoch; 0 if none did.
     last_ok_nanos: AtomicU64,
-    round_trip: Gauge<f64, AtomicU64>,
+    round_trip: RoundTripGauge,
     silence: Mutex<Silence>,
 }
 
@@ -255,8 +254,14 @@ impl TcpTransport {
 
     /// Closes the idle connections to a former member and drops its metrics.
     pub fn forget(&self, peer: &str) {
-        self.peers.write().remove(peer);
-        self.metrics.forget(peer);
+        self.remove_peer(&mut self.peers.write(), peer);
+    }
+
+    fn remove_peer(&self, peers: &mut HashMap<String, Arc<Peer>>, address: &str) {
+        if let Some(peer) = peers.remove(address) {
+            peer.round_trip.detach();
+        }
+        self.metrics.forget(address);
     }
 
     /// The number of tracked peers.
@@ -277,8 +282,7 @@ impl TcpTransport {
         if peers.len() >= PEERS_MAX {
             let silent = peers.iter().min_by_key(|(_, peer)| peer.last_ok_nanos.load(Ordering::Relaxed));
             if let Some(silent) = silent.map(|(address, _)| address.clone()) {
-                peers.remove(&silent);
-                self.metrics.forget(&silent);
+                self.remove_peer(&mut peers, &silent);
             }
         }
         let peer = Arc::new(Peer::new(address, &self.metrics, self.reserved_thread, Arc::clone(&self.routing)));

@@ -1,9 +1,14 @@
 //! The alarms and metrics for a witness that is engaged, or whose store this node can't use, and for rollbacks.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::metrics::gauge::Gauge;
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use super::cause::{Cause, Causes};
@@ -19,7 +24,26 @@ pub(super) struct WitnessAlarms {
     failing_since: Option<Instant>,
     configured: Gauge,
     reachable: Gauge,
-    engaged: Gauge,
+    engaged: EngagedGauge,
+}
+
+/// Whether the witness is engaged. The sample is omitted while that is unknown.
+#[derive(Debug, Clone, Default)]
+struct EngagedGauge(Arc<Mutex<Option<bool>>>);
+
+impl Collector for EngagedGauge {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Whether the witness is engaged, so that writes may be in one site only";
+        let metric = encoder.encode_descriptor("witness_engaged", help, None, MetricType::Gauge)?;
+        let Some(is_engaged) = *self.0.lock() else { return Ok(()) };
+        ConstGauge::new(i64::from(is_engaged)).encode(metric)
+    }
+}
+
+/// `None` if the other site may have engaged the witness without this node's knowledge.
+fn is_engaged(report: &WitnessReport, has_leader: bool) -> Option<bool> {
+    let is_engaged = !report.replicas.is_empty();
+    (is_engaged || report.is_reachable() || (has_leader && report.number.is_some())).then_some(is_engaged)
 }
 
 impl WitnessAlarms {
@@ -27,17 +51,16 @@ impl WitnessAlarms {
         let this = Self::default();
         registry.register("witness_configured", "Whether the cluster has a witness", this.configured.clone());
         registry.register("witness_reachable", "Whether this node can use the witness's store", this.reachable.clone());
-        let help = "Whether the witness is engaged, so that writes may be in one site only";
-        registry.register("witness_engaged", help, this.engaged.clone());
+        registry.register_collector(Box::new(this.engaged.clone()));
         this
     }
 
     pub(super) fn causes(&mut self, raft: &RaftNode, has_leader: bool) -> Causes {
         let report = raft.witness_report().map(|(_, report)| report);
         self.configured.set(report.is_some().into());
+        *self.engaged.0.lock() = report.as_ref().map_or(Some(false), |report| is_engaged(report, has_leader));
         let report = report.unwrap_or_default();
         self.reachable.set(report.is_reachable().into());
-        self.engaged.set((!report.replicas.is_empty()).into());
         self.failing_since = report.error.as_ref().map(|_| self.failing_since.unwrap_or_else(clock::now));
 
         let is_overdue = self.failing_since.is_some_and(|since| since.elapsed() >= FAILING_MAX);
@@ -141,4 +164,21 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
         )
     };
     Cause { name: "witness_engaged", since: None, detail, action }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_witness_that_cannot_be_read_is_not_reported_as_on_standby() {
+        let unread = WitnessReport { error: Some("timeout".to_owned()), ..WitnessReport::default() };
+        assert_eq!([is_engaged(&unread, false), is_engaged(&unread, true)], [None, None]);
+        let outdated = WitnessReport { number: Some(1), ..unread };
+        assert_eq!([is_engaged(&outdated, false), is_engaged(&outdated, true)], [None, Some(false)]);
+        let standby = WitnessReport { number: Some(1), ..WitnessReport::default() };
+        assert_eq!(is_engaged(&standby, false), Some(false));
+        let engaged = WitnessReport { replicas: [NodeId::new(1)].into(), ..outdated };
+        assert_eq!(is_engaged(&engaged, false), Some(true));
+    }
 }

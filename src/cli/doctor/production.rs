@@ -20,7 +20,11 @@ pub(super) fn warnings(
         cluster.members.iter().filter(|member| has_tls(member.id)).filter_map(plaintext_url).collect();
     let settings: Vec<_> = own().filter_map(|(_, report)| report.settings.as_ref()).collect();
     // Without the settings, a target in a configuration file could be missed.
-    let Some(BackupsReply { backups: targets }) = backups.filter(|_| !settings.is_empty()) else { return warnings };
+    if settings.is_empty() {
+        return warnings;
+    }
+    warnings.extend(unknown_archives(backups));
+    let Some(BackupsReply { backups: targets }) = backups else { return warnings };
     let configured = settings.iter().filter_map(|report| report.settings.get("backup")?.as_array()).flatten();
     let mut blocks: Vec<(&str, &Value)> =
         configured.filter_map(|block| Some((block["name"].as_str()?, block))).collect();
@@ -44,6 +48,18 @@ pub(super) fn warnings(
     warnings
 }
 
+/// Warns where the state of the archives could not be read, so that "no warnings" does not vouch for them.
+fn unknown_archives(backups: Option<&BackupsReply>) -> Vec<Warning> {
+    let warning =
+        |text: String| Warning { code: "backup_unknown", text: format!("{text}; see 'quorate backup status'") };
+    let Some(reply) = backups else {
+        return vec![warning("the backup targets could not be read, so they were not checked".to_owned())];
+    };
+    let failing = reply.backups.iter().filter(|target| target.active.is_none() && !target.troubles.is_empty());
+    let text = |name: &str| format!("no node can use the backup target {name}, so the state of its archive is unknown");
+    failing.map(|target| warning(text(&target.name))).collect()
+}
+
 /// Whether an address or URL is known, and is not on loopback.
 fn is_remote(address: &str) -> bool {
     let address = address.split_once("://").map_or(address, |(_, rest)| rest);
@@ -63,4 +79,29 @@ fn plaintext_url(member: &MemberInfo) -> Option<Warning> {
          'quorate member set {name} --client-url https://{address}'"
     );
     Some(Warning { code: "plaintext_client_url", text })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn archives_that_could_not_be_read_cause_a_warning() {
+        let count = |active: Option<u64>, troubles: &Value| {
+            let reply = json!({"backups": [{
+                "name": "main", "url": "s3://bucket", "encrypted": true, "durable": true, "active": active,
+                "candidates": [1, 2], "full_under_way": false, "objects": 0, "bytes": 0, "troubles": troubles,
+                "origin": "api", "errors": 0,
+            }]});
+            let reply: BackupsReply = serde_json::from_value(reply).unwrap();
+            unknown_archives(Some(&reply)).len()
+        };
+        let troubles = json!([{"node": 1, "since_unix_ms": 1, "error": "timeout"}]);
+        assert_eq!(count(None, &troubles), 1);
+        assert_eq!(count(Some(2), &troubles), 0, "another node archives");
+        assert_eq!(count(None, &json!([])), 0, "the target is new");
+        assert_eq!(unknown_archives(None)[0].code, "backup_unknown");
+    }
 }

@@ -94,6 +94,19 @@ def a_witness_is_on_standby_then_engaged_and_excludes_the_other_site(console: Co
 
 
 @scenario()
+def a_node_that_waits_for_its_cluster_shows_no_defaults_as_facts(console: Console) -> None:
+    with console.lab.other("b1", "b2", bootstrap=False) as lab:
+        lab.launch("b1", "--initial-cluster", lab.initial_cluster())
+        wait_until("b1 listens", lambda: lab.request("GET", "/healthz").status == 200)
+        page = console.open("#/access", lab=lab)
+        expect(page.get_by_text("Whether authentication is enabled is unknown")).to_be_visible()
+        expect(page.get_by_text("Authentication is disabled")).to_have_count(0)
+        console.open("#/usage", lab=lab)
+        expect(page.get_by_role("button", name="Continue counting")).to_have_count(2)
+        expect(page.get_by_text("So far")).to_have_count(0)
+
+
+@scenario()
 def an_operator_can_sign_in_without_a_quorum(console: Console) -> None:
     lab = console.lab
     lab.stop("n2")

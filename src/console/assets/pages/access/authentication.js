@@ -74,6 +74,11 @@ export function enabledCard() {
   return card({}, h("div.spread", status, button("Disable authentication", { onclick: disable })));
 }
 
+export function unknownNotice() {
+  const text = "This node could not report it. Open another member's console, or wait until this node is ready.";
+  return notice("warn", "Whether authentication is enabled is unknown", text);
+}
+
 export function disabledNotice() {
   return notice(
     "warn",

@@ -8,7 +8,7 @@ import { pageHeader } from "../../ui/layout.js";
 import { empty } from "../../ui/states.js";
 import { accountView } from "./account.js";
 import { auditView } from "./audit.js";
-import { disabledNotice, enabledCard } from "./authentication.js";
+import { disabledNotice, enabledCard, unknownNotice } from "./authentication.js";
 import { rolesView } from "./roles.js";
 import { tokensView } from "./tokens.js";
 import { usersView } from "./users.js";
@@ -36,7 +36,7 @@ export function render(page) {
   page.root.append(h(
     "div.stack",
     pageHeader("Access", { subtitle: "Who can read and change what, and who did." }),
-    !session.enabled && disabledNotice(),
+    !session.enabled && (session.grants === null ? unknownNotice() : disabledNotice()),
     tabs(links),
     current ? current.view(page) : empty("Section not found", "Choose one of the sections above.", { icon: "help" }),
     session.enabled && current?.name === "users" && enabledCard(),

@@ -49,6 +49,7 @@ function groupItem(usage, group, link) {
 
 /** @param {UsageCount} usage */
 function notes(usage) {
+  if (!usage.isDone && usage.total.count === 0) return "";
   return [
     `${usage.isDone ? "Total" : "So far"}: ${figures(usage, usage.total).join(" · ")}.`,
     usage.groups.length > SHOWN_MAX && `The top ${SHOWN_MAX} are shown.`,

@@ -235,7 +235,7 @@ pub struct MemberInfo {
     pub reachable: bool,
     /// The last entry known to be in its log; `null` if unknown.
     pub matched_index: Option<u64>,
-    /// How many entries it lags behind the longest known log.
+    /// How many entries it lags behind the longest known log; `null` if its log or all other logs are unknown.
     pub lag_entries: Option<u64>,
     /// Round-trip time to it, in milliseconds; `null` for the node that measures and for one that can't be reached.
     pub rtt_ms: Option<f64>,

@@ -183,7 +183,7 @@ impl ClusterView {
         let leader = reports.iter().find(|(_, report)| report.leads && report.term == term);
         // On a busy machine the barrier may fail, so the leader may know a newer membership than this node.
         let known = leader.and_then(|(_, report)| report.roster.as_ref()).map(|known| known.position);
-        let last = reports.values().filter_map(|report| report.last_log_index).max();
+        let last = longest_log(reports);
         let member = |(id, member, voter): &(NodeId, Member, bool)| {
             let report = reports.get(id);
             let of_leader = leader.and_then(|(_, leader)| leader.others.iter().find(|other| other.id == *id));
@@ -233,10 +233,30 @@ pub(in crate::node) async fn ask(peers: &Peers, id: NodeId, peer: &str) -> Optio
     response.inspect_err(|error| tracing::debug!(%error, "a member did not report its status")).ok()?.ok()
 }
 
+/// The index that lag is measured against. `None` for a follower that reaches no other member: it can't know its lag.
+fn longest_log(reports: &BTreeMap<NodeId, MemberReport>) -> Option<LogIndex> {
+    let is_comparable = reports.len() > 1 || reports.values().any(|report| report.leads);
+    reports.values().filter_map(|report| report.last_log_index).max().filter(|_| is_comparable)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::node::peer_call::tests::{RECIPIENT, assert_request, assert_response};
+
+    #[test]
+    fn a_follower_that_reaches_no_other_member_does_not_know_its_lag() {
+        let longest = |logs: &[(bool, u64)]| {
+            let reports = logs.iter().zip(1..).map(|(&(leads, last), id)| {
+                let last_log_index = Some(LogIndex::new(last));
+                (NodeId::new(id), MemberReport { leads, last_log_index, ..MemberReport::default() })
+            });
+            longest_log(&reports.collect()).map(LogIndex::get)
+        };
+        assert_eq!(longest(&[(false, 7)]), None);
+        assert_eq!(longest(&[(true, 7)]), Some(7));
+        assert_eq!(longest(&[(false, 7), (false, 9)]), Some(9));
+    }
 
     fn report() -> MemberReport {
         let other =

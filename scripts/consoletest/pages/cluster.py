@@ -107,6 +107,16 @@ def a_node_that_waits_for_its_cluster_shows_no_defaults_as_facts(console: Consol
 
 
 @scenario()
+def a_replica_that_was_never_compared_is_not_shown_as_equal(console: Console) -> None:
+    with console.lab.other("v1", "v2") as lab:
+        lab.stop("v1")
+        lab.stop("v2")
+        lab.relaunch("v1")
+        wait_until("v1 listens", lambda: lab.request("GET", "/healthz").status == 200)
+        expect(console.open(lab=lab).get_by_text("Not compared yet")).to_be_visible()
+
+
+@scenario()
 def an_operator_can_sign_in_without_a_quorum(console: Console) -> None:
     lab = console.lab
     lab.stop("n2")

@@ -34,8 +34,8 @@ import { live, notice } from "../../ui/states.js";
 const TITLE = "Replica verification";
 
 /** @param {Replica} replica */
-function stateBadge({ state }) {
-  if (state === "ok") return badge("No difference", "ok");
+function stateBadge({ state, compared_index, last_scrub }) {
+  if (state === "ok") return compared_index || last_scrub ? badge("No difference", "ok") : badge("Not compared yet");
   if (state === "mismatch") return badge("Replicas differ", "bad");
   return state === "quarantined" ? badge("Quarantined", "bad") : badge("Unknown");
 }

@@ -61,7 +61,7 @@ async fn format(global: &Global) -> Result<FormatInfo, Failure> {
     if !has_state(&status) {
         let name = &status.name;
         return Err(Failure::unavailable(format!(
-            "{name} is starting, and does not know the format level yet; try again, or choose another node with --endpoint"
+            "{name} is starting, and does not know the format level yet; try again, or use another --endpoint"
         )));
     }
     format_of(&status)

@@ -52,7 +52,7 @@ impl SourceStatus {
         self.revision.get().saturating_sub(reached.get()).saturating_mul(self.revision_bytes)
     }
 
-    /// False for a mirror that was caught up when it became stuck: its source may have taken any number of writes since.
+    /// False for a mirror that was caught up when it became stuck: its source may have accepted writes since.
     pub(crate) fn knows_lag(&self, is_feed: bool) -> bool {
         is_feed || self.trouble.is_none() || self.behind_since.is_some()
     }

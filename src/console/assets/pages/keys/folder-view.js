@@ -51,7 +51,7 @@ function feed(prefix, changes, signal) {
   let unlisted = changes.recent.filter(belongs).slice(-LISTED_MAX);
   let [total, isPaused] = [unlisted.length, false];
   const list = h("ol.feed", { "aria-label": "Changes" });
-  const waiting = empty("No changes received", "New changes appear here while this page is connected.", { icon: "history" });
+  const waiting = empty("No changes received", "Changes appear while this page is connected.", { icon: "history" });
   const summary = h("span");
   const scope = changes.scope && changes.scope.start.length > prefix.length && `Only ${scopeLabel(changes.scope)}. `;
   const draw = throttled(

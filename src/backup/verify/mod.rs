@@ -303,7 +303,9 @@ pub async fn verify(
     // Sizes in manifests are untrusted, so the sum could overflow.
     report.bytes = catalogue.objects().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
     report.runs = runs(&catalogue);
-    let listed = listed(repository, cluster).await?;
+    let mut listed = listed(repository, cluster).await?;
+    let names: Vec<String> = catalogue.objects().map(|object| object.name.clone()).collect();
+    repository.add_unlisted(&mut listed, names).await?;
     let predating = predating::objects(repository, &catalogue, &listed).await?;
     chain::existence(&catalogue, &listed, &predating.lost, &mut report);
     chain::clock(repository, &catalogue, &mut report).await?;

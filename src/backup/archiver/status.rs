@@ -202,7 +202,7 @@ impl ArchiverHandle {
         self.status.send_modify(change);
     }
 
-    pub(super) fn covered(&self, at: Instant, exposed: Option<Duration>) {
+    pub(crate) fn covered(&self, at: Instant, exposed: Option<Duration>) {
         if let Some(exposed) = exposed {
             self.exposure.observe(exposed.as_secs_f64());
         }

@@ -62,6 +62,7 @@ use crate::backup::target::StoreProvider;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::latest_value;
+use crate::raft::Leader;
 use crate::state::Targets;
 use crate::telemetry::Metrics;
 use crate::types::{LogIndex, NodeId, Revision};
@@ -114,6 +115,7 @@ struct ArchivingState {
     board: Board,
     /// Whether this node has received every peer's status, or waited long enough. Until then it does not archive.
     settled: AtomicBool,
+    had_leader_at: Mutex<Option<Instant>>,
 }
 
 /// The last status received from a peer.
@@ -228,6 +230,7 @@ impl Archiving {
             send_now: Notify::new(),
             board,
             settled: AtomicBool::new(false),
+            had_leader_at: Mutex::default(),
         }));
         archiving.apply_declarations();
         if !archiving.list().iter().any(|target| target.settings.log) {
@@ -309,10 +312,11 @@ impl Archiving {
         self.apply_declarations();
         let purged = self.0.peers.raft.log_starts_after();
         let applied = self.0.peers.raft.applied().borrow().position.map_or(0, |position| position.index.get());
+        let had_leader_at = self.had_leader_at();
         let mut targets: Vec<_> = self
             .list()
             .iter()
-            .map(|target| target.peer_status(self.log_archived_until(target), purged, applied))
+            .map(|target| target.peer_status(self.log_archived_until(target), purged, applied, had_leader_at))
             .collect();
         if self.0.peers.raft.integrity().is_fenced() {
             // A quarantined replica must not be chosen to archive.
@@ -320,6 +324,17 @@ impl Archiving {
         }
         let (wanted, alarms) = (*self.0.wanted.lock(), self.0.board.all());
         PeerStatus { leads: self.0.peers.raft.leads(), applied, wanted, targets, alarms }
+    }
+
+    /// When this node last knew of a leader. Each status exchange updates it.
+    fn had_leader_at(&self) -> Option<Instant> {
+        let Peers { raft, timers, .. } = &self.0.peers;
+        let has_leader = !matches!(raft.leader_heard(timers.leader_silence()), Leader::None);
+        let mut at = self.0.had_leader_at.lock();
+        if has_leader {
+            *at = Some(clock::now());
+        }
+        *at
     }
 
     /// The recent statuses of a backup target, each with its node, time of arrival, leadership and applied index.
@@ -435,7 +450,7 @@ impl Archiving {
 
     /// The recovery point objective: the shortest period such that all older writes are known to be archived.
     fn rpo(&self, target: &BackupTarget) -> Option<Duration> {
-        let own = target.handle.status().borrow().covered_at.map(|at| at.elapsed());
+        let own = target.covered_at(self.had_leader_at()).map(|at| at.elapsed());
         let received = self.0.received.lock();
         let of_others = received.values().filter_map(|received| {
             let same = |one: &&PeerTargetStatus| one.name == target.settings.name && one.url_hash == target.url_hash;

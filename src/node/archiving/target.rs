@@ -142,6 +142,11 @@ impl BackupTarget {
             .or_else(|| failing.map(|failing| ArchivingFailure { since: failing.since, error: failing.error.clone() }))
     }
 
+    /// All writes before this time are archived. A node without a leader knows nothing of later ones.
+    pub(super) fn covered_at(&self, had_leader_at: Option<Instant>) -> Option<Instant> {
+        self.handle.status().borrow().covered_at.min(had_leader_at)
+    }
+
     /// This node's status for the target, as sent to peers. The target needs the log after `needed`. This node has the
     /// log from after `purged` up to `applied`.
     pub(super) fn peer_status(
@@ -149,11 +154,12 @@ impl BackupTarget {
         needed: Option<LogIndex>,
         purged: Option<LogPosition>,
         applied: u64,
+        had_leader_at: Option<Instant>,
     ) -> PeerTargetStatus {
         let status = self.status();
         let archived = archived_position(&status);
         let continues = needed.zip(purged).is_none_or(|(needed, purged)| purged.index <= needed);
-        let age = status.covered_at.map(|at| clock::now().saturating_duration_since(at));
+        let age = self.covered_at(had_leader_at).map(|at| clock::now().saturating_duration_since(at));
         PeerTargetStatus {
             name: self.settings.name.clone(),
             url_hash: self.url_hash,
@@ -254,9 +260,20 @@ mod tests {
     fn a_node_can_continue_the_archive_only_if_it_has_not_purged_unarchived_entries() {
         let target = BackupTarget::new(TargetSettings::sample(), Histogram::new(EXPOSURE_BUCKETS));
         let purged = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(8) };
-        let continues = |needed: Option<u64>| target.peer_status(needed.map(LogIndex::new), Some(purged), 10).continues;
+        let continues =
+            |needed: Option<u64>| target.peer_status(needed.map(LogIndex::new), Some(purged), 10, None).continues;
         assert!(continues(Some(8)) && continues(Some(9)) && continues(None));
         assert!(!continues(Some(7)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rpo_of_a_node_without_a_leader_grows_although_its_own_log_is_archived() {
+        let target = BackupTarget::new(TargetSettings::sample(), Histogram::new(EXPOSURE_BUCKETS));
+        let cut_off_at = clock::now();
+        tokio::time::sleep(Duration::from_secs(9)).await;
+        target.handle.covered(clock::now(), None);
+        let behind_ms = |had_leader_at| target.peer_status(None, None, 10, had_leader_at).behind_ms;
+        assert_eq!([Some(clock::now()), Some(cut_off_at), None].map(behind_ms), [Some(0), Some(9_000), None]);
     }
 
     #[test]

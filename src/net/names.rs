@@ -137,7 +137,8 @@ impl Names {
         self.race(host, port, Server::Verified, connect).await
     }
 
-    async fn race<T, F: Future<Output = io::Result<T>>>(
+    /// Like [`Self::connect_to_peer`], for any server.
+    pub(crate) async fn race<T, F: Future<Output = io::Result<T>>>(
         &self,
         host: &str,
         port: u16,

@@ -15,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream;
-use tokio::net::TcpStream;
 
 use self::kafka::Kafka;
 use self::nats::Nats;
@@ -24,7 +23,7 @@ use self::webhook::Webhook;
 use super::EventSink;
 use super::event::Event;
 use super::files::SyncFiles;
-use crate::net::names::{Names, Server};
+use crate::net::names::Server;
 use crate::types::{Brokers, Sink, SinkKind};
 use crate::wire::SyncDeclaration;
 
@@ -33,9 +32,6 @@ const EVENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";
 
 /// The largest event with a value, for a sink that does not announce a limit.
 const EVENT_BYTES_MAX: usize = 512 * 1024;
-
-/// The time for a TCP connection to a broker, without the first lookup of its name.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why events were not delivered.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -109,17 +105,6 @@ impl SinkClient {
 
 fn server_of(brokers: &Brokers) -> Server {
     if brokers.is_encrypted { Server::Verified } else { Server::Unverified }
-}
-
-/// Connects to the first address of a broker that responds.
-async fn connect_to_broker(names: &Names, host: &str, port: u16, server: Server) -> Result<TcpStream, String> {
-    let failed = |error: std::io::Error| format!("{host}:{port}: {error}");
-    let name = host.trim_matches(['[', ']']);
-    names.prepare(name, server).await.map_err(failed)?;
-    match tokio::time::timeout(CONNECT_TIMEOUT, names.connect(name, port, server)).await {
-        Ok(connected) => connected.map_err(failed),
-        Err(_) => Err(format!("{host}:{port}: no response within {} s", CONNECT_TIMEOUT.as_secs())),
-    }
 }
 
 /// Sends events concurrently, but those of one key in order. Stops at the first failure, and leaves the events that may

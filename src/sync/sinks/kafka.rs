@@ -76,11 +76,13 @@ impl Kafka {
         };
         if let Ok(relay) = Relay::start(Names::system().clone(), server_of(brokers)).await {
             let builder = client_builder(brokers, declaration, files)?.socks5_proxy(relay.address.to_string());
-            match (open(builder).await, relay.take_error()) {
-                (Ok(kafka), _) => return Ok(Self { relay: Some(relay), ..kafka }),
-                (Err(error), Some(cause)) => return Err(with_cause(error, Some(cause))),
-                // The client can't send an IPv6 address to a proxy, and brokers may advertise one.
-                (Err(_), None) => {}
+            match open(builder).await {
+                Ok(kafka) => return Ok(Self { relay: Some(relay), ..kafka }),
+                Err(_) if relay.may_need_ipv6() => {}
+                Err(error) => {
+                    relay.demote_addresses();
+                    return Err(relay.explain(error));
+                }
             }
         }
         open(client_builder(brokers, declaration, files)?).await
@@ -108,8 +110,10 @@ impl Kafka {
 
     pub(super) async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
         let sent = self.send_to_partitions(events).await;
-        let cause = self.relay.as_ref().and_then(Relay::take_error);
-        sent.map_err(|error| with_cause(error, cause))
+        match &self.relay {
+            Some(relay) => sent.map_err(|error| relay.explain(error)),
+            None => sent,
+        }
     }
 
     async fn send_to_partitions(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
@@ -209,14 +213,6 @@ fn client_builder(
         });
     }
     Ok(builder)
-}
-
-/// Adds the relay's reason for a failed connection to the client's error.
-fn with_cause(error: String, cause: Option<String>) -> String {
-    match cause {
-        Some(cause) => format!("{error}; the last failed connection was to {cause}"),
-        None => error,
-    }
 }
 
 async fn with_timeout<T, E: std::fmt::Display>(request: impl Future<Output = Result<T, E>>) -> Result<T, String> {

@@ -5,17 +5,21 @@
 //! `max_msg_size`.
 
 use std::error::Error as _;
+use std::fmt::Display;
+use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
 
-use async_nats::ConnectOptions;
 use async_nats::jetstream::context::{Context, ContextBuilder, PublishError, PublishErrorKind};
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, ErrorCode};
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use async_nats::{Client, ConnectError, ConnectErrorKind, ConnectOptions};
+use futures::future::{Either, join, select, select_ok};
+use tokio::time::sleep;
 
-use super::{DeliveryError, EVENT_TYPE, connect_to_broker, send_by_key, server_of};
-use crate::net::names::{Names, Server};
+use super::{DeliveryError, EVENT_TYPE, send_by_key, server_of};
+use crate::net::names::Names;
 use crate::sync::event::Event;
 use crate::sync::files::SyncFiles;
 use crate::types::{Brokers, HostPort};
@@ -23,6 +27,9 @@ use crate::wire::SyncDeclaration;
 
 /// The most unacknowledged events.
 const IN_FLIGHT_MAX: usize = 256;
+
+/// How long the client's own connection attempt runs alone.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The first line of a credentials file from `nsc`.
 const CREDENTIALS: &str = "-----BEGIN NATS USER JWT-----";
@@ -39,25 +46,21 @@ impl Nats {
         declaration: &SyncDeclaration,
         files: &SyncFiles,
     ) -> Result<Self, String> {
-        // The client can't use `net::names`, so it gets an address that has just accepted a connection.
-        let probe = |server| async move { (server, reachable_address(server, server_of(brokers)).await) };
-        let mut probes: FuturesUnordered<_> = brokers.servers.iter().map(probe).collect();
-        let mut errors = Vec::new();
-        while let Some((server, address)) = probes.next().await {
-            let options = options(brokers, server, declaration, files)?;
-            let connected = match address {
-                Ok(address) => options.connect(address.to_string()).await.map_err(|error| format!("{server}: {error}")),
-                Err(error) => Err(error),
-            };
-            match connected {
-                Ok(client) => {
-                    let context = ContextBuilder::new().max_ack_inflight(IN_FLIGHT_MAX).build(client);
-                    return Ok(Self { context, subject: brokers.name.clone() });
-                }
-                Err(error) => errors.push(error),
-            }
-        }
-        Err(format!("NATS can't be reached: {}", errors.join("; ")))
+        let options = || options(brokers, declaration, files);
+        let urls: Vec<String> = brokers.servers.iter().map(|server| url(brokers, server)).collect();
+        // Only a client that resolves names by itself follows the servers that a cluster announces, each under its own
+        // certificate. So that client starts first, and the addresses from `net::names` race it.
+        let by_name = pin!(options()?.connect(urls));
+        let by_address = |server| Box::pin(connect_by_address(brokers, server, &options));
+        let connected = match select(by_name, select_ok(brokers.servers.iter().map(by_address))).await {
+            Either::Left((Ok(client), _)) | Either::Right((Ok((client, _)), _)) => Ok(client),
+            Either::Left((Err(error), _)) if is_login_refused(&error) => Err(error),
+            Either::Left((Err(error), by_address)) => by_address.await.map(|(client, _)| client).or(Err(error)),
+            Either::Right((Err(_), by_name)) => by_name.await,
+        };
+        let client = connected.map_err(|error| format!("NATS can't be reached: {error}"))?;
+        let context = ContextBuilder::new().max_ack_inflight(IN_FLIGHT_MAX).build(client);
+        Ok(Self { context, subject: brokers.name.clone() })
     }
 
     pub(super) async fn send(&self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
@@ -91,21 +94,14 @@ impl Nats {
     }
 }
 
-async fn reachable_address(server: &HostPort, kind: Server) -> Result<SocketAddr, String> {
-    let connection = connect_to_broker(Names::system(), server.host(), server.port(), kind).await?;
-    connection.peer_addr().map_err(|error| format!("{server}: {error}"))
+fn url(brokers: &Brokers, address: &impl Display) -> String {
+    let scheme = if brokers.is_encrypted { "tls" } else { "nats" };
+    format!("{scheme}://{address}")
 }
 
-/// The options for a connection to one of the addresses of `server`.
-fn options(
-    brokers: &Brokers,
-    server: &HostPort,
-    declaration: &SyncDeclaration,
-    files: &SyncFiles,
-) -> Result<ConnectOptions, String> {
-    // The feed connects again after a failure, with a new lookup. The client must not go on after the feed has ended.
+fn options(brokers: &Brokers, declaration: &SyncDeclaration, files: &SyncFiles) -> Result<ConnectOptions, String> {
+    // Without a limit the client would keep reconnecting after the feed has ended.
     let mut options = ConnectOptions::new().name("quorate").max_reconnects(brokers.servers.len());
-    options = options.tls_server_name(server.host().trim_matches(['[', ']']));
     options = match (declaration.user.clone(), files.sink_token(declaration)?) {
         (Some(user), Some(password)) => options.user_and_password(user, password),
         (_, Some(token)) if token.starts_with(CREDENTIALS) => {
@@ -122,6 +118,30 @@ fn options(
         // The server can still require TLS.
         None => options.tls_optional(),
     })
+}
+
+/// Connects to the first address of a server that completes the handshake.
+async fn connect_by_address(
+    brokers: &Brokers,
+    server: &HostPort,
+    options: &impl Fn() -> Result<ConnectOptions, String>,
+) -> io::Result<Client> {
+    let host = server.host().trim_matches(['[', ']']);
+    let names = Names::system();
+    // The lookup starts at once, so that its addresses are kept even if this attempt is not needed.
+    join(names.resolve(host, server_of(brokers)), sleep(HEAD_START)).await.0?;
+    let connect = |address: SocketAddr| async move {
+        let options = options().map_err(io::Error::other)?.tls_server_name(host);
+        options.connect(url(brokers, &address)).await.map_err(io::Error::other)
+    };
+    let (client, _) = names.race(host, server.port(), server_of(brokers), connect).await?;
+    // The name may have moved when the client reconnects.
+    client.set_server_pool(url(brokers, server)).await.map_err(io::Error::other)?;
+    Ok(client)
+}
+
+fn is_login_refused(error: &ConnectError) -> bool {
+    matches!(error.kind(), ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation)
 }
 
 /// Whether the event exceeds the server's `max_payload`, which the client checks before it sends, or the stream's

@@ -3,9 +3,9 @@
 //! The client resolves names itself, and tries their addresses in turn without a timeout. Its only hook is a SOCKS5
 //! proxy (RFC 1928), so each sink runs one on the loopback interface. TLS and SASL pass through it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 
 use crate::host;
 use crate::net::names::{Names, Server};
-use crate::sync::sinks::connect_to_broker;
 
 const VERSION: u8 = 5;
 const NO_AUTHENTICATION: u8 = 0;
@@ -32,14 +31,27 @@ const SOCKET_TABLE: &str = "/proc/self/net/tcp";
 /// The most connections that share one reading of [`SOCKET_TABLE`], which is slow on a busy node.
 const ACCEPTED_MAX: usize = 256;
 
+/// The time for a TCP connection to a broker, without the first lookup of its name.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The pause after a failed accept, as at the limit of open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A proxy for one client. Dropping it closes its connections.
 pub(super) struct Relay {
     pub(super) address: SocketAddr,
-    last_error: Arc<Mutex<Option<String>>>,
+    dialer: Dialer,
     _task: JoinSet<()>,
+}
+
+/// What has happened to a relay's connections.
+#[derive(Default)]
+struct Attempts {
+    /// Why the last connection to a broker failed. SOCKS5 gives the client only a code.
+    last_error: Option<String>,
+    /// The address at which each host was last reached.
+    reached: BTreeMap<String, IpAddr>,
+    may_need_ipv6: bool,
 }
 
 /// What each connection of a relay needs.
@@ -47,22 +59,35 @@ pub(super) struct Relay {
 struct Dialer {
     names: Names,
     server: Server,
-    last_error: Arc<Mutex<Option<String>>>,
+    attempts: Arc<Mutex<Attempts>>,
 }
 
 impl Relay {
     pub(super) async fn start(names: Names, server: Server) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let last_error = Arc::default();
+        let dialer = Dialer { names, server, attempts: Arc::default() };
         let mut task = JoinSet::new();
-        task.spawn(serve(listener, address.port(), Dialer { names, server, last_error: Arc::clone(&last_error) }));
-        Ok(Self { address, last_error, _task: task })
+        task.spawn(serve(listener, address.port(), dialer.clone()));
+        Ok(Self { address, dialer, _task: task })
     }
 
-    /// Why the last connection to a broker failed. SOCKS5 gives the client only a code.
-    pub(super) fn take_error(&self) -> Option<String> {
-        self.last_error.lock().take()
+    /// Replaces the client's error for a failed connection, which describes only the proxy, with the cause.
+    pub(super) fn explain(&self, error: String) -> String {
+        match &self.dialer.attempts.lock().last_error {
+            Some(cause) if error.contains("SOCKS5") => format!("Kafka can't be reached: {cause}"),
+            _ => error,
+        }
+    }
+
+    /// Whether a broker seems to have an IPv6 address. The client cuts that at its colons when it calls a proxy.
+    pub(super) fn may_need_ipv6(&self) -> bool {
+        self.dialer.attempts.lock().may_need_ipv6
+    }
+
+    /// Makes the next relay prefer other addresses. One that accepts connections may still hang, or be another server.
+    pub(super) fn demote_addresses(&self) {
+        self.dialer.attempts.lock().reached.iter().for_each(|(host, ip)| self.dialer.names.demote(host, *ip));
     }
 }
 
@@ -89,21 +114,36 @@ async fn serve(listener: TcpListener, port: u16, dialer: Dialer) {
 impl Dialer {
     async fn relay(self, mut client: TcpStream) -> io::Result<()> {
         client.set_nodelay(true)?;
-        let (host, port) = read_request(&mut client).await?;
-        // The client cuts an IPv6 address at its first colon, which can leave a number.
-        if host.bytes().all(|byte| byte.is_ascii_digit()) {
-            return reply(&mut client, HOST_UNREACHABLE).await;
-        }
-        let mut broker = match connect_to_broker(&self.names, &host, port, self.server).await {
+        // The client closes the connection if what follows the first colon is not a port.
+        let request = read_request(&mut client).await;
+        let (host, port) = request.inspect_err(|_| self.attempts.lock().may_need_ipv6 = true)?;
+        let mut broker = match self.connect(&host, port).await {
             Ok(broker) => broker,
             Err(error) => {
-                *self.last_error.lock() = Some(error);
+                self.note_failure(&host, port, &error);
                 return reply(&mut client, HOST_UNREACHABLE).await;
             }
         };
+        self.attempts.lock().reached.insert(host, broker.peer_addr()?.ip());
         broker.set_nodelay(true)?;
         reply(&mut client, SUCCEEDED).await?;
         copy_bidirectional(&mut client, &mut broker).await.map(drop)
+    }
+
+    async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        // The resolver would take a number for an IPv4 address.
+        if host.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        self.names.prepare(host, self.server).await?;
+        let silent = |_| io::Error::other(format!("no response within {} s", CONNECT_TIMEOUT.as_secs()));
+        tokio::time::timeout(CONNECT_TIMEOUT, self.names.connect(host, port, self.server)).await.map_err(silent)?
+    }
+
+    fn note_failure(&self, host: &str, port: u16, error: &io::Error) {
+        let mut attempts = self.attempts.lock();
+        attempts.last_error = Some(format!("{host}:{port}: {error}"));
+        attempts.may_need_ipv6 |= u16::from_str_radix(host.trim_start_matches('['), 16).is_ok();
     }
 }
 
@@ -178,13 +218,18 @@ mod tests {
         });
         let relay = Relay::start(names, Server::Unverified).await.unwrap();
         let (mut client, code) = connect(&relay, "broker.test", port).await;
-        assert_eq!((code, relay.take_error()), (SUCCEEDED, None));
+        assert_eq!(code, SUCCEEDED);
         let (mut accepted, _) = broker.accept().await.unwrap();
         client.write_u8(7).await.unwrap();
         assert_eq!(accepted.read_u8().await.unwrap(), 7);
 
         assert_eq!(connect(&relay, "gone.test", 9092).await.1, HOST_UNREACHABLE);
-        assert_eq!(relay.take_error().unwrap(), "gone.test:9092: no such name");
+        assert_eq!(relay.explain("SOCKS5".into()), "Kafka can't be reached: gone.test:9092: no such name");
+        assert!(!relay.may_need_ipv6());
+        assert_eq!((connect(&relay, "fd00", 10).await.1, relay.may_need_ipv6()), (HOST_UNREACHABLE, true));
+
+        relay.demote_addresses();
+        assert!(relay.dialer.names.resolve("broker.test", Server::Unverified).await.unwrap()[0].is_ipv6());
         drop(relay);
         assert!(accepted.read_u8().await.is_err(), "the connection ends with the relay");
     }

@@ -120,6 +120,7 @@ const MODULES: &[Module] = &[
             "codec",
             "host",
             "latest_value",
+            "net::http_resolver",
             "net::names",
             "clock",
             "rate_limit",
@@ -195,7 +196,7 @@ const MODULES: &[Module] = &[
     Module { name: "listener", may_use: &["host", "net", "tls", "api", "etcd", "console"], crates: &["axum", "http"] },
     Module {
         name: "client",
-        may_use: &["types", "codec", "host", "net::names", "clock", "tls", "wire"],
+        may_use: &["types", "codec", "host", "net::http_resolver", "net::names", "clock", "tls", "wire"],
         crates: &["reqwest", "http"],
     },
     Module {
@@ -229,7 +230,7 @@ const MODULES: &[Module] = &[
             "host",
             "latest_value",
             "clock",
-            "net",
+            "net::names",
             "tls",
             "state",
             "storage::Order",

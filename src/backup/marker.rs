@@ -2,13 +2,14 @@
 //!
 //! A directory with other content is never initialized or read as a repository. A repository with a newer format is
 //! rejected. Concurrent initializations produce the same repository. If the marker is missing but an archive exists,
-//! the archive is still read, and the next writer recreates the marker, unless it requires one (`Repository`).
+//! the archive is still read, and the next writer recreates the marker, except in a guarded directory.
 
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use serde::{Deserialize, Serialize};
 
 use super::layout::{self, Layout, REPOSITORY};
+use super::repository::directory::ID_FILE;
 use super::repository::{Repository, StoreError};
 use crate::types::ClusterId;
 
@@ -60,7 +61,7 @@ pub enum MarkerError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The location is empty.
-    #[error("{url} is empty: nothing was ever archived there; check bucket and prefix")]
+    #[error("{url} is empty; check the bucket and prefix, or that the directory's disk is mounted")]
     Empty {
         /// The URL of the backup target.
         url: String,
@@ -135,7 +136,7 @@ async fn inspect(repository: &Repository) -> Result<bool, MarkerError> {
         None => {
             let (mut folders, mut objects) = repository.top().await?;
             for names in [&mut folders, &mut objects] {
-                names.retain(|name| !SYSTEM_NAMES.contains(&name.as_str()));
+                names.retain(|name| !SYSTEM_NAMES.contains(&name.as_str()) && name != ID_FILE);
             }
             // Another node may have created the repository since the first read.
             match read(repository).await? {
@@ -318,19 +319,6 @@ mod tests {
         assert_eq!(read(&repository).await.unwrap(), None);
         assert_eq!(missing(&repository, &names[..1]).await.unwrap(), None);
         assert_eq!(read(&repository).await.unwrap(), Some(content()));
-    }
-
-    #[tokio::test]
-    async fn a_repository_that_requires_its_marker_is_not_written_without_it() {
-        let open = repository();
-        let guarded = open.clone().requiring_marker();
-        let refused = guarded.create("a", Bytes::new()).await.unwrap_err().to_string();
-        assert!(refused.contains("mount its disk") && refused.contains("quorate backup init memory:"), "{refused}");
-        assert!(guarded.upload("a").await.is_err() && ensure(&guarded).await.is_err());
-        assert!(missing(&guarded, &[]).await.is_err());
-        assert_eq!(open.top().await.unwrap(), (vec![], vec![]));
-        ensure(&open).await.unwrap();
-        guarded.create("a", Bytes::new()).await.unwrap();
     }
 
     #[tokio::test]

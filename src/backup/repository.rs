@@ -4,6 +4,7 @@
 //! outcome. Errors are classified by what the operator must do. Reads have size limits, and requests time out, also in
 //! mid-transfer. A cancelled multipart upload is aborted in the store.
 
+pub(crate) mod directory;
 mod error;
 mod resume;
 
@@ -28,11 +29,11 @@ use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
+use self::directory::DirectoryGuard;
 pub use self::error::StoreError;
 use self::error::{describe, is_contended};
 use self::resume::{Download, PartRetries};
 use super::bucket::REQUEST_TIMEOUT;
-use super::layout::REPOSITORY;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::WallTime;
 
@@ -173,8 +174,7 @@ pub struct Repository {
     reading: Arc<ByteRateLimiter>,
     /// The memory for one upload or download of a large object.
     buffer_bytes: usize,
-    /// Whether each write first checks that the marker exists.
-    requires_marker: bool,
+    guard: Option<DirectoryGuard>,
 }
 
 impl fmt::Debug for Repository {
@@ -189,32 +189,25 @@ impl Repository {
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, url: &str) -> Self {
         let reading = Arc::new(ByteRateLimiter::new(None));
         let aborts = TaskTracker::new();
-        Self { store, prefix, url: url.into(), aborts, reading, buffer_bytes: usize::MAX, requires_marker: false }
+        Self { store, prefix, url: url.into(), aborts, reading, buffer_bytes: usize::MAX, guard: None }
     }
 
-    /// Refuses writes while the marker is missing, so that none lands below an unmounted mount point.
-    pub(crate) fn requiring_marker(self) -> Self {
-        Self { requires_marker: true, ..self }
+    /// Checks a directory before each write, so that none lands below an unmounted mount point.
+    pub(crate) fn guarded(self, guard: DirectoryGuard) -> Self {
+        Self { guard: Some(guard), ..self }
     }
 
-    /// Fails if the marker is required and missing.
-    pub(super) async fn check_marker(&self) -> Result<(), StoreError> {
-        if !self.requires_marker {
-            return Ok(());
+    pub(crate) fn guard(&self) -> Option<DirectoryGuard> {
+        self.guard
+    }
+
+    pub(super) async fn check_guard(&self) -> Result<(), StoreError> {
+        match self.guard {
+            Some(guard) if !Box::pin(guard.holds(self)).await? => {
+                Err(StoreError::Failed { why: directory::refusal(self) })
+            }
+            _ => Ok(()),
         }
-        match self.head(REPOSITORY).await {
-            Err(StoreError::Missing { .. }) => Err(StoreError::Failed { why: self.missing_marker_message() }),
-            found => found.map(drop),
-        }
-    }
-
-    /// The error for a directory that has lost its marker.
-    pub(crate) fn missing_marker_message(&self) -> String {
-        format!(
-            "the directory has no {REPOSITORY}, although this cluster has archived to it; mount its disk. If the \
-             archive is lost, or was deleted on purpose, start a new one with 'quorate backup init {}'",
-            self.url
-        )
     }
 
     /// Limits the memory of each upload and download, but not below [`PART_BYTES`].
@@ -250,7 +243,7 @@ impl Repository {
     /// # Errors
     /// [`StoreError`]; [`StoreError::Exists`] if there is another object of that name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
-        self.check_marker().await?;
+        self.check_guard().await?;
         let path = self.path(name);
         let put = || {
             let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
@@ -273,7 +266,7 @@ impl Repository {
     /// # Errors
     /// [`StoreError`].
     pub async fn upload(&self, name: &str) -> Result<Upload, StoreError> {
-        self.check_marker().await?;
+        self.check_guard().await?;
         let path = self.path(name);
         let retries = Arc::new(PartRetries::default());
         let options = PutMultipartOptions::default().with_retry_policy(retries.clone());

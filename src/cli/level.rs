@@ -3,7 +3,6 @@
 use super::Failure;
 use super::connect::Global;
 use super::output::Format;
-use super::status::has_state;
 use crate::types::Revision;
 use crate::wire::{CompactReply, FormatInfo, LevelReply, StatusReply};
 
@@ -58,7 +57,7 @@ impl LevelCommand {
 
 async fn format(global: &Global) -> Result<FormatInfo, Failure> {
     let status = global.client()?.status().await?.value;
-    if !has_state(&status) {
+    if !status.has_state() {
         let name = &status.name;
         return Err(Failure::unavailable(format!(
             "{name} is starting, and does not know the format level yet; try again, or use another --endpoint"

@@ -13,7 +13,7 @@ use super::{Failure, level, quota, sync, witness};
 use crate::client::{Client, Error, Response};
 use crate::clock;
 use crate::config::Span;
-use crate::wire::{NodeRole, StatusReply};
+use crate::wire::StatusReply;
 
 /// How often `--wait` polls, and after how long it prints why it is waiting.
 const POLL: Duration = Duration::from_millis(200);
@@ -93,7 +93,7 @@ impl Status {
                 Ok(status) => {
                     rows.push(row(&status.value));
                     programs.push((status.value.name.clone(), Program::of(&status.value)));
-                    let has_level = has_state(&status.value);
+                    let has_level = status.value.has_state();
                     format = format.or(status.value.format.filter(|_| has_level));
                     open = open.or(status.value.alarms.into_iter().find(|alarm| alarm.name == "open_access"));
                     if quotas.is_empty() {
@@ -148,16 +148,11 @@ fn silent_row(endpoint: &str) -> Vec<String> {
     [endpoint, "-", "-", "-", "-", "-", "-", "no answer"].map(str::to_owned).to_vec()
 }
 
-/// False until a node has opened its log and state. It reports placeholders for its term and format level until then.
-pub(super) fn has_state(status: &StatusReply) -> bool {
-    status.role != NodeRole::Starting
-}
-
 fn row(status: &StatusReply) -> Vec<String> {
     vec![
         status.name.clone(),
         status.role.as_str().to_owned(),
-        known(has_state(status).then_some(status.term)),
+        known(status.has_state().then_some(status.term)),
         known(status.commit_index),
         known(status.applied_index),
         known(status.applied_index.map(|_| status.revision)),
@@ -177,6 +172,7 @@ mod tests {
     use super::super::failure::Exit;
     use super::*;
     use crate::tls::tests::MtlsServer;
+    use crate::wire::NodeRole;
 
     #[test]
     fn a_starting_node_has_no_term_and_no_revision() {
@@ -187,7 +183,7 @@ mod tests {
             "timers": {"heartbeat_ms": 150, "election_min_ms": 500, "election_max_ms": 1000, "rtt_ms": 50},
         });
         let starting: StatusReply = serde_json::from_value(status).unwrap();
-        assert!(!has_state(&starting));
+        assert!(!starting.has_state());
         assert_eq!(row(&starting)[2..6], ["-", "-", "-", "-"]);
         let empty = StatusReply { role: NodeRole::Leader, term: 1, applied_index: Some(2), ..starting };
         assert_eq!(row(&empty)[2..6], ["1", "-", "2", "0"]);

@@ -81,7 +81,7 @@ impl Batch {
                 command::Operation::Expire { leases, term, turn } => Operation::Expire { leases, term, turn },
                 command::Operation::Users(change) => Operation::Users(change),
                 command::Operation::Mirror(change) => Operation::Mirror(change),
-                newer @ (command::Operation::OrderedTxn(_) | command::Operation::BackupDirectory(_)) => {
+                newer @ (command::Operation::OrderedTxn(_) | command::Operation::BackupDirectory { .. }) => {
                     return Err(BatchError::NewerKind(newer.kind()));
                 }
             };

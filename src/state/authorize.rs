@@ -168,7 +168,7 @@ impl Users {
                 Ok(())
             }
             Operation::Target(_)
-            | Operation::BackupDirectory(_)
+            | Operation::BackupDirectory { .. }
             | Operation::Raise(_)
             | Operation::Compact(_)
             | Operation::Quota(_)

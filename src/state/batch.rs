@@ -37,9 +37,11 @@ impl Operation {
             Self::Target(_) => BATCH_WITH_TARGETS,
             Self::Raise(_) | Self::Compact(_) => BATCH_WITH_COMPACTION,
             Self::Quota(_) => BATCH_WITH_QUOTAS,
-            Self::Expire { .. } | Self::Users(_) | Self::Mirror(_) | Self::OrderedTxn(_) | Self::BackupDirectory(_) => {
-                BATCH_OF_KINDS
-            }
+            Self::Expire { .. }
+            | Self::Users(_)
+            | Self::Mirror(_)
+            | Self::OrderedTxn(_)
+            | Self::BackupDirectory { .. } => BATCH_OF_KINDS,
         }
     }
 
@@ -59,7 +61,7 @@ impl Operation {
             Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
             Self::Mirror(_) => 8,
             Self::OrderedTxn(_) => 10,
-            Self::BackupDirectory(_) => 11,
+            Self::BackupDirectory { .. } => 11,
         }
     }
 }

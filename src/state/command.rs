@@ -81,8 +81,15 @@ pub enum Operation {
     /// A transaction whose changes are numbered in the order of its operations, not of their keys. From format level 11
     /// on.
     OrderedTxn(Txn),
-    /// Records that the cluster archives to the directory with this normalized URL. From format level 12 on.
-    BackupDirectory(String),
+    /// Records the id of a directory that the cluster archives to. From format level 12 on.
+    BackupDirectory {
+        /// The normalized URL.
+        url: String,
+        /// The id that a member has found there.
+        id: u64,
+        /// Whether it replaces a recorded id.
+        replaces: bool,
+    },
 }
 
 impl Operation {

@@ -29,7 +29,7 @@ impl Command {
             // Leases, mirrors and users can touch many records. All of these are rare or batched.
             Operation::Expire { .. } | Operation::Mirror(_) | Operation::Users(_) => UNBOUNDED,
             Operation::Target(_) | Operation::Raise(_) | Operation::Compact(_) | Operation::Quota(_) => SETTING,
-            Operation::BackupDirectory(url) => SETTING + url.len() / BYTES_PER_UNIT,
+            Operation::BackupDirectory { url, .. } => SETTING + url.len() / BYTES_PER_UNIT,
         }
     }
 }

@@ -101,7 +101,7 @@ impl LostValues {
             }),
             Operation::Mirror(_)
             | Operation::Target(_)
-            | Operation::BackupDirectory(_)
+            | Operation::BackupDirectory { .. }
             | Operation::Raise(_)
             | Operation::Compact(_)
             | Operation::Quota(_)

@@ -127,7 +127,9 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
             }
             outcome
         }
-        Operation::BackupDirectory(url) => backup_directories::record(&store.internal, applied, url)?,
+        Operation::BackupDirectory { url, id, replaces } => {
+            backup_directories::record(&store.internal, applied, url, *id, *replaces)?
+        }
         Operation::Raise(level) => {
             let before = applied.level;
             applied.raise(*level, command.proposed_at);

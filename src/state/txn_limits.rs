@@ -65,7 +65,7 @@ impl Operation {
             | Self::Compact(_)
             | Self::Quota(_)
             | Self::Expire { .. }
-            | Self::BackupDirectory(_)
+            | Self::BackupDirectory { .. }
             | Self::Users(_) => false,
         };
         if is_unstorable {

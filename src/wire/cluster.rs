@@ -216,6 +216,13 @@ pub struct StatusReply {
     pub quotas: Vec<QuotaInfo>,
 }
 
+impl StatusReply {
+    /// False until a node has opened its log and state. It reports placeholders for its term and format level until then.
+    pub(crate) fn has_state(&self) -> bool {
+        self.role != NodeRole::Starting
+    }
+}
+
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MemberInfo {

@@ -212,8 +212,8 @@ async fn alarms(node: &Member) -> Vec<String> {
     reply.alarms.into_iter().map(|alarm| alarm.name).filter(|name| !name.starts_with("disk_")).collect()
 }
 
-/// The number of nodes that refuse the directory because it has no marker.
-fn unmarked_nodes(info: &BackupInfo) -> usize {
+/// The number of nodes that refuse the directory as not the recorded one.
+fn refusing_nodes(info: &BackupInfo) -> usize {
     info.troubles.iter().filter(|trouble| trouble.error.contains("quorate backup init file:///")).count()
 }
 
@@ -410,11 +410,12 @@ async fn an_emptied_directory_raises_an_alarm_and_confirms_no_write_until_it_is_
     // Delete everything, including the marker, as an operator might by mistake.
     std::fs::remove_dir_all(&archived.folder).unwrap();
     std::fs::create_dir(&archived.folder).unwrap();
-    archived.until("all nodes refuse the directory", |info| unmarked_nodes(info) == 3).await;
+    archived.until("all nodes refuse the directory", |info| refusing_nodes(info) == 3).await;
     let (status, body) = put_offsite(&archived.cluster.nodes[0], "refused", "1s").await;
     assert_eq!(status, 504, "{body}");
     assert_eq!(std::fs::read_dir(&archived.folder).unwrap().count(), 0);
-    run_with_path(&["backup", "init"], &archived.folder);
+    let init = ["backup", "init", MAIN];
+    assert_eq!(quorate(&archived.cluster, &init).0, Some(0));
     for number in 0..5 {
         let key = format!("behind/{number}");
         let (status, body) = put_offsite(&archived.cluster.nodes[number % 3], &key, "20s").await;
@@ -432,6 +433,8 @@ async fn an_emptied_directory_raises_an_alarm_and_confirms_no_write_until_it_is_
     for key in ["before", "behind/0", "last"] {
         assert!(machine.reader().view().get(&Key::new(key.to_owned()).unwrap()).unwrap().is_some(), "{key}");
     }
+    let (code, _, errors) = quorate(&archived.cluster, &init);
+    assert!(code == Some(1) && errors.contains("still archives"), "{errors}");
     let active = alarms(&archived.cluster.nodes[2]).await;
     assert!(
         active.contains(&"backup_lost".to_owned()),
@@ -461,7 +464,7 @@ async fn a_recovered_or_restored_cluster_does_not_write_to_the_unmounted_directo
         node.start();
         node.ready().await;
         archived.cluster.nodes = vec![node];
-        archived.until("the node refuses the directory", |info| unmarked_nodes(info) == 1).await;
+        archived.until("the node refuses the directory", |info| refusing_nodes(info) == 1).await;
         // This fails if the directory is not empty.
         std::fs::rename(&disk, &archived.folder).unwrap();
         let (status, body) = put_offsite(&archived.cluster.nodes[0], "after", "40s").await;

@@ -115,7 +115,7 @@ async fn a_target_declared_through_one_node_applies_to_all_and_survives_restarts
     let safe = http().put(cluster.nodes[1].url("/v1/kv/safe?durability=offsite")).body("value").send().await.unwrap();
     assert_eq!(safe.status(), 201, "a declared target provides off-site durability");
     let cluster_folder = cluster_name(ClusterId::new(cluster.nodes[0].status().await.unwrap().cluster_id));
-    assert_eq!(names(&store), [cluster_folder.clone(), "quorate-repository.json".to_owned()]);
+    assert_eq!(names(&store), [&cluster_folder, "quorate-directory.json", "quorate-repository.json"]);
 
     cluster.nodes.iter_mut().for_each(Member::kill);
     cluster.start_all().await;

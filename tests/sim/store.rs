@@ -70,6 +70,8 @@ struct StoreState {
     cuts: BTreeMap<MachineIndex, u32>,
     /// The machines on which the store is a directory that is not mounted.
     unmounted: BTreeSet<MachineIndex>,
+    /// What lies below each machine's mount point.
+    local_disks: BTreeMap<MachineIndex, Arc<InMemory>>,
     /// A planted bug: some log objects are dropped.
     forgets: bool,
     puts: u64,
@@ -105,6 +107,7 @@ impl Store {
             stored: BTreeMap::new(),
             cuts: BTreeMap::new(),
             unmounted: BTreeSet::new(),
+            local_disks: BTreeMap::new(),
             forgets: false,
             puts: 0,
             offences: Vec::new(),
@@ -207,9 +210,14 @@ impl Store {
         }
     }
 
-    /// The objects as a machine sees them: none while it lacks the mount.
+    /// What a machine has below its mount point, while it lacks the mount.
+    fn local_disk(&self, place: MachineIndex) -> Option<Arc<InMemory>> {
+        let mut inside = self.inside.lock();
+        inside.unmounted.contains(&place).then(|| Arc::clone(inside.local_disks.entry(place).or_default()))
+    }
+
     fn seen_by(&self, place: MachineIndex) -> Arc<InMemory> {
-        if self.inside.lock().unmounted.contains(&place) { Arc::default() } else { Arc::clone(&self.objects) }
+        self.local_disk(place).unwrap_or_else(|| Arc::clone(&self.objects))
     }
 
     /// Takes the oldest forbidden request.
@@ -299,6 +307,10 @@ impl fmt::Display for Line {
 #[async_trait]
 impl ObjectStore for Line {
     async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        // A member that has never seen the mount can't know better than to create a marker and an id.
+        if let Some(local) = self.store.local_disk(self.from).filter(|_| location.parts().count() == 1) {
+            return local.put_opts(location, payload, opts).await;
+        }
         self.check_mounted(location)?;
         let putting = async {
             if opts.mode != PutMode::Create {

@@ -1,4 +1,4 @@
-//! The archive is a directory, which members lose and mount again. The store reports any write without the mount.
+//! The archive is a directory, which members lose and mount again. The store reports any object without the mount.
 
 use quorate::node::{Node, WriteError};
 use quorate::state::Principal;
@@ -24,6 +24,11 @@ fn lost_mounts(seed: u64) -> Plan {
     Plan { settings: Settings { archive, ..plan.settings }, ..plan }
 }
 
+/// The member that lacks the mount at the bootstrap.
+pub(crate) fn never_mounted(seed: u64) -> MachineIndex {
+    (seed / 50) as usize % MEMBERS
+}
+
 /// Commits a write, and returns whether it gets off-site.
 fn gets_offsite(world: &mut World, place: MachineIndex) -> Result<bool, Violation> {
     let write = |node: Node| async move {
@@ -37,7 +42,10 @@ fn gets_offsite(world: &mut World, place: MachineIndex) -> Result<bool, Violatio
 
 fn script(world: &mut World) -> Result<(), Violation> {
     world.until("a new directory is used", |world| gets_offsite(world, 0))?;
-    let first = world.random.random_range(0..MEMBERS);
+    let first = never_mounted(world.plan.seed);
+    world.until("a member that never had the mount raises an alarm", |world| {
+        Ok(world.has_alarm(first, "backup_failing"))
+    })?;
     let places = (0..MEMBERS).map(|nth| (first + nth) % MEMBERS);
     for (nth, place) in places.enumerate() {
         // A member reboots without the mount, or loses it while it runs.

@@ -24,12 +24,13 @@ use crate::sim::invariants::{Checks, Events, Violation, check_converged, is_conv
 use crate::sim::machine::{Crash, Machine, WALL_BEGIN};
 use crate::sim::measures::Measures;
 use crate::sim::network::{Load, MachineIndex, Network};
-use crate::sim::plan::{Kind, MACHINES, Plan, random_for};
+use crate::sim::plan::{DIRECTORY, Kind, MACHINES, Plan, random_for};
 use crate::sim::standby::Standby;
 use crate::sim::storage;
 use crate::sim::store::Store;
 use crate::sim::syncs::Outside;
 use crate::sim::trace::Trace;
+use crate::sim::unmounted::never_mounted;
 use crate::sim::users::Users;
 use crate::sim::watchdog::{CHECKS_MAX, Watchdog};
 use crate::sim::watchers::Watcher;
@@ -246,6 +247,9 @@ impl World {
             machine.advertise_level(access.level);
         }
         machines.iter_mut().filter(|_| plan.settings.script.is_some()).for_each(Machine::add_disk);
+        if plan.settings.archive.is_some_and(|archive| archive.url == DIRECTORY) {
+            store.set_mounted(never_mounted(plan.seed), false);
+        }
         store.set_forgets(options.planted == Some(Planted::LostObject));
         let wire =
             Network::new(random_for(plan.seed, 2), plan.link_conditions).with_delays(plan.settings.geography.delays);

@@ -148,8 +148,8 @@ impl<S: LogSource> Archiver<S> {
                 pauses = self::pauses();
             }
             // Objects that seem to be missing from an unmounted directory are not lost.
-            let unmarked = self.context.repository.check_marker().await.err();
-            self.record_failure(&unmarked.map_or(error, |error| AttemptError::Archive(error.into())));
+            let refusal = self.context.repository.check_guard().await.err();
+            self.record_failure(&refusal.map_or(error, |error| AttemptError::Archive(error.into())));
             tokio::time::sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::Notify;
 
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::types::{LogIndex, LogPosition, Revision, WallTime};
 
@@ -195,6 +195,11 @@ impl ArchiverHandle {
             status.healthy = false;
             status.full_under_way = false;
         });
+    }
+
+    /// Records a loss that the node has found by other means.
+    pub(crate) fn record_loss(&self, what: String) {
+        self.update_status(|status| status.lost = Some(ArchiveLoss { since: clock::wall(), what, upto: None }));
     }
 
     /// Changes the status and notifies its subscribers.

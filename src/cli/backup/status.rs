@@ -113,7 +113,7 @@ fn row(backup: &BackupInfo) -> Vec<String> {
     };
     let full = backup.full.map(|full| ago(full.time_unix_ms));
     // A node that was just chosen to archive reports 0 objects until it has read the archive.
-    let is_known = backup.full.is_some();
+    let is_known = backup.full.is_some() || backup.objects > 0;
     let store = if backup.encrypted { backup.url.clone() } else { format!("{} (NOT encrypted)", backup.url) };
     vec![
         backup.name.clone(),

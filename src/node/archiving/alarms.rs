@@ -67,7 +67,7 @@ fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
             name: "backup_failing",
             since: Some(*since),
             detail: format!("this node cannot archive to {}: {error}", target.url),
-            action: "restore this node's access to the object store; writes made in the meantime are then archived",
+            action: "restore this node's access to the store; writes made in the meantime are then archived",
         });
     }
     let is_silent = !status.healthy && status.failing.is_none() && trouble.is_none();

@@ -23,7 +23,6 @@ use crate::backup::address::normal;
 use crate::backup::layout::{cluster_name, cluster_of};
 use crate::backup::probe::ProbeResult;
 use crate::backup::probe::{self, SKEW_MILLIS_MAX};
-use crate::backup::repository::Repository;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::redacted;
 use crate::clock::{self, Instant};
@@ -334,14 +333,14 @@ async fn probe_store(
     archiving: &Archiving,
     settings: &TargetSettings,
     deadline: Instant,
-) -> Result<(ProbeResult, Repository), String> {
+) -> Result<ProbeResult, String> {
     let begun = clock::now();
     let time = PROBE_TIMEOUT.min(deadline.saturating_duration_since(begun).saturating_sub(COMMIT_RESERVE));
     let trying = async {
         let options = target::options(settings).await?;
         let repository = target::open(&archiving.0.stores, settings, options).await?;
         archiving.0.directories.check(&repository).await?;
-        Ok((probe::probe(&repository).await.map_err(|error| error.to_string())?, repository))
+        probe::probe(&repository).await.map_err(|error| error.to_string())
     };
     let late = || {
         let seconds = begun.elapsed().as_secs_f32();
@@ -409,15 +408,11 @@ impl Archiving {
             tried: None,
             warnings: Vec::new(),
         };
-        let mut probed = None;
         if let Some(json) = &changed.declared {
             let settings = self.0.declare.settings(json).map_err(BackupError::Invalid)?;
             self.check_others(&settings)?;
             match probe_store(self, &settings, deadline).await {
-                Ok((tried, repository)) => {
-                    changed.tried = Some(tried);
-                    probed = Some(repository);
-                }
+                Ok(tried) => changed.tried = Some(tried),
                 Err(why) if !options.force => return Err(BackupError::Unusable(why)),
                 Err(why) => changed.warnings.push(format!("this node cannot use the store at present: {why}")),
             }
@@ -432,10 +427,6 @@ impl Archiving {
             )));
         }
         if !options.dry_run {
-            if let Some(repository) = &probed {
-                // A member that lacks the mount must learn of the record before the target.
-                self.0.directories.record_soon(repository).await;
-            }
             submitter.command(Operation::Target(command), deadline).await?;
             // The next request to this node should see the change.
             let _ = self.0.peers.raft.read_barrier(deadline.min(clock::now() + APPLY_TIMEOUT)).await;

@@ -1,38 +1,41 @@
 //! Keeps archives off the local disk while a backup directory is not mounted.
 //!
-//! The replicated state records each directory that has had a repository marker. Only a directory without a record is
-//! initialized. Any other stays unused until its marker is back, by a mount or by `quorate backup init`.
+//! The replicated state records the id of each directory. Only a directory without a record is initialized. Any other
+//! stays unused until it has the recorded id, or a new one from `quorate backup init`.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backup::repository::Repository;
+use crate::backup::archiver::ArchiverHandle;
+use crate::backup::repository::directory::{self, DirectoryGuard, DirectoryId, ID_FILE};
+use crate::backup::repository::{Repository, StoreError};
 use crate::backup::{address, marker, probe, target};
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::node::context::Context;
 use crate::node::kv::submit::Submitter;
 use crate::raft::RaftNode;
 use crate::state::Level;
 use crate::state::command::Operation;
+use crate::{host, storage};
 
-/// How often a directory in use is checked for its marker.
-const MARKER_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a directory in use is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time for one request to the leader, and the pause after one that has failed.
+/// The time for one request to the leader, and the pause between the steps of an admission.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The leader's head start to initialize a new directory. A follower that lacks the mount then finds the record.
-const LEADER_HEAD_START: Duration = Duration::from_secs(2);
+/// How long the member that has created an id leaves its recording to the others. Only they can show that the
+/// directory is shared, so the id of a member that lacks the mount loses.
+const SHARING_WAIT: Duration = Duration::from_secs(3);
 
-/// How long to wait for a leader before that is reported.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long an admission may take before that is reported.
+const ADMISSION_MAX: Duration = Duration::from_secs(30);
 
 /// Reads and writes the cluster's records of directories.
 #[derive(Clone)]
@@ -42,6 +45,19 @@ pub(in crate::node) struct Directories {
     submitter: Submitter,
     /// Calls to other members run here, because a pooled connection must outlive an archiver's runtime.
     runtime: Handle,
+}
+
+/// How a directory compares with this member's state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    Usable(DirectoryGuard),
+    /// It has an id, and no record.
+    Unrecorded(DirectoryId),
+    /// It has a new id from `quorate backup init`.
+    Replacing(DirectoryId),
+    /// It lacks a marker or an id, and has no record.
+    New,
+    Refused,
 }
 
 fn is_directory(repository: &Repository) -> bool {
@@ -54,74 +70,75 @@ impl Directories {
         Self { context, raft, submitter, runtime: Handle::current() }
     }
 
-    /// Prepares a store for archiving. A directory then has its marker, and is written only while that is so.
-    pub(super) async fn admit(&self, repository: Repository) -> Result<Repository, String> {
+    /// Prepares a store for archiving. A directory is then written only while it stays the same.
+    pub(super) async fn admit(&self, repository: Repository, archiver: &ArchiverHandle) -> Result<Repository, String> {
         if !is_directory(&repository) {
             return Ok(repository);
         }
-        self.initialize_if_new(&repository).await?;
-        // The first snapshot should have the record, so that a restored cluster has it too.
-        self.record_soon(&repository).await;
-        Ok(repository.requiring_marker())
-    }
-
-    /// Fails if the store is a recorded directory without its marker. The local state must be current.
-    pub(super) async fn check(&self, repository: &Repository) -> Result<(), String> {
-        if is_directory(repository) && !has_marker(repository).await? && self.is_recorded(repository).await? {
-            return Err(repository.missing_marker_message());
-        }
-        Ok(())
-    }
-
-    /// Returns once an admitted directory has lost its marker. Records it meanwhile, if that is still to do.
-    pub(super) async fn until_unmarked(&self, repository: &Repository) {
-        if !is_directory(repository) {
-            return pending().await;
-        }
-        let record = async {
-            self.record(repository).await;
-            pending().await
-        };
-        let watch = async {
-            while has_marker(repository).await != Ok(false) {
-                sleep(MARKER_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = watch => {}
-            () = record => {}
-        }
-    }
-
-    async fn initialize_if_new(&self, repository: &Repository) -> Result<(), String> {
         let began = clock::now();
-        let mut current_since: Option<Instant> = None;
-        while !has_marker(repository).await? {
-            self.check(repository).await?;
-            if self.catch_up().await {
-                self.check(repository).await?;
-                let waited = current_since.get_or_insert_with(clock::now).elapsed();
-                if self.raft.leads() || waited >= LEADER_HEAD_START {
-                    return initialize(repository).await;
+        let cluster = self.context.peers(&self.raft).cluster;
+        let mut is_current = false;
+        let mut created_at: Option<Instant> = None;
+        while began.elapsed() < ADMISSION_MAX {
+            match self.compare(&repository).await? {
+                Comparison::Usable(guard) => return Ok(repository.guarded(guard)),
+                Comparison::Refused => return Err(directory::refusal(&repository)),
+                // A member that joins or replays its log may not have the record yet.
+                _ if !is_current => is_current = self.catch_up().await,
+                Comparison::New => created_at = self.initialize(&repository).await?.then(clock::now),
+                Comparison::Unrecorded(_) if created_at.is_some_and(|at| self.waits_for_others(at)) => {}
+                Comparison::Unrecorded(id) => self.record(&repository, id).await,
+                Comparison::Replacing(id) => {
+                    // No member archives here before the record, so none can hide the loss with a new archive.
+                    if marker::clusters(&repository).await.is_ok_and(|found| !found.contains(&cluster)) {
+                        archiver.record_loss("the directory was initialized again".to_owned());
+                    }
+                    self.record(&repository, id).await;
                 }
-            } else if began.elapsed() >= LEADER_WAIT_MAX {
-                return Err("the directory has no repository, and only a cluster with a leader can create one".into());
             }
             sleep(PAUSE).await;
         }
+        Err("the cluster has not recorded this directory yet, which needs a leader".to_owned())
+    }
+
+    /// Fails if [`Self::admit`] would refuse the store.
+    pub(super) async fn check(&self, repository: &Repository) -> Result<(), String> {
+        if is_directory(repository) && self.compare(repository).await? == Comparison::Refused {
+            return Err(directory::refusal(repository));
+        }
         Ok(())
     }
 
-    /// Waits until this member has applied all that is committed, and a new cluster's first raise of the level.
-    async fn catch_up(&self) -> bool {
-        let raft = self.raft.clone();
-        let barrier = async move { raft.read_barrier(clock::now() + REQUEST_TIMEOUT).await.is_ok() };
-        let is_current = self.in_node_runtime(barrier).await;
-        if is_current && self.can_record() {
-            let _ = timeout(REQUEST_TIMEOUT, self.reach_level()).await;
+    /// Returns once a directory needs a new admission. A directory that can't be read keeps its admission.
+    pub(super) async fn until_changed(&self, repository: &Repository) {
+        let Some(guard) = repository.guard() else { return pending().await };
+        while !self.compare(repository).await.is_ok_and(|now| now != Comparison::Usable(guard)) {
+            sleep(CHECK_INTERVAL).await;
         }
-        is_current
+    }
+
+    async fn compare(&self, repository: &Repository) -> Result<Comparison, String> {
+        let has_marker = marker::is_present(repository).await.map_err(|error| error.to_string())?;
+        if !self.can_record() {
+            return Ok(if has_marker { Comparison::Usable(DirectoryGuard { id: None }) } else { Comparison::New });
+        }
+        let found = DirectoryId::read(repository).await.map_err(|error| error.to_string())?.filter(|_| has_marker);
+        let reader = self.raft.reader();
+        let url = address::normal(repository.url());
+        let comparing = host::blocking(move || -> Result<Comparison, storage::Error> {
+            let view = reader.view();
+            Ok(match (found, view.directory_id(&url)?) {
+                (None, None) => Comparison::New,
+                (Some(found), None) => Comparison::Unrecorded(found),
+                (Some(found), id) if id == Some(found.id) => Comparison::Usable(DirectoryGuard { id }),
+                (Some(found), _) if found.replaces && !view.was_directory_replaced(&url, found.id)? => {
+                    Comparison::Replacing(found)
+                }
+                _ => Comparison::Refused,
+            })
+        });
+        let compared = comparing.await.map_err(|error| error.to_string())?;
+        compared.map_err(|error| format!("this node can't read its state: {error}"))
     }
 
     /// Whether the cluster has the level for records, or was bootstrapped with it and will raise it at once.
@@ -129,53 +146,47 @@ impl Directories {
         self.context.local.directory().level().max(*self.raft.levels().borrow()) >= Level::BACKUP_DIRECTORIES
     }
 
-    async fn reach_level(&self) {
-        if self.raft.levels().wait_for(|level| *level >= Level::BACKUP_DIRECTORIES).await.is_err() {
-            pending().await
-        }
+    fn waits_for_others(&self, created_at: Instant) -> bool {
+        created_at.elapsed() < SHARING_WAIT && self.raft.roster().members.len() > 1
     }
 
-    /// Records a directory, if the format level allows it and the leader responds in time.
-    pub(super) async fn record_soon(&self, repository: &Repository) {
-        if is_directory(repository) && self.can_record() {
-            let _ = timeout(REQUEST_TIMEOUT, self.record(repository)).await;
+    /// Creates the marker and the id that are missing. Returns whether this member has created the id.
+    async fn initialize(&self, repository: &Repository) -> Result<bool, String> {
+        if probe::probe(repository).await.map_err(|error| error.to_string())?.made {
+            tracing::info!(url = repository.url(), "created a new backup repository");
         }
-    }
-
-    /// Returns once the directory is recorded.
-    async fn record(&self, repository: &Repository) {
-        self.reach_level().await;
-        let mut pause = PAUSE;
-        while self.is_recorded(repository).await != Ok(true) {
-            let submitter = self.submitter.clone();
-            let operation = Operation::BackupDirectory(address::normal(repository.url()));
-            let propose = async move { submitter.command(operation, clock::now() + REQUEST_TIMEOUT).await.is_ok() };
-            if self.in_node_runtime(propose).await {
-                return;
+        if !self.can_record() {
+            return Ok(false);
+        }
+        match repository.create(ID_FILE, DirectoryId::random(false).encode()).await {
+            Ok(()) => Ok(true),
+            Err(StoreError::Exists { .. }) if matches!(DirectoryId::read(repository).await, Ok(None)) => {
+                Err(format!("{ID_FILE} is corrupt; run 'quorate backup init {}'", repository.url()))
             }
-            sleep(pause).await;
-            pause = (2 * pause).min(REQUEST_TIMEOUT);
+            Err(StoreError::Exists { .. }) => Ok(false),
+            Err(error) => Err(error.to_string()),
         }
     }
 
-    async fn is_recorded(&self, repository: &Repository) -> Result<bool, String> {
-        let (reader, url) = (self.raft.reader(), address::normal(repository.url()));
-        let read = host::blocking(move || reader.view().has_archived_to(&url)).await;
-        read.map_err(|error| error.to_string())?.map_err(|error| format!("this node can't read its state: {error}"))
+    async fn catch_up(&self) -> bool {
+        let raft = self.raft.clone();
+        self.in_node_runtime(async move { raft.read_barrier(clock::now() + REQUEST_TIMEOUT).await.is_ok() }).await
+    }
+
+    /// Proposes the id, once a new cluster has raised its level. The next comparison shows the outcome.
+    async fn record(&self, repository: &Repository, DirectoryId { id, replaces }: DirectoryId) {
+        if *self.raft.levels().borrow() < Level::BACKUP_DIRECTORIES {
+            return;
+        }
+        let submitter = self.submitter.clone();
+        let operation = Operation::BackupDirectory { url: address::normal(repository.url()), id, replaces };
+        let propose = async move { submitter.command(operation, clock::now() + REQUEST_TIMEOUT).await.is_ok() };
+        if self.in_node_runtime(propose).await {
+            self.catch_up().await;
+        }
     }
 
     async fn in_node_runtime(&self, request: impl Future<Output = bool> + Send + 'static) -> bool {
         AbortOnDropHandle::new(self.runtime.spawn(Box::pin(request))).await.unwrap_or(false)
     }
-}
-
-async fn has_marker(repository: &Repository) -> Result<bool, String> {
-    marker::is_present(repository).await.map_err(|error| error.to_string())
-}
-
-async fn initialize(repository: &Repository) -> Result<(), String> {
-    if probe::probe(repository).await.map_err(|error| error.to_string())?.made {
-        tracing::info!(url = repository.url(), "created a new backup repository");
-    }
-    Ok(())
 }

@@ -197,8 +197,8 @@ async fn archive(
             () = drills::run(target, context, active, drill_slot, &repository) => return,
             () = audit::run(context, &target.settings.recipients, &repository) => return,
             () = windows::serve(target, context.cluster, &repository, &access.options) => return,
-            () = context.directories.until_unmarked(&repository) => {
-                tracing::warn!(backup = target.settings.name, "the backup directory has lost its repository marker");
+            () = context.directories.until_changed(&repository) => {
+                tracing::info!(backup = target.settings.name, "the backup directory or its record changed; reopening it");
             }
             () = target::renewed(target, &access) => {
                 tracing::info!(backup = target.settings.name, "credentials of the backup target changed; reopening it");
@@ -212,7 +212,7 @@ async fn archive(
 async fn set_up(target: &BackupTarget, context: &ArchiverContext) -> Result<(Repository, StoreAccess), String> {
     let access = target::store_access(&target.settings).await?;
     let repository = target::open(&context.stores, &target.settings, access.options.clone()).await?;
-    let repository = context.directories.admit(repository).await?;
+    let repository = context.directories.admit(repository, &target.handle).await?;
     if let Some(warning) = &access.expiry_warning {
         tracing::warn!(backup = target.settings.name, "{warning}");
     }

@@ -35,7 +35,7 @@ fn operation_bytes(operation: &Operation) -> usize {
         Operation::Quota(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
         Operation::Users(change) => return change.payload_len() + USER_PARTS_MAX * PART_OVERHEAD_BYTES,
         Operation::Mirror(change) => return change.payload_len() + (2 + change.parts()) * PART_OVERHEAD_BYTES,
-        Operation::BackupDirectory(url) => return url.len() + PART_OVERHEAD_BYTES,
+        Operation::BackupDirectory { url, .. } => return url.len() + PART_OVERHEAD_BYTES,
         Operation::Raise(_) | Operation::Compact(_) => return PART_OVERHEAD_BYTES,
         Operation::Expire { leases, .. } => return (1 + leases.len()) * PART_OVERHEAD_BYTES,
     };
@@ -49,7 +49,7 @@ pub(in crate::raft) fn reply_weight(command: &Command) -> usize {
     let txn = match &command.operation {
         Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn,
         Operation::Target(_)
-        | Operation::BackupDirectory(_)
+        | Operation::BackupDirectory { .. }
         | Operation::Raise(_)
         | Operation::Compact(_)
         | Operation::Quota(_)

@@ -184,7 +184,7 @@ impl Command {
             }
             Operation::Mirror(_)
             | Operation::Target(_)
-            | Operation::BackupDirectory(_)
+            | Operation::BackupDirectory { .. }
             | Operation::Raise(_)
             | Operation::Compact(_)
             | Operation::Quota(_)

@@ -119,10 +119,17 @@ async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
     assert_eq!(restored["state_confirmed"], false);
     // Get the correct hash from a second cluster: a repair records the fault in the state, which changes the hash.
     let mut healthy = cluster_of(1, &[]).await;
+    // The state has the directory's id, so this cluster needs the same target.
+    let config = cluster.dir.path().join("quorate.toml");
+    healthy.nodes[0].settings.flags.extend(["--config".to_owned(), config.display().to_string()]);
     healthy.start_all().await;
     fill(&healthy, 0).await;
+    archived(&healthy.nodes[0]).await;
     diverge(&healthy.nodes[0]).await;
-    assert_eq!(restored["state_hash"], healthy.nodes[0].status().await.unwrap().state_hash);
+    let status = healthy.nodes[0].status().await.unwrap();
+    assert_eq!(restored["state_hash"], status.state_hash);
+    healthy.nodes[0].kill();
+    fs::remove_dir_all(cluster.dir.path().join(format!("archive/{:016x}", status.cluster_id))).unwrap();
     repair(node).await;
 
     assert_eq!(put_offsite(node, "later", "50s").await, 201);

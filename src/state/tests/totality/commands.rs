@@ -136,7 +136,11 @@ impl Generator {
 
     fn operation(&mut self, state: &Applied) -> Operation {
         match self.below(20) {
-            0 if self.one_in(4) => Operation::BackupDirectory(self.name()),
+            0 if self.one_in(4) => Operation::BackupDirectory {
+                url: self.name(),
+                id: self.pick(&[0, 1, u64::MAX]),
+                replaces: self.one_in(2),
+            },
             0 => Operation::Target(self.target_change(state)),
             1 if self.one_in(2) => Operation::Raise(Level::new(self.random.random_range(0..=self.level.get()))),
             1 => Operation::Compact(if self.one_in(2) { state.revision } else { self.revision() }),

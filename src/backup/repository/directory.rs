@@ -1,0 +1,94 @@
+//! Identifies a backup directory, so that it is told from whatever lies below its mount point.
+//!
+//! The file [`ID_FILE`] holds a random id. The cluster records the id of each directory that it archives to (`state`).
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Repository, StoreError};
+use crate::backup::layout::REPOSITORY;
+use crate::host;
+
+pub(crate) const ID_FILE: &str = "quorate-directory.json";
+
+const ID_BYTES_MAX: usize = 4 * 1024;
+
+/// The content of [`ID_FILE`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DirectoryId {
+    pub(crate) id: u64,
+    /// Set by `quorate backup init`: clusters accept this id in place of the one that they have recorded.
+    pub(crate) replaces: bool,
+}
+
+impl DirectoryId {
+    pub(crate) fn random(replaces: bool) -> Self {
+        Self { id: host::random(), replaces }
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        (serde_json::to_string(&self).expect("serializing plain data can't fail") + "\n").into()
+    }
+
+    /// `None` if the file is missing or corrupt.
+    pub(crate) async fn read(repository: &Repository) -> Result<Option<Self>, StoreError> {
+        match repository.get(ID_FILE, ID_BYTES_MAX).await {
+            Ok(json) => Ok(serde_json::from_slice(&json).ok()),
+            Err(StoreError::Missing { .. } | StoreError::TooLarge { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// What a directory must hold to be written: the repository's marker, and this id if there is one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DirectoryGuard {
+    pub(crate) id: Option<u64>,
+}
+
+impl DirectoryGuard {
+    pub(crate) async fn holds(self, repository: &Repository) -> Result<bool, StoreError> {
+        if self.id.is_some() && DirectoryId::read(repository).await?.map(|found| found.id) != self.id {
+            return Ok(false);
+        }
+        match repository.head(REPOSITORY).await {
+            Err(StoreError::Missing { .. }) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+}
+
+/// The error for a directory that fails its guard.
+pub(crate) fn refusal(repository: &Repository) -> String {
+    format!(
+        "the directory is not the one that this cluster has archived to; mount its disk on this machine. Only if the \
+         archive is lost, or was deleted on purpose, run 'quorate backup init {}' where the disk is mounted",
+        repository.url()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::faults::Faults;
+    use crate::backup::marker;
+
+    #[tokio::test]
+    async fn a_guarded_directory_is_written_only_with_its_marker_and_its_id() {
+        let open = Faults::repository().0;
+        let guarded = |id| open.clone().guarded(DirectoryGuard { id });
+        let refused = guarded(None).create("a", Bytes::new()).await.unwrap_err().to_string();
+        assert!(refused.contains("mount its disk") && refused.contains("quorate backup init"), "{refused}");
+        assert!(guarded(None).upload("a").await.is_err() && marker::ensure(&guarded(None)).await.is_err());
+        assert_eq!(open.top().await.unwrap(), (vec![], vec![]));
+
+        marker::ensure(&open).await.unwrap();
+        guarded(None).create("a", Bytes::new()).await.unwrap();
+        guarded(Some(7)).create("b", Bytes::new()).await.unwrap_err();
+        open.create(ID_FILE, r#"{"id":7,"replaces":false}"#.into()).await.unwrap();
+        guarded(Some(8)).create("b", Bytes::new()).await.unwrap_err();
+        guarded(Some(7)).create("b", Bytes::new()).await.unwrap();
+        open.delete(REPOSITORY).await.unwrap();
+        guarded(Some(7)).create("c", Bytes::new()).await.unwrap_err();
+    }
+}

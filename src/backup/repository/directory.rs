@@ -7,23 +7,38 @@ use serde::{Deserialize, Serialize};
 
 use super::{Repository, StoreError};
 use crate::backup::layout::REPOSITORY;
-use crate::host;
+use crate::types::WallTime;
+use crate::{clock, host};
 
 pub(crate) const ID_FILE: &str = "quorate-directory.json";
 
 const ID_BYTES_MAX: usize = 4 * 1024;
 
+/// A replacement expires, so that one which was written below a mount point can't take over at a later reboot.
+const REPLACEMENT_MILLIS: u64 = 5 * 60 * 1_000;
+
 /// The content of [`ID_FILE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DirectoryId {
     pub(crate) id: u64,
-    /// Set by `quorate backup init`: clusters accept this id in place of the one that they have recorded.
-    pub(crate) replaces: bool,
+    /// Until this time, clusters accept this id in place of the one that they have recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replaces_until: Option<WallTime>,
 }
 
 impl DirectoryId {
-    pub(crate) fn random(replaces: bool) -> Self {
-        Self { id: host::random(), replaces }
+    /// The id of a new directory.
+    pub(crate) fn first() -> Self {
+        Self { id: host::random(), replaces_until: None }
+    }
+
+    /// The id that `quorate backup init` writes.
+    pub(crate) fn replacement() -> Self {
+        Self { replaces_until: Some(WallTime::new(clock::wall().get() + REPLACEMENT_MILLIS)), ..Self::first() }
+    }
+
+    pub(crate) fn replaces_at(self, now: WallTime) -> bool {
+        self.replaces_until.is_some_and(|until| now <= until)
     }
 
     pub(crate) fn encode(self) -> Bytes {
@@ -62,7 +77,7 @@ impl DirectoryGuard {
 pub(crate) fn refusal(repository: &Repository) -> String {
     format!(
         "the directory is not the one that this cluster has archived to; mount its disk on this machine. Only if the \
-         archive is lost, or was deleted on purpose, run 'quorate backup init {}' where the disk is mounted",
+         archive is lost, or was deleted or replaced by a copy on purpose, run 'quorate backup init {}' where the disk is mounted",
         repository.url()
     )
 }
@@ -72,6 +87,14 @@ mod tests {
     use super::*;
     use crate::backup::faults::Faults;
     use crate::backup::marker;
+
+    #[test]
+    fn only_a_replacement_replaces_and_only_for_five_minutes() {
+        let in_minutes = |minutes: u64| WallTime::new(clock::wall().get() + minutes * 60_000);
+        let replacement: DirectoryId = serde_json::from_slice(&DirectoryId::replacement().encode()).unwrap();
+        assert!(replacement.replaces_at(in_minutes(0)) && !replacement.replaces_at(in_minutes(6)));
+        assert!(!DirectoryId::first().replaces_at(in_minutes(0)));
+    }
 
     #[tokio::test]
     async fn a_guarded_directory_is_written_only_with_its_marker_and_its_id() {
@@ -85,7 +108,7 @@ mod tests {
         marker::ensure(&open).await.unwrap();
         guarded(None).create("a", Bytes::new()).await.unwrap();
         guarded(Some(7)).create("b", Bytes::new()).await.unwrap_err();
-        open.create(ID_FILE, r#"{"id":7,"replaces":false}"#.into()).await.unwrap();
+        open.create(ID_FILE, r#"{"id":7}"#.into()).await.unwrap();
         guarded(Some(8)).create("b", Bytes::new()).await.unwrap_err();
         guarded(Some(7)).create("b", Bytes::new()).await.unwrap();
         open.delete(REPOSITORY).await.unwrap();

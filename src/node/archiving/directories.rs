@@ -52,9 +52,9 @@ pub(in crate::node) struct Directories {
 enum Comparison {
     Usable(DirectoryGuard),
     /// It has an id, and no record.
-    Unrecorded(DirectoryId),
+    Unrecorded(u64),
     /// It has a new id from `quorate backup init`.
-    Replacing(DirectoryId),
+    Replacing(u64),
     /// It lacks a marker or an id, and has no record.
     New,
     Refused,
@@ -76,7 +76,6 @@ impl Directories {
             return Ok(repository);
         }
         let began = clock::now();
-        let cluster = self.context.peers(&self.raft).cluster;
         let mut is_current = false;
         let mut created_at: Option<Instant> = None;
         while began.elapsed() < ADMISSION_MAX {
@@ -87,13 +86,13 @@ impl Directories {
                 _ if !is_current => is_current = self.catch_up().await,
                 Comparison::New => created_at = self.initialize(&repository).await?.then(clock::now),
                 Comparison::Unrecorded(_) if created_at.is_some_and(|at| self.waits_for_others(at)) => {}
-                Comparison::Unrecorded(id) => self.record(&repository, id).await,
+                Comparison::Unrecorded(id) => self.record(&repository, id, false).await,
                 Comparison::Replacing(id) => {
                     // No member archives here before the record, so none can hide the loss with a new archive.
-                    if marker::clusters(&repository).await.is_ok_and(|found| !found.contains(&cluster)) {
-                        archiver.record_loss("the directory was initialized again".to_owned());
+                    if marker::clusters(&repository).await.is_ok_and(|clusters| clusters.is_empty()) {
+                        archiver.record_loss("'quorate backup init' has started an empty repository".to_owned());
                     }
-                    self.record(&repository, id).await;
+                    self.record(&repository, id, true).await;
                 }
             }
             sleep(PAUSE).await;
@@ -123,16 +122,17 @@ impl Directories {
             return Ok(if has_marker { Comparison::Usable(DirectoryGuard { id: None }) } else { Comparison::New });
         }
         let found = DirectoryId::read(repository).await.map_err(|error| error.to_string())?.filter(|_| has_marker);
+        let replaces = found.is_some_and(|found| found.replaces_at(clock::wall()));
         let reader = self.raft.reader();
         let url = address::normal(repository.url());
         let comparing = host::blocking(move || -> Result<Comparison, storage::Error> {
             let view = reader.view();
             Ok(match (found, view.directory_id(&url)?) {
                 (None, None) => Comparison::New,
-                (Some(found), None) => Comparison::Unrecorded(found),
+                (Some(found), None) => Comparison::Unrecorded(found.id),
                 (Some(found), id) if id == Some(found.id) => Comparison::Usable(DirectoryGuard { id }),
-                (Some(found), _) if found.replaces && !view.was_directory_replaced(&url, found.id)? => {
-                    Comparison::Replacing(found)
+                (Some(found), _) if replaces && !view.was_directory_replaced(&url, found.id)? => {
+                    Comparison::Replacing(found.id)
                 }
                 _ => Comparison::Refused,
             })
@@ -158,7 +158,7 @@ impl Directories {
         if !self.can_record() {
             return Ok(false);
         }
-        match repository.create(ID_FILE, DirectoryId::random(false).encode()).await {
+        match repository.create(ID_FILE, DirectoryId::first().encode()).await {
             Ok(()) => Ok(true),
             Err(StoreError::Exists { .. }) if matches!(DirectoryId::read(repository).await, Ok(None)) => {
                 Err(format!("{ID_FILE} is corrupt; run 'quorate backup init {}'", repository.url()))
@@ -174,7 +174,7 @@ impl Directories {
     }
 
     /// Proposes the id, once a new cluster has raised its level. The next comparison shows the outcome.
-    async fn record(&self, repository: &Repository, DirectoryId { id, replaces }: DirectoryId) {
+    async fn record(&self, repository: &Repository, id: u64, replaces: bool) {
         if *self.raft.levels().borrow() < Level::BACKUP_DIRECTORIES {
             return;
         }

@@ -74,15 +74,13 @@ impl Kafka {
             kafka.find_partitions().await?;
             Ok(kafka)
         };
-        if let Ok(relay) = Relay::start(Names::system().clone(), server_of(brokers)).await {
+        let has_ipv6 = brokers.servers.iter().any(|server| server.host().starts_with('['));
+        if !has_ipv6 && let Ok(relay) = Relay::start(Names::system().clone(), server_of(brokers)).await {
             let builder = client_builder(brokers, declaration, files)?.socks5_proxy(relay.address.to_string());
             match open(builder).await {
                 Ok(kafka) => return Ok(Self { relay: Some(relay), ..kafka }),
                 Err(_) if relay.may_need_ipv6() => {}
-                Err(error) => {
-                    relay.demote_addresses();
-                    return Err(relay.explain(error));
-                }
+                Err(error) => return Err(give_up(&relay, error)),
             }
         }
         open(client_builder(brokers, declaration, files)?).await
@@ -111,7 +109,7 @@ impl Kafka {
     pub(super) async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), String> {
         let sent = self.send_to_partitions(events).await;
         match &self.relay {
-            Some(relay) => sent.map_err(|error| relay.explain(error)),
+            Some(relay) => sent.map_err(|error| give_up(relay, error)),
             None => sent,
         }
     }
@@ -213,6 +211,12 @@ fn client_builder(
         });
     }
     Ok(builder)
+}
+
+/// The error with which a relay's client ends. The feed then connects again.
+fn give_up(relay: &Relay, error: String) -> String {
+    relay.demote_addresses();
+    relay.explain(error)
 }
 
 async fn with_timeout<T, E: std::fmt::Display>(request: impl Future<Output = Result<T, E>>) -> Result<T, String> {

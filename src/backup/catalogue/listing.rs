@@ -4,6 +4,7 @@
 //! and an archiver would take its own manifests for lost. Manifests have consecutive numbers, so lookups find the rest.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -40,9 +41,9 @@ pub(super) async fn stored(
     // A gap counts only if a lookup confirms it.
     let newest = found.last_key_value().map_or(after, |(seq, _)| *seq);
     for seq in (after.saturating_add(1)..newest).rev() {
-        if !found.contains_key(&seq) {
+        if let Entry::Vacant(unlisted) = found.entry(seq) {
             let Some(at) = stored_at(repository, &layout.manifest(seq)).await? else { break };
-            found.insert(seq, at);
+            unlisted.insert(at);
         }
     }
     Ok(found.into_iter().collect())

@@ -24,6 +24,14 @@ pub(super) struct Candidate<'a> {
     pub(super) series: &'a Series,
 }
 
+/// The time in which this node needs a leader.
+#[derive(Debug, Clone, Copy, Default)]
+struct LeaderlessPeriod {
+    waited: Duration,
+    /// Whether the last leader has yielded. It stays set through elections that fail.
+    follows_yield: bool,
+}
+
 /// Moves this node to a later term, as a vote request would. The vote names no member, so it elects none.
 pub(super) async fn adopt_term(node: &Failover, term: Term) {
     let vote = Vote::new(term, NodeId::ZERO);
@@ -66,15 +74,26 @@ pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
 
 impl Candidate<'_> {
     pub(super) async fn run(&self) {
-        let mut waited = Duration::ZERO;
+        let mut period = LeaderlessPeriod::default();
+        let mut last_leader = NodeId::ZERO;
         loop {
             tokio::time::sleep(TICK).await;
-            waited = if self.needs_leader() { waited + TICK } else { Duration::ZERO };
-            let newest = self.series.cached().filter(|_| !waited.is_zero());
+            let vote = self.node.leadership.vote();
+            if vote.committed {
+                last_leader = vote.leader_id.node_id;
+            }
+            if self.needs_leader() {
+                let silence = self.node.timers.failover_silence();
+                period.waited += TICK;
+                period.follows_yield |= self.node.peers.contacts.has_yielded_within(last_leader, silence);
+            } else {
+                period = LeaderlessPeriod::default();
+            }
+            let newest = self.series.cached().filter(|_| !period.waited.is_zero());
             let is_barred = newest.as_ref().is_some_and(|newest| is_rolled_back(self.node, &newest.record));
             self.node.peers.witness.is_barred.store(is_barred, Ordering::Relaxed);
-            if newest.is_some_and(|newest| self.may_ask(&newest, waited)) {
-                self.campaign(waited).await;
+            if newest.is_some_and(|newest| self.may_ask(&newest, period)) {
+                self.campaign(period).await;
                 tokio::time::sleep(self.node.timers.election_min).await;
             }
         }
@@ -89,14 +108,14 @@ impl Candidate<'_> {
             && !leadership.rejects_data()
     }
 
-    fn may_ask(&self, Version { record, seen_at, .. }: &Version, waited: Duration) -> bool {
+    fn may_ask(&self, Version { record, seen_at, .. }: &Version, period: LeaderlessPeriod) -> bool {
         let (timers, me) = (self.node.timers, self.node.peers.me);
-        let (contacts, leader) = (&self.node.peers.contacts, self.node.leadership.vote().leader_id.node_id);
+        let contacts = &self.node.peers.contacts;
         let wait = if record.is_engaged() {
             // The other site can't compete.
             timers.election_max
-        } else if contacts.has_yielded_within(leader, timers.failover_silence()) {
-            // That leader does not engage the witness, but an election without the witness goes first.
+        } else if period.follows_yield {
+            // A leader does not engage the witness while it yields. An election without the witness goes first.
             timers.election_min * 3
         } else {
             timers.ask_after()
@@ -110,7 +129,7 @@ impl Candidate<'_> {
         let elections = &self.node.log.progress().elections;
         let has_witness = record.vote().term >= self.node.leadership.vote().leader_id.term;
         let is_voting = if has_witness { elections.is_pausing(timers) } else { elections.is_within_own_fsyncs(timers) };
-        waited + timers.failover_silence() >= wait
+        period.waited + timers.failover_silence() >= wait
             && is_settled
             && self.needs_leader()
             && !is_voting
@@ -126,14 +145,14 @@ impl Candidate<'_> {
         record.replicas.iter().copied().filter(is_intact).collect()
     }
 
-    async fn campaign(&self, waited: Duration) -> Option<()> {
+    async fn campaign(&self, period: LeaderlessPeriod) -> Option<()> {
         let (node, vote) = (self.node, self.node.leadership.vote());
         node.votes.promise_ended().await;
         let known = self.series.cached()?.record;
         // The write deposes an engaged leader, so a replica must agree that there is none.
         let trusted = if known.trusts(node.peers.me) { [node.peers.me].into() } else { self.intact_replicas(&known) };
         node.wins_pre_vote(vote, None, Some((self.witness, &trusted))).await.then_some(())?;
-        let newest = self.series.read().await.ok().filter(|newest| self.may_ask(newest, waited))?;
+        let newest = self.series.read().await.ok().filter(|newest| self.may_ask(newest, period))?;
         (newest.record.replicas == known.replicas).then_some(())?;
         let candidate = LeaderId { term: vote.leader_id.term.next(), node_id: node.peers.me };
         if newest.record.vote() > candidate {

@@ -1,7 +1,7 @@
 //! The ids of the directories that the cluster archives to (`backup::repository::directory`).
 //!
-//! An unmounted mount point looks like a new directory. These records tell them apart, on every member and in every
-//! restored or recovered cluster. They are never removed.
+//! An unmounted mount point looks like a new directory. These records distinguish the two, on every member. A restored
+//! or recovered cluster has the records of the point that it starts from. They are never removed.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;

@@ -1,4 +1,4 @@
-//! Identifies a backup directory, so that it is told from whatever lies below its mount point.
+//! Identifies a backup directory, to distinguish it from the files below its mount point.
 //!
 //! The file [`ID_FILE`] holds a random id. The cluster records the id of each directory that it archives to (`state`).
 
@@ -77,7 +77,8 @@ impl DirectoryGuard {
 pub(crate) fn refusal(repository: &Repository) -> String {
     format!(
         "the directory is not the one that this cluster has archived to; mount its disk on this machine. Only if the \
-         archive is lost, or was deleted or replaced by a copy on purpose, run 'quorate backup init {}' where the disk is mounted",
+         archive is lost, or was deleted or replaced by a copy on purpose, run 'quorate backup init {}' where the \
+         disk is mounted",
         repository.url()
     )
 }

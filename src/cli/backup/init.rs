@@ -106,7 +106,7 @@ async fn wait_for_archiver(global: &Global, url: &str) -> Result<(), Failure> {
     )))
 }
 
-/// The nodes may run as another user, and the new files hold no data, so everybody can read them.
+/// The new files get mode 0644: they hold no data, and the nodes may run as another user.
 fn write_id(directory: &Path, had_marker: bool) -> std::io::Result<()> {
     let share = |name: &str| fs::set_permissions(directory.join(name), Permissions::from_mode(0o644));
     if !had_marker {

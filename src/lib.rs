@@ -71,6 +71,7 @@ pub mod node;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod raft;
 mod rate_limit;
+mod recovery;
 mod replica;
 pub mod server;
 mod service;

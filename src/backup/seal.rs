@@ -118,7 +118,15 @@ impl Identities {
     /// # Errors
     /// [`KeyError`].
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
-        let text = text_file::read(path, IDENTITY_FILE_BYTES_MAX);
+        Self::parse(text_file::read(path, IDENTITY_FILE_BYTES_MAX), path)
+    }
+
+    /// Like [`Self::from_file`], for a stream. Errors call it `name`.
+    pub(crate) fn from_stream(source: impl Read, name: &str) -> Result<Self, KeyError> {
+        Self::parse(text_file::read_from(source, IDENTITY_FILE_BYTES_MAX), Path::new(name))
+    }
+
+    fn parse(text: io::Result<String>, path: &Path) -> Result<Self, KeyError> {
         let text = text.map_err(|error| KeyError::File { path: path.to_owned(), why: error.to_string() })?;
         let mut keys = Vec::new();
         for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !text_file::is_comment(content)) {

@@ -3,7 +3,7 @@
 //! Tolerates what editors, shells and Windows add: UTF-16, a byte order mark, any kind of quotation marks, a comment
 //! after a value, and a trailing `;`. Anything else is an error and never becomes part of a value.
 
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::path::Path;
 
 use crate::codec::{invisible, text};
@@ -17,8 +17,13 @@ const SINGLE_QUOTES: [char; 5] = ['\'', '‘', '’', '‚', '‛'];
 /// # Errors
 /// It can't be read, or is larger.
 pub(super) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
+    read_from(std::fs::File::open(path)?, bytes_max)
+}
+
+/// Like [`read`], for a stream.
+pub(super) fn read_from(source: impl Read, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    source.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
         return Err(io::Error::other(format!("it has more than {bytes_max} bytes, so it is probably the wrong file")));
     }

@@ -11,20 +11,21 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::failure::note;
 use super::{Failure, secret_file};
-use crate::backup::catalogue::{Catalogue, CatalogueError, ChainGap};
-use crate::backup::layout::{cluster_name, is_encrypted};
-use crate::backup::manifest::ManifestError;
-use crate::backup::marker::{self, MarkerError};
-use crate::backup::plan::{Plan, PlanError, rfc3339};
+use crate::backup::catalogue::{Catalogue, CatalogueError};
+use crate::backup::layout::is_encrypted;
+use crate::backup::marker::MarkerError;
+use crate::backup::plan::{Plan, PlanError};
 use crate::backup::repository::{Repository, StoreError};
-use crate::backup::seal::{Identities, OpenError};
-use crate::backup::stage::{Progress, Stage, StageError, StagedFiles};
+use crate::backup::seal::Identities;
+use crate::backup::stage::{Progress, Stage, StagedFiles};
 use crate::backup::target;
 use crate::backup::transfer::FetchError;
 use crate::config::{StoreOptions, credentials};
 use crate::node::RestoreError;
+pub(super) use crate::recovery::catalogues::ReadableArchive;
+use crate::recovery::{self, Observer, ProgressCounter, catalogues};
 use crate::storage::growing_file::GrowingFile;
-use crate::types::{ClusterId, WallTime};
+use crate::types::ClusterId;
 
 /// The object store's options and credentials.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -109,6 +110,10 @@ impl StoreArgs {
 }
 
 impl ClusterArg {
+    pub(super) fn id(&self) -> Option<&str> {
+        self.cluster.as_deref()
+    }
+
     /// This argument, or `default` if it was not given.
     pub(super) fn or(&self, default: Option<String>) -> Self {
         Self { cluster: self.cluster.clone().or(default) }
@@ -116,6 +121,11 @@ impl ClusterArg {
 }
 
 impl KeyArgs {
+    /// These files, or `default` if none was given.
+    pub(super) fn or_file(self, default: Option<PathBuf>) -> Self {
+        if self.identity.is_empty() { Self { identity: default.into_iter().collect() } } else { self }
+    }
+
     /// The private keys of all files.
     pub(super) fn identities(&self) -> Result<Identities, Failure> {
         let mut all = Identities::default();
@@ -138,185 +148,74 @@ impl KeyArgs {
     }
 }
 
-/// The part of an archive that can be read.
-pub(super) struct ReadableArchive {
-    pub(super) catalogue: Catalogue,
-    /// Says which manifest is missing, if later ones exist.
-    pub(super) gap: Option<String>,
-}
-
 /// A cluster and its archive, or the reason why that can't be read.
 pub(super) type ClusterArchive = (ClusterId, Result<ReadableArchive, Failure>);
 
 /// The repository's archives: the unreadable ones first, then the others by their last write, oldest first.
 pub(super) async fn catalogues(repository: &Repository) -> Result<Vec<ClusterArchive>, Failure> {
-    let mut found = Vec::new();
-    for cluster in clusters(repository).await? {
-        found.push((cluster, read_to_gap(repository, cluster).await));
-    }
-    found.sort_by_key(|(_, read)| {
-        let head = read.as_ref().ok().and_then(|archive| archive.catalogue.head());
-        head.map(|head| head.written_at)
-    });
-    Ok(found)
+    let all = catalogues::read_all(repository).await?;
+    Ok(all.into_iter().map(|(cluster, read)| (cluster, read.map_err(Failure::from))).collect())
 }
 
-pub(super) async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, Failure> {
-    marker::clusters(repository).await.map_err(|error| marker_failure(repository, &error))
-}
-
-/// The catalogue of a cluster.
 pub(super) async fn read(repository: &Repository, cluster: ClusterId) -> Result<Catalogue, Failure> {
-    Catalogue::read(repository, cluster).await.map_err(|error| read_failure(repository, cluster, &error))
+    Ok(catalogues::read(repository, cluster).await?)
 }
 
 /// Like [`read`], but stops at a missing manifest.
 pub(super) async fn read_to_gap(repository: &Repository, cluster: ClusterId) -> Result<ReadableArchive, Failure> {
-    let read = Catalogue::read_to_gap(repository, cluster).await;
-    let (catalogue, gap) = read.map_err(|error| read_failure(repository, cluster, &error))?;
-    let gap = gap.map(|ChainGap { missing, later }| {
-        format!(
-            "the manifest {missing} is missing, so the chain is broken, and later manifests ({later}) can't be used"
-        )
-    });
-    Ok(ReadableArchive { catalogue, gap })
+    Ok(catalogues::read_to_gap(repository, cluster).await?)
 }
 
-fn read_failure(repository: &Repository, cluster: ClusterId, error: &CatalogueError) -> Failure {
-    catalogue_failure(repository, &format!("cluster {}: ", cluster_name(cluster)), error)
-}
-
-/// The catalogue to restore the selected cluster from. With a gap, the end is not the newest archived state, so the
-/// operator must name a point.
+/// The catalogue to restore the selected cluster from.
 pub(super) async fn catalogue(
     repository: &Repository,
     wanted: &ClusterArg,
     has_point: bool,
 ) -> Result<Catalogue, Failure> {
-    let ReadableArchive { catalogue, gap } = read_to_gap(repository, cluster(repository, wanted).await?).await?;
-    let Some(gap) = gap else { return Ok(catalogue) };
-    let url = repository.url();
-    match catalogue.end().map(|end| end.index) {
-        Some(end) if has_point => {
-            note(&format!("warning: {url}: {gap}; writes after log entry {end} may have been acknowledged"));
-            Ok(catalogue)
-        }
-        Some(end) => Err(Failure::integrity(format!(
-            "{url}: {gap}. In a replica of a bucket, it may still arrive. To restore the last state before it, and \
-             lose the later writes, give --to-index {end}"
-        ))),
-        None => Err(Failure::integrity(format!("{url}: {gap}; put it back, or use another copy of the archive"))),
-    }
+    let archive = read_to_gap(repository, cluster(repository, wanted).await?).await?;
+    archive.check_gap(repository, has_point, &Console)?;
+    Ok(archive.catalogue)
 }
 
 /// The cluster that `--cluster` names, or else the repository's only cluster.
 pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Result<ClusterId, Failure> {
-    let clusters = clusters(repository).await?;
-    let url = repository.url();
-    if let Some(wanted) = &wanted.cluster {
-        let selected = clusters.iter().find(|id| cluster_name(**id) == *wanted || id.to_string() == *wanted);
-        let known = || clusters.iter().map(|id| cluster_name(*id)).collect::<Vec<_>>().join(", ");
-        return match selected {
-            Some(cluster) => Ok(*cluster),
-            None if clusters.is_empty() => Err(no_archive(url)),
-            None => Err(Failure::usage(format!("{url} has no cluster {wanted}; there are: {}", known()))),
-        };
-    }
-    match clusters.as_slice() {
-        [] => Err(no_archive(url)),
-        [cluster] => Ok(*cluster),
-        _ => {
-            // The time alone would recommend the empty cluster that members bootstrap after losing all data.
-            let all = catalogues(repository).await?;
-            let choices = all.iter().map(|(cluster, read)| {
-                let name = cluster_name(*cluster);
-                let Ok(ReadableArchive { catalogue, .. }) = read else { return format!("{name} (can't be read)") };
-                let written = catalogue.head().map_or("?".to_owned(), |head| rfc3339(WallTime::new(head.written_at)));
-                let revision = catalogue.objects().filter_map(|object| Some(object.state?.revision)).max().unwrap_or(0);
-                format!("{name} (last written {written}, revision {revision} or later)")
-            });
-            Err(Failure::usage(format!(
-                "{url} holds the archives of {} clusters; choose one with --cluster: {}",
-                all.len(),
-                choices.collect::<Vec<_>>().join(", ")
-            )))
-        }
-    }
+    Ok(catalogues::select(repository, wanted.id()).await?)
 }
 
-fn no_archive(url: &str) -> Failure {
-    Failure::usage(format!("{url} holds no archive of a cluster; check the URL and its prefix"))
-}
-
-/// Maps a store error to an exit code and message.
 pub(super) fn store(repository: &Repository, error: &StoreError) -> Failure {
-    let line = format!("{}: {error}", repository.url());
-    match error {
-        _ if error.cold_class().is_some() => Failure::usage(line),
-        StoreError::Failed { .. } | StoreError::NoRoom { .. } => Failure::unavailable(line),
-        StoreError::Missing { .. } | StoreError::TooLarge { .. } => Failure::integrity(line),
-        StoreError::Unauthenticated { .. }
-        | StoreError::Forbidden { .. }
-        | StoreError::NoBucket { .. }
-        | StoreError::Region { .. }
-        | StoreError::Clock { .. }
-        | StoreError::Exists { .. } => Failure::usage(line),
-    }
+    recovery::store_failure(repository, error).into()
 }
 
 pub(super) fn marker_failure(repository: &Repository, error: &MarkerError) -> Failure {
-    match error {
-        MarkerError::Store(error) => store(repository, error),
-        MarkerError::Empty { .. } | MarkerError::Foreign { .. } | MarkerError::Newer { .. } => {
-            Failure::usage(error.to_string())
-        }
-        MarkerError::Damaged { .. } => Failure::integrity(error.to_string()),
-    }
+    recovery::marker_failure(repository, error).into()
 }
 
-/// Maps an error in the manifest chain to an exit code and message. `what` is put before the error's text.
+/// `what` is put before the error's text.
 pub(super) fn catalogue_failure(repository: &Repository, what: &str, error: &CatalogueError) -> Failure {
-    let line = format!("{}: {what}{error}", repository.url());
-    match error {
-        CatalogueError::Store(error) => store(repository, error),
-        CatalogueError::Manifest { source: ManifestError::Newer(_), .. } => Failure::usage(line),
-        CatalogueError::Manifest { .. }
-        | CatalogueError::Gap { .. }
-        | CatalogueError::Unlinked { .. }
-        | CatalogueError::Unequal { .. }
-        | CatalogueError::Replaced { .. } => Failure::integrity(line),
-        CatalogueError::Overtaken => Failure::unavailable(line),
-    }
+    recovery::catalogue_failure(repository, what, error).into()
 }
 
 pub(super) fn plan_failure(error: &PlanError) -> Failure {
     Failure::usage(error.to_string())
 }
 
-pub(super) fn stage_failure(repository: &Repository, error: &StageError) -> Failure {
-    match error {
-        StageError::Fetch(error) => fetch_failure(repository, error),
-        StageError::Damaged { .. } => corrupt(error),
-        StageError::Io { .. } | StageError::NoRoom { .. } | StageError::Newer { .. } => {
-            Failure::usage(error.to_string())
-        }
-    }
-}
-
 pub(super) fn fetch_failure(repository: &Repository, error: &FetchError) -> Failure {
-    match error {
-        FetchError::Store(error) => store(repository, error),
-        FetchError::Open { source: OpenError::NoIdentity | OpenError::WrongIdentity, .. }
-        | FetchError::Local { .. } => Failure::usage(error.to_string()),
-        FetchError::Damaged { .. } | FetchError::Open { .. } => corrupt(error),
-    }
+    recovery::fetch_failure(repository, error).into()
 }
 
-fn corrupt(error: &impl std::fmt::Display) -> Failure {
-    Failure::integrity(format!(
-        "{error}; another copy of the archive may be intact, and an earlier full backup may not need this object: see \
-         'quorate backup verify'"
-    ))
+/// Shows the warnings and the progress of a recovery on standard error.
+pub(super) struct Console;
+
+impl Observer for Console {
+    fn note(&self, text: &str) {
+        note(text);
+    }
+
+    fn progress(&self, what: &'static str, bytes: u64) -> ProgressCounter {
+        // Dropping the bar clears it.
+        let bar = bytes_bar(what, bytes);
+        Box::new(move |done| bar.inc(done))
+    }
 }
 
 /// A progress bar that counts bytes. It is hidden unless standard error is a terminal.
@@ -350,7 +249,7 @@ pub(super) async fn fetch_and_share(
     folder: &Path,
     snapshot: Option<GrowingFile>,
 ) -> Result<StagedFiles, Failure> {
-    let failed = |error| stage_failure(repository, &error);
+    let failed = |error| recovery::stage_failure(repository, &error);
     let bar = bytes_bar("fetching", plan.bytes());
     let stage = Stage::open(folder).map_err(failed)?;
     let seen = |progress: Progress| bar.inc(progress.bytes());
@@ -360,5 +259,5 @@ pub(super) async fn fetch_and_share(
 }
 
 pub(super) fn restore_failure(error: RestoreError) -> Failure {
-    if error.is_damage() { Failure::integrity(error.to_string()) } else { Failure::usage(error.to_string()) }
+    recovery::Error::from(error).into()
 }

@@ -13,7 +13,7 @@ use super::{hints, terminal};
 use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
 use crate::types::{Sink, redact_urls};
-use crate::{client, migrate, raft};
+use crate::{client, migrate, recovery};
 
 /// The documented exit codes, other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,19 +55,7 @@ impl Failure {
     }
 
     pub(super) fn of_recovery(error: RecoverError) -> Self {
-        match &error {
-            RecoverError::HasQuorum(_) | RecoverError::OtherExchange { .. } => Self::refused(error.to_string()),
-            // This error already advises using another copy.
-            RecoverError::Data(raft::RecoverError::Snapshot { .. }) if error.is_damage() => {
-                Self::integrity(error.to_string())
-            }
-            // This error lists its own remedies.
-            RecoverError::LostEnd { .. } => Self::integrity(error.to_string()),
-            error if error.is_damage() => Self::integrity(format!(
-                "{error}; a snapshot file of this or another node may still be intact: see 'quorate recover --from'"
-            )),
-            _ => Self::usage(error.to_string()),
-        }
+        recovery::Error::from(error).into()
     }
 
     /// Appends a hint to the message.
@@ -133,6 +121,18 @@ impl From<migrate::Error> for Failure {
             migrate::Error::Contended(message) => Self::unavailable(message),
             migrate::Error::Hinted { cause, hint } => Self::from(*cause).with(&hint),
         }
+    }
+}
+
+impl From<recovery::Error> for Failure {
+    fn from(error: recovery::Error) -> Self {
+        let exit = match error.kind {
+            recovery::ErrorKind::Refused => Exit::Refused,
+            recovery::ErrorKind::Usage => Exit::Usage,
+            recovery::ErrorKind::Unavailable => Exit::Unavailable,
+            recovery::ErrorKind::Corrupt => Exit::Integrity,
+        };
+        Self::Line(exit, error.message)
     }
 }
 

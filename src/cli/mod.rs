@@ -45,6 +45,7 @@ mod man;
 mod member;
 mod migrate;
 mod next_steps;
+mod node;
 mod output;
 mod permissions;
 mod prompt;
@@ -160,6 +161,8 @@ enum Command {
     Verify(verify::Verify),
     Recover(recover::Recover),
     #[command(subcommand)]
+    Node(node::NodeCommand),
+    #[command(subcommand)]
     Bench(bench::BenchCommand),
     Workload(workload::WorkloadCommand),
     CheckHistory(check_history::CheckHistory),
@@ -217,6 +220,7 @@ fn dispatch(
     let done = match cli.command {
         Command::Lock(lock) => return child_exit_code(client_command(async { lock.run(global).await })),
         Command::Elect(elect) => return child_exit_code(client_command(async { elect.run(global).await })),
+        Command::Node(command) => return command.run(global, variables),
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
         Command::Serve(serve) => serve.run(unknown, warnings),
@@ -269,7 +273,8 @@ fn dispatch(
 /// their child inherits them.
 fn prepare_process(command: &Command) -> Result<(), Failure> {
     let serves = matches!(command, Command::Serve(_) | Command::Dev(_) | Command::Etcd(_));
-    let creates_node = matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_));
+    let creates_node =
+        matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_) | Command::Node(_));
     if serves || creates_node || matches!(command, Command::Backup(_) | Command::Auth(_)) {
         permissions::restrict_new_files();
     }

@@ -29,7 +29,7 @@ pub(super) async fn ask(explanation: &str) -> Result<(), Failure> {
     answer.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
-fn confirmed(input: &mut impl BufRead) -> Result<(), Failure> {
+pub(super) fn confirmed(input: &mut impl BufRead) -> Result<(), Failure> {
     let mut line = String::new();
     input.read_line(&mut line).map_err(|error| Failure::usage(format!("can't read the answer: {error}")))?;
     if line.trim() == "yes" {

@@ -3,24 +3,20 @@
 //! Without `--as-new-cluster` it only reports. With it, it reports first and asks for confirmation; declining changes
 //! nothing.
 
-mod archives;
+mod arguments;
 mod configured;
-mod preflight;
 mod report;
-mod stores;
-mod witness;
+mod warnings;
 
 use std::io::{BufRead, IsTerminal as _};
 use std::path::PathBuf;
 
-pub(super) use self::archives::ArchiveArgs;
-use self::archives::{Archives, NewestArchive};
+pub(super) use self::arguments::ArchiveArgs;
 pub(super) use self::configured::{first_member, reachable_url, settings_of};
-use self::preflight::Preflight;
-pub(super) use self::report::result;
-use self::report::{consequences, fields, needs_no_recovery, report_salvage, text};
-use self::witness::{OldWitness, warn_unfenced};
-use super::archive::restore_failure;
+use self::report::{consequences, fields, needs_no_recovery, text};
+pub(super) use self::report::{report_salvage, result};
+use self::warnings::warn_unfenced;
+use super::archive::Console;
 use super::connect::Global;
 use super::encryption_key::{Encryption, EncryptionArg};
 use super::etcd_data::node_directory;
@@ -31,11 +27,11 @@ use super::snapshot_file::ReadableSnapshot;
 use super::{Failure, next_steps};
 use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, archive_config};
 use crate::node::{
-    ConfiguredArchives, DeclarationParser, NewCluster, PendingRecovery, RecoverError, RecoverOptions, RecoverySource,
-    Survivor,
+    ConfiguredArchives, DeclarationParser, NewCluster, RecoverError, RecoverOptions, RecoverySource, Survivor,
 };
-use crate::raft::{FormerMembers, LogConfig, RecoveredState, RevisionBump, WitnessLocation};
-use crate::types::{ClusterId, Revision};
+use crate::raft::{FormerMembers, LogConfig, WitnessLocation};
+use crate::recovery::{Archives, BuiltRecovery, OldWitness, Preflight};
+use crate::types::ClusterId;
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
 ///
@@ -185,9 +181,12 @@ impl Recover {
         let ConfiguredArchives { targets, allow } = self.configured_archives()?;
         let parser = DeclarationParser { allow, ..DECLARE };
         let knows_config = !targets.is_empty() || self.encryption.config.is_some();
-        let mut archives = Archives::compare(&self.archives, survivor, targets, &parser).await?;
+        let access = self.archives.access()?;
+        let mut archives = Archives::compare(&access, survivor, targets, &parser, &Console).await?;
         self.check_witness(survivor, &archives, &parser).await?;
-        let preflight = Preflight::run(global, &self.data_dir, survivor, !archives.all.is_empty(), knows_config).await;
+        let cluster_at = async |url: &str| warnings::reported_cluster(global, url).await;
+        let preflight =
+            Preflight::run(cluster_at, &self.data_dir, survivor, !archives.all.is_empty(), knows_config).await;
         if !self.as_new_cluster {
             return report_only(global, survivor, &archives, &preflight);
         }
@@ -214,33 +213,35 @@ impl Recover {
             if self.fence_witness { "The witness will be fenced: the old cluster loses its failover.\n" } else { "" };
         let report = text(&fields(survivor, &archives))
             + &consequences(survivor, &archives)
-            + &preflight.text()
+            + &warnings::text(&preflight)
             + fencing
             + notice;
         self.confirm(global, survivor, &report, &preflight)?;
         encryption.begin()?;
-        let (recovery, mut state) = build(survivor, &options, &mut archives).await?;
-        let raise = self.revision_bump(&state, archives.revision_floor());
-        let lost = state.remove_lost_values(raise, self.salvage).map_err(|error| Failure::of_recovery(error.into()))?;
-        if self.salvage {
-            recovery.record_salvage(&lost).map_err(Failure::of_recovery)?;
-        }
-        let salvaged = report_salvage(self.salvage.then_some(lost));
+        let mut built =
+            BuiltRecovery::of_survivor(survivor, &options, &mut archives, self.bump_revision, &Console).await?;
+        let salvaged = report_salvage(built.remove_lost_values(self.salvage)?);
         // The archived entries may have added or replaced the witness.
-        let witness = state.witness();
+        let witness = built.witness();
         if self.fence_witness {
-            OldWitness::open(witness.clone(), &parser, &self.archives.store).await?.fence().await?;
+            self.open_witness(witness.clone(), &parser).await?.fence().await?;
         } else if witness != survivor.witness() {
             witness.iter().for_each(warn_unfenced);
         }
-        let created = recovery.finish(state, raise).await.map_err(Failure::of_recovery)?;
+        let created = built.finish().await?;
         let others: Vec<String> = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
         let mut outcome = [result(&created), salvaged].concat();
         if let Some(WitnessLocation { url, folder, .. }) = witness {
             outcome.push(("witness", format!("{url}/{folder}").into()));
             outcome.push(("witness_fenced", self.fence_witness.into()));
         }
-        self.print(global, [fields(survivor, &archives), preflight.fields()].concat(), outcome, &created, &others)
+        self.print(
+            global,
+            [fields(survivor, &archives), warnings::fields(&preflight)].concat(),
+            outcome,
+            &created,
+            &others,
+        )
     }
 
     fn options(&self) -> RecoverOptions {
@@ -269,7 +270,7 @@ impl Recover {
             let mut out = global.out();
             out.text(report)?;
             out.finish()?;
-        } else if let Some(warning) = preflight.member_warning() {
+        } else if let Some(warning) = warnings::member_warning(preflight) {
             // The JSON report is printed only after the recovery.
             note(&format!("warning: {warning}"));
         }
@@ -287,13 +288,27 @@ impl Recover {
         };
         let url = format!("{}/{}", location.url, location.folder);
         let parser = DeclarationParser { allow: self.configured_archives()?.allow, ..DECLARE };
-        let witness = OldWitness::open(Some(location), &parser, &self.archives.store).await?;
+        let witness = self.open_witness(Some(location), &parser).await?;
         if !self.yes {
             super::prompt::ask(&format!("The witness {url} will be fenced: the old cluster loses its failover."))
                 .await?;
         }
         witness.fence().await?;
         super::fields::print(global, vec![("witness", url.into()), ("witness_fenced", true.into())])
+    }
+
+    async fn open_witness(
+        &self,
+        location: Option<WitnessLocation>,
+        parser: &DeclarationParser,
+    ) -> Result<OldWitness, Failure> {
+        let Some(location) = location else {
+            return Err(Failure::usage(
+                "this data names no witness; omit --fence-witness. If it was recovered already, run \
+                 'quorate recover --fence-former-witness' on it instead",
+            ));
+        };
+        Ok(OldWitness::open(location, parser, &self.archives.store_options()?).await?)
     }
 
     /// Checks that the survivor's witness can be fenced, or warns that it will not be.
@@ -305,7 +320,7 @@ impl Recover {
     ) -> Result<(), Failure> {
         if !self.fence_witness {
             survivor.witness().iter().for_each(warn_unfenced);
-        } else if let Err(error) = OldWitness::open(survivor.witness(), parser, &self.archives.store).await {
+        } else if let Err(error) = self.open_witness(survivor.witness(), parser).await {
             if archives.newest().is_none() {
                 return Err(error);
             }
@@ -331,18 +346,6 @@ impl Recover {
                 Ok(recorded)
             }
         }
-    }
-
-    /// `archived` bounds the archived revisions that the state does not include.
-    fn revision_bump(&self, state: &RecoveredState, archived: Revision) -> RevisionBump {
-        let Some(skipped) = self.bump_revision else { return RevisionBump::To(state.unseen_revision(archived)) };
-        if state.machine.applied().revision.get().saturating_add(skipped) < archived.get() {
-            note(&format!(
-                "warning: an archive has revisions up to {archived}, so revisions and fencing tokens go back for \
-                 clients that saw them; omit --bump-revision to prevent that"
-            ));
-        }
-        RevisionBump::By(skipped)
     }
 
     fn print(
@@ -376,46 +379,6 @@ impl Recover {
     }
 }
 
-/// Builds the newest state that the survivor and the archives have.
-async fn build<'a>(
-    survivor: &'a Survivor,
-    options: &RecoverOptions,
-    archives: &mut Archives<'_>,
-) -> Result<(PendingRecovery<'a>, RecoveredState), Failure> {
-    loop {
-        let recovery = PendingRecovery::begin(survivor, options).map_err(Failure::of_recovery)?;
-        let Some(archive) = archives.newest() else {
-            let state = recovery.load(None).await.map_err(Failure::of_recovery)?;
-            return Ok((recovery, state));
-        };
-        let continued = continue_from(archive, &recovery).await;
-        let state = match continued {
-            Ok(state) => state,
-            Err(failure) => {
-                archives.fall_back(failure)?;
-                continue;
-            }
-        };
-        // The archived entries may declare a target that the survivor does not know.
-        if !archives.add_declared(state.machine.applied().targets.iter()).await? {
-            return Ok((recovery, state));
-        }
-        let name = archives.newest().map_or("", |archive| &archive.location.name);
-        note(&format!("continuing from archive {name}, which was declared later and reaches {}", archives.end()));
-    }
-}
-
-/// Builds the state at the end of an archive.
-async fn continue_from(archive: NewestArchive<'_>, recovery: &PendingRecovery<'_>) -> Result<RecoveredState, Failure> {
-    let staged = archive.download(recovery).await?;
-    let mut state = recovery.load(Some(&staged)).await.map_err(Failure::of_recovery)?;
-    let mismatches = recovery.catch_up(&mut state, staged).map_err(|error| restore_failure(error.into()))?;
-    if mismatches.count() > 0 && !mismatches.is_resolved() {
-        note(&format!("warning: {mismatches}. Check the data, or compare it with a 'quorate restore'"));
-    }
-    Ok(state)
-}
-
 /// Reports the data that was found, without recovering it.
 fn report_only(
     global: &Global,
@@ -425,11 +388,11 @@ fn report_only(
 ) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
-        Format::Json => out.json(&object([fields(survivor, archives), preflight.fields()].concat()))?,
+        Format::Json => out.json(&object([fields(survivor, archives), warnings::fields(preflight)].concat()))?,
         Format::Text => {
             out.text(&text(&fields(survivor, archives)))?;
             out.text(&consequences(survivor, archives))?;
-            out.text(&preflight.text())?;
+            out.text(&warnings::text(preflight))?;
             if !needs_no_recovery(survivor, archives) {
                 let accepting = survivor.survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
                 out.text(&format!(

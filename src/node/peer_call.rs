@@ -46,6 +46,7 @@ pub(super) enum MessageType {
     Series = 0xFA,
     Query = 0xFB,
     Verify = 0xFC,
+    Describe = 0xFD,
 }
 
 /// Why a message can't be decoded.
@@ -58,7 +59,7 @@ pub(super) enum DecodeError {
 }
 
 impl MessageType {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Bootstrap,
         Self::View,
         Self::Transfer,
@@ -70,6 +71,7 @@ impl MessageType {
         Self::Series,
         Self::Query,
         Self::Verify,
+        Self::Describe,
     ];
 
     /// The type of a message; `None` for Raft's messages and for unknown types.

@@ -316,6 +316,11 @@ impl RaftNode {
         RaftStatus { metrics: self.0.raft.metrics().borrow_watched().clone() }
     }
 
+    /// The last entry that this member has, in its log or in its state.
+    pub(crate) fn last_entry(&self) -> Option<LogPosition> {
+        self.0.log.last().max(self.applied().borrow().position)
+    }
+
     /// Bytes of the Raft log on disk.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {

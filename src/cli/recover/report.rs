@@ -2,12 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::archives::{Archive, Archives, NewestArchive};
 use crate::backup::target::redacted;
+use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::fields::{self, Field, size, time};
 use crate::node::{NewCluster, Survivor};
 use crate::raft::{SalvageReport, Survey};
+use crate::recovery::{Archive, Archives, NewestArchive};
 use crate::types::{LogPosition, Member, NodeId};
 
 /// The report on the surviving data, from which the operator chooses a node.
@@ -54,7 +55,7 @@ pub(super) fn fields(survivor: &Survivor, archives: &Archives<'_>) -> Vec<Field>
 }
 
 /// Returns the fields that report a salvage, and warns of doubtful writes.
-pub(super) fn report_salvage(report: Option<SalvageReport>) -> Vec<Field> {
+pub(in crate::cli) fn report_salvage(report: Option<SalvageReport>) -> Vec<Field> {
     let Some(SalvageReport { deleted_keys, doubtful_writes }) = report else { return Vec::new() };
     if doubtful_writes > 0 {
         note(&format!(
@@ -236,11 +237,12 @@ fn archive_json(archives: &Archives<'_>, archive: &Archive) -> Value {
         Ok(found) if found.plan.is_some() => "newer",
         Ok(_) => "not_newer",
     };
+    let data_error = archive.data_error.clone().map(|error| Failure::from(error).to_string());
     json!({
         "name": archive.location.name,
         "url": redacted(&archive.location.url),
         "status": status,
         "last_log": archive.comparison.as_ref().ok().and_then(|found| found.last).map(|last| last.to_string()),
-        "error": archive.comparison.as_ref().err().map(|error| &error.reason).or(archive.data_error.as_ref()),
+        "error": archive.comparison.as_ref().err().map(|error| &error.reason).or(data_error.as_ref()),
     })
 }

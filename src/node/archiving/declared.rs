@@ -250,6 +250,15 @@ impl Archiving {
         Err(idle(why, status))
     }
 
+    /// The names of the targets that a recovery or a restore has suspended.
+    pub(in crate::node) fn suspended_targets(&self) -> Vec<String> {
+        let idle = self.0.idle.lock();
+        idle.iter()
+            .filter(|(_, idle)| matches!(idle.why, IdleReason::Suspended(_)))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
     /// Sets the origin in the statuses of declared targets, and appends a status for each idle target.
     pub(super) fn add_origins(&self, all: &mut Vec<BackupTargetStatus>) {
         for target in self.list().iter() {

@@ -1,5 +1,6 @@
 //! This node's view of the cluster: member status, latency probes, leadership transfer and the format level.
 
+pub(super) mod description;
 pub(super) mod format_level;
 pub(super) mod leader_transfer;
 pub(super) mod monitor;

@@ -308,7 +308,7 @@ impl Survivor {
     async fn prepare(&self, options: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         self.permits(options)?;
         let recovery = PendingRecovery::begin(self, options)?;
-        let state = recovery.load(None).await?;
+        let state = recovery.load(&self.survey, self.survey.last.index).await?;
         recovery.complete(state, RevisionBump::By(options.skipped_revisions)).await
     }
 

@@ -49,6 +49,7 @@ fn every_message_type_keeps_its_first_byte_and_version() {
         (MessageType::Series, [0xFA, 1]),
         (MessageType::Query, [0xFB, 1]),
         (MessageType::Verify, [0xFC, 1]),
+        (MessageType::Describe, [0xFD, 1]),
     ];
     for (kind, header) in released {
         assert_eq!((kind.header(), MessageType::of(&header)), (header, Some(kind)));

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
-use super::former_members::FormerMembers;
+use super::former_members::{FormerMembers, RecoveryRecord};
 use super::salvage::{Placeholders, SalvageReport};
 use super::source::{OpenSource, blocking, listed, unreadable, unusable};
 use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
@@ -71,6 +71,7 @@ pub(crate) struct RecoveredState {
     /// The last membership, encoded. A replay of archived entries does not update the one in the machine.
     pub(crate) membership: Bytes,
     pub(crate) placeholders: Placeholders,
+    pub(crate) record: RecoveryRecord,
     draft: Draft,
 }
 
@@ -81,6 +82,7 @@ impl RecoveredState {
             machine,
             last_command_at: None,
             placeholders: Placeholders::default(),
+            record: RecoveryRecord::default(),
             draft,
         }
     }
@@ -134,14 +136,17 @@ impl RecoveredState {
         config: LogConfig,
     ) -> Result<Recovered, RecoverError> {
         self.remove_lost_values(raise, false)?;
-        let witness = self.witness();
+        let record = RecoveryRecord {
+            witness: self.record.witness.take().or_else(|| self.witness()),
+            point: self.record.point.take(),
+        };
         let Self { mut machine, membership, draft, .. } = self;
         let mut position = next_position(&machine, initial_member.id)?;
         position.term = position.term.max(term.next());
         let former = FormerMembers::of(&membership);
         set_membership(&mut machine, position, initial_member, &[])?;
         let recovered = finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await?;
-        former.write(witness, into).map_err(RecoverError::io("record the former members in", into))?;
+        former.write(record, into).map_err(RecoverError::io("record the former members in", into))?;
         Ok(recovered)
     }
 }

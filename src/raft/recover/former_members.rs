@@ -3,7 +3,7 @@
 //! The new cluster's first member has it, and reports it to the others. It lets the leader recognize join flags that
 //! were meant for the old cluster. An unreadable file counts as missing.
 //!
-//! The file also names the old witness, so that it can be fenced later.
+//! The file also names the old witness, so that it can be fenced later, and the point that was recovered.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -30,12 +30,21 @@ pub(crate) struct FormerMembers {
     pub(crate) expires_at: u64,
 }
 
-/// The contents of the file. The witness is not sent to other nodes, and does not expire.
+/// The part of the file that does not expire.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RecoveryRecord {
+    pub(crate) witness: Option<WitnessLocation>,
+    /// The point that `quorate node recover` was asked for. It lets that command recognize a repetition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) point: Option<String>,
+}
+
 #[derive(Default, Serialize, Deserialize)]
 struct Contents {
     #[serde(flatten)]
     members: FormerMembers,
-    witness: Option<WitnessLocation>,
+    #[serde(flatten)]
+    record: RecoveryRecord,
 }
 
 impl Contents {
@@ -66,12 +75,17 @@ impl FormerMembers {
 
     /// The witness of the cluster that this directory was recovered from.
     pub(crate) fn read_witness(data_dir: &Path) -> Option<WitnessLocation> {
-        Contents::read(data_dir).witness
+        Contents::read(data_dir).record.witness
     }
 
-    pub(super) fn write(self, witness: Option<WitnessLocation>, data_dir: &Path) -> io::Result<()> {
+    /// The point to which `quorate node recover` has recovered this directory.
+    pub(crate) fn read_point(data_dir: &Path) -> Option<String> {
+        Contents::read(data_dir).record.point
+    }
+
+    pub(super) fn write(self, record: RecoveryRecord, data_dir: &Path) -> io::Result<()> {
         let mut file = File::create(data_dir.join(FILE))?;
-        file.write_all(&serde_json::to_vec(&Contents { members: self, witness })?)?;
+        file.write_all(&serde_json::to_vec(&Contents { members: self, record })?)?;
         file.sync_all()?;
         File::open(data_dir.join("log"))?.sync_all()
     }

@@ -1,22 +1,29 @@
-//! The steps of a recovery: builds the new data from the survivor and an archive, next to the old data.
+//! The steps of a recovery: builds the new data next to the old data, from a survivor, an archive, or both.
 
 use std::path::PathBuf;
 
-use super::{NewCluster, RecoverError, RecoverOptions, Survivor, old_data_folder};
+use super::{NewCluster, RecoverError, RecoverOptions, Survivor, another_cluster, old_data_folder};
 use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
-use crate::backup::rebuild::{self, RebuildError, Step};
-use crate::backup::stage::StagedCatchUp;
-use crate::node::datadir::directory::{Identity, write_identity};
+use crate::backup::rebuild::{self, RebuildError, ReplaySummary, Step};
+use crate::backup::stage::StageError;
+use crate::node::datadir::directory::{Directory, Identity, write_identity};
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};
-use crate::raft::{self, DataSource, InitialMember, Recovered, RecoveredState, RevisionBump, SalvageReport};
+use crate::raft::{
+    self, DataSource, InitialMember, LogConfig, Recovered, RecoveredState, RevisionBump, SalvageReport, Survey,
+};
 use crate::state::Level;
 use crate::state::{LogContent, LogEntry};
+use crate::types::{ClusterId, LogIndex, Member, Term};
 
 /// A recovery that has not changed the old data yet. Dropping it removes the new data.
 pub(crate) struct PendingRecovery<'a> {
-    survivor: &'a Survivor,
+    directory: &'a Directory,
+    /// The cluster whose data is recovered, and its greatest known term.
+    parent: ClusterId,
+    term: Term,
+    log: LogConfig,
     founder: InitialMember,
     preparation: Preparation,
     folder: TemporaryFolder,
@@ -34,9 +41,20 @@ impl Drop for TemporaryFolder {
 impl<'a> PendingRecovery<'a> {
     /// The caller has checked [`Survivor::permits`].
     pub(crate) fn begin(survivor: &'a Survivor, options: &RecoverOptions) -> Result<Self, RecoverError> {
-        let founder = survivor.founder(options)?;
-        let preparation = swap::begin(survivor.directory.path())?;
-        Ok(Self { survivor, founder, folder: TemporaryFolder(preparation.path()), preparation })
+        let Survivor { directory, survey, log, .. } = survivor;
+        let recovery = Self::of(directory, survey.cluster, survivor.founder(options)?)?;
+        Ok(Self { term: survey.term, log: log.clone(), ..recovery })
+    }
+
+    /// Begins to replace whatever the directory holds by data from the archive of `parent`.
+    pub(crate) fn replace(directory: &'a Directory, parent: ClusterId, member: Member) -> Result<Self, RecoverError> {
+        Self::of(directory, parent, InitialMember { cluster: another_cluster(parent), id: super::FIRST_ID, member })
+    }
+
+    fn of(directory: &'a Directory, parent: ClusterId, founder: InitialMember) -> Result<Self, RecoverError> {
+        let preparation = swap::begin(directory.path())?;
+        let folder = TemporaryFolder(preparation.path());
+        Ok(Self { directory, parent, term: Term::default(), log: LogConfig::default(), founder, preparation, folder })
     }
 
     /// The folder for downloads. They are encrypted if the directory is, and are not swapped in.
@@ -44,37 +62,38 @@ impl<'a> PendingRecovery<'a> {
         self.folder.0.join("downloads")
     }
 
-    /// Builds the survivor's state, or the state that the `archived` entries continue.
-    pub(crate) async fn load(&self, archived: Option<&StagedCatchUp>) -> Result<RecoveredState, RecoverError> {
-        let Survivor { directory, survey, log, .. } = self.survivor;
-        let survey = match archived.and_then(|archived| archived.snapshot.clone()) {
-            Some(file) => raft::survey_except(DataSource::File(file.clone()), Some(file), log.clone()).await?.0,
-            None => survey.clone(),
-        };
-        let until = archived.map_or(survey.last, |archived| archived.after).index;
-        let may_link = swap::keeps_links(directory.path());
-        Ok(RecoveredState::load(&survey, until, &self.folder.0, may_link, log.clone()).await?)
+    /// Builds the state of the surveyed data after the entry `until`.
+    pub(crate) async fn load(&self, survey: &Survey, until: LogIndex) -> Result<RecoveredState, RecoverError> {
+        let may_link = swap::keeps_links(self.directory.path());
+        Ok(RecoveredState::load(survey, until, &self.folder.0, may_link, self.log.clone()).await?)
     }
 
-    /// Applies the archived entries, and returns the archived hashes that did not match. It may block, because no
-    /// requests are served during recovery.
-    pub(crate) fn catch_up(
+    /// Builds the state in a downloaded snapshot.
+    pub(crate) async fn load_snapshot(&self, file: PathBuf) -> Result<RecoveredState, RecoverError> {
+        let (survey, _) = raft::survey_except(DataSource::File(file.clone()), Some(file), self.log.clone()).await?;
+        self.load(&survey, survey.last.index).await
+    }
+
+    /// Applies archived entries up to `end`, and removes the downloads. Also returns the archived hashes that did not
+    /// match. It may block, because no requests are served during recovery.
+    pub(crate) fn replay(
         &self,
         state: &mut RecoveredState,
-        archived: StagedCatchUp,
-    ) -> Result<HashMismatches, RebuildError> {
+        steps: impl Iterator<Item = Result<Step, StageError>> + Send,
+        end: RestorePoint,
+        on_progress: impl FnMut(usize),
+    ) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
         let _downloads = TemporaryFolder(self.stage());
-        let end = RestorePoint::Index(archived.end.index);
-        let steps = archived.steps().inspect(|step| {
+        let steps = steps.inspect(|step| {
             if let Ok(Step::Entry(LogEntry { content: LogContent::Membership(membership), .. })) = step {
                 state.membership = membership.clone();
             }
         });
         let apply: rebuild::ApplyEntry<'_> =
             &mut |machine, position, commands| state.placeholders.apply_entry(machine, position, commands);
-        let (reached, mismatches) = rebuild::replay_with(&mut state.machine, steps, end, |_| (), apply)?;
+        let (reached, mismatches) = rebuild::replay_with(&mut state.machine, steps, end, on_progress, apply)?;
         state.last_command_at = state.last_command_at.max(reached.last_command_at);
-        Ok(mismatches)
+        Ok((reached, mismatches))
     }
 
     /// Keeps the report of a salvage until the swap has ended, for a run that finishes an interrupted swap.
@@ -94,12 +113,14 @@ impl<'a> PendingRecovery<'a> {
         state: RecoveredState,
         raise: RevisionBump,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
-        let Self { survivor, founder, preparation, folder } = self;
-        let lineage = Lineage::restored(survivor.survey.cluster, state.machine.applied().position);
-        let made = state.finish(survivor.survey.term, &founder, raise, &folder.0, survivor.log.clone()).await?;
+        let Self { directory, parent, term, log, founder, preparation, folder } = self;
+        let lineage = Lineage::restored(parent, state.machine.applied().position);
+        let made = state.finish(term, &founder, raise, &folder.0, log).await?;
         let identity =
             Identity { cluster: founder.cluster, id: founder.id, name: founder.member.name.clone(), has_log: true };
         write_identity(&folder.0, &identity, Level::FIRST, lineage)?;
+        // The downloads of an interrupted `restore` would keep the node from starting.
+        directory.remove_stage()?;
         Ok((founder, made, preparation.complete()?))
     }
 }

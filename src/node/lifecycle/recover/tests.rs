@@ -236,7 +236,7 @@ async fn a_salvage_that_was_killed_during_its_swap_still_knows_the_deleted_keys(
     let RecoverySource::Survivor(survivor) = open().await else { panic!("expected no unfinished swap") };
     let deleted_keys = vec![crate::types::Key::new(&b"lost/\xFF"[..]).unwrap()];
     let recovery = PendingRecovery::begin(&survivor, &wanted).unwrap();
-    let state = recovery.load(None).await.unwrap();
+    let state = recovery.load(survivor.survey(), survivor.survey().last.index).await.unwrap();
     recovery.record_salvage(&raft::SalvageReport { deleted_keys: deleted_keys.clone(), doubtful_writes: 2 }).unwrap();
     let (.., swap) = recovery.complete(state, RevisionBump::By(1)).await.unwrap();
     assert!(swap.advance().unwrap());

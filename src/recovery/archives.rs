@@ -5,7 +5,9 @@
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::stores::{ReadFailure, connect, read_catalogue, store_options};
+use super::error::{Error, stage_failure};
+use super::observer::Observer;
+use super::stores::{ReadFailure, connect, read_catalogue};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::catch_up::CatchUpPlan;
@@ -16,96 +18,103 @@ use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::stage::{Progress, Stage, StagedCatchUp};
 use crate::backup::target::{self, Options, redacted};
-use crate::cli::Failure;
-use crate::cli::archive::{self, KeyArgs, StoreArgs};
-use crate::cli::failure::note;
 use crate::node::{ArchiveLocation, DeclarationParser, PendingRecovery, Survivor};
 use crate::raft::LogOutline;
 use crate::types::{ClusterId, LogPosition, Revision};
 
-/// The flags that choose and open archives.
-#[derive(Debug, Default, clap::Args)]
-pub(in crate::cli) struct ArchiveArgs {
-    /// Also compare with this repository, and continue from it if it is newer; can be repeated
-    #[arg(long, value_name = "URL")]
-    archive: Vec<String>,
-    /// Do not continue from this backup target, and lose the writes that only it has; can be repeated
-    #[arg(long, value_name = "NAME")]
-    ignore_archive: Vec<String>,
-    #[command(flatten)]
-    keys: KeyArgs,
-    #[command(flatten)]
-    pub(super) store: StoreArgs,
-    #[arg(skip)]
-    pub(super) is_disabled: bool,
+/// What the operator has given to choose and open archives.
+#[derive(Default)]
+pub(crate) struct ArchiveAccess {
+    /// The URLs of further repositories.
+    pub(crate) given: Vec<String>,
+    /// The names of the targets not to continue from.
+    pub(crate) ignored: Vec<String>,
+    pub(crate) identities: Identities,
+    pub(crate) options: Options,
+    /// Whether no archive is compared, for a restore of exactly one snapshot file.
+    pub(crate) is_disabled: bool,
 }
 
-impl ArchiveArgs {
-    /// Compares with no archive, for a restore of exactly one snapshot file.
-    pub(in crate::cli) fn disabled() -> Self {
-        Self { is_disabled: true, ..Self::default() }
+impl ArchiveAccess {
+    pub(super) fn given_locations(&self) -> Result<Vec<ArchiveLocation>, Error> {
+        let location = |url: &String| {
+            target::check(url).map_err(|error| Error::usage(format!("--archive: {error}")))?;
+            Ok(ArchiveLocation { name: redacted(url), url: url.clone(), ..ArchiveLocation::default() })
+        };
+        self.given.iter().map(location).collect()
+    }
+
+    /// The given private keys, and those that the target's settings name. A key file that is missing matters only if
+    /// the archive is needed, which is reported then.
+    pub(super) fn identities_for(&self, location: &ArchiveLocation) -> Identities {
+        let mut identities = self.identities.clone();
+        if let Some(Ok(configured)) = location.identity_file.as_deref().map(Identities::from_file) {
+            identities.add(configured);
+        }
+        identities
     }
 }
 
 /// One backup target, and the result of comparing its archive.
-pub(super) struct Archive {
-    pub(super) location: ArchiveLocation,
-    pub(super) is_ignored: bool,
-    pub(super) comparison: Result<Comparison, ReadFailure>,
+pub(crate) struct Archive {
+    pub(crate) location: ArchiveLocation,
+    pub(crate) is_ignored: bool,
+    pub(crate) comparison: Result<Comparison, ReadFailure>,
     /// Why its data could not be used, if an equally new archive was taken instead.
-    pub(super) data_error: Option<String>,
+    pub(crate) data_error: Option<Error>,
 }
 
 /// What a readable archive has.
-pub(super) struct Comparison {
+pub(crate) struct Comparison {
     repository: Repository,
     identities: Identities,
     /// The cluster's last archived entry.
-    pub(super) last: Option<LogPosition>,
+    pub(crate) last: Option<LogPosition>,
     /// `None` if the archive can add nothing to the surviving data.
-    pub(super) plan: Option<CatchUpPlan>,
+    pub(crate) plan: Option<CatchUpPlan>,
     /// Upper bounds on the archived revisions of this cluster, and of the others in the repository.
     revision_max: Revision,
     others_revision_max: Revision,
+    /// The other cluster with the highest revision, if that is above this cluster's.
+    successor: Option<ClusterId>,
 }
 
 /// The archive from which a recovery continues.
 #[derive(Clone, Copy)]
-pub(super) struct NewestArchive<'a> {
-    pub(super) location: &'a ArchiveLocation,
-    pub(super) plan: &'a CatchUpPlan,
+pub(crate) struct NewestArchive<'a> {
+    pub(crate) location: &'a ArchiveLocation,
+    pub(crate) plan: &'a CatchUpPlan,
     comparison: &'a Comparison,
 }
 
 /// All known archives of the old cluster.
-pub(super) struct Archives<'a> {
-    args: &'a ArchiveArgs,
+pub(crate) struct Archives<'a> {
+    access: &'a ArchiveAccess,
     survivor: &'a Survivor,
     parser: &'a DeclarationParser,
+    observer: &'a dyn Observer,
     outline: LogOutline,
-    pub(super) all: Vec<Archive>,
+    pub(crate) all: Vec<Archive>,
 }
 
 impl<'a> Archives<'a> {
     /// Compares the survivor with the `configured` targets, its declared targets, and those of `--archive`.
-    pub(super) async fn compare(
-        args: &'a ArchiveArgs,
+    pub(crate) async fn compare(
+        access: &'a ArchiveAccess,
         survivor: &'a Survivor,
         configured: Vec<ArchiveLocation>,
         parser: &'a DeclarationParser,
-    ) -> Result<Self, Failure> {
-        let mut archives = Self { args, survivor, parser, outline: LogOutline::default(), all: Vec::new() };
-        if args.is_disabled {
+        observer: &'a dyn Observer,
+    ) -> Result<Self, Error> {
+        let mut archives = Self { access, survivor, parser, observer, outline: LogOutline::default(), all: Vec::new() };
+        if access.is_disabled {
             return Ok(archives);
         }
-        for url in &args.archive {
-            target::check(url).map_err(|error| Failure::usage(format!("--archive: {error}")))?;
-        }
-        archives.outline = survivor.outline().await.map_err(Failure::of_recovery)?;
+        let given = access.given_locations()?;
+        archives.outline = survivor.outline().await?;
         let declarations = std::mem::take(&mut archives.outline.declarations);
         let declared = archives.parse(declarations.iter().rev().map(|(name, json)| (name.as_str(), json)));
-        let given = |url: &String| ArchiveLocation { name: redacted(url), url: url.clone(), ..<_>::default() };
-        archives.add(configured.into_iter().chain(declared).chain(args.archive.iter().map(given))).await?;
+        archives.add(configured.into_iter().chain(declared).chain(given)).await?;
         Ok(archives)
     }
 
@@ -113,7 +122,7 @@ impl<'a> Archives<'a> {
     pub(super) async fn add_declared<'d>(
         &mut self,
         declarations: impl Iterator<Item = (&'d str, &'d Bytes)>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, Error> {
         let before = self.end();
         let declared = self.parse(declarations);
         self.add(declared).await?;
@@ -138,9 +147,7 @@ impl<'a> Archives<'a> {
         locations
     }
 
-    async fn add(&mut self, locations: impl IntoIterator<Item = ArchiveLocation>) -> Result<(), Failure> {
-        let identities = self.args.keys.identities()?;
-        let options = store_options(&self.args.store)?;
+    async fn add(&mut self, locations: impl IntoIterator<Item = ArchiveLocation>) -> Result<(), Error> {
         let mut new: Vec<ArchiveLocation> = Vec::new();
         for location in locations {
             let mut known = self.all.iter().map(|archive| &archive.location).chain(&new);
@@ -149,17 +156,14 @@ impl<'a> Archives<'a> {
             }
         }
         let reported = self.all.len();
-        let compared = join_all(new.iter().map(|location| self.read(location, &options, identities.clone()))).await;
+        let compared = join_all(new.iter().map(|location| self.read(location))).await;
         for (location, comparison) in new.into_iter().zip(compared) {
             // Most likely a mistyped URL, and the operator expects its data.
             if self.is_given(&location) && !comparison.as_ref().is_ok_and(|found| found.last.is_some()) {
                 let why = comparison
                     .err()
                     .map_or_else(|| "it holds no archive of this cluster".to_owned(), |error| error.reason);
-                return Err(Failure::usage(format!(
-                    "--archive {}: {why}; correct or omit it",
-                    redacted(&location.url)
-                )));
+                return Err(Error::usage(format!("--archive {}: {why}; correct or omit it", redacted(&location.url))));
             }
             self.push(location, comparison);
         }
@@ -168,44 +172,46 @@ impl<'a> Archives<'a> {
     }
 
     fn is_given(&self, location: &ArchiveLocation) -> bool {
-        self.args.archive.iter().any(|url| normal(url) == normal(&location.url))
+        self.access.given.iter().any(|url| normal(url) == normal(&location.url))
     }
 
     fn push(&mut self, location: ArchiveLocation, comparison: Result<Comparison, ReadFailure>) {
         // A snapshot file may have been chosen in order to go back in time.
         let keeps_file = self.survivor.identity().is_none() && !self.is_given(&location);
-        let is_ignored = keeps_file || self.args.ignore_archive.contains(&location.name);
+        let is_ignored = keeps_file || self.access.ignored.contains(&location.name);
         if let Err(ReadFailure { reason, .. }) = &comparison {
-            note(&format!("warning: archive {} was not compared, and may have newer writes: {reason}", location.name));
+            let name = &location.name;
+            self.observer.warn(&format!("archive {name} was not compared, and may have newer writes: {reason}"));
         }
         self.all.push(Archive { location, is_ignored, comparison, data_error: None });
     }
 
-    async fn read(
-        &self,
-        location: &ArchiveLocation,
-        options: &Options,
-        mut identities: Identities,
-    ) -> Result<Comparison, ReadFailure> {
+    async fn read(&self, location: &ArchiveLocation) -> Result<Comparison, ReadFailure> {
         let survey = self.survivor.survey();
         let (repository, clusters) =
-            connect(location, options, async |store| Ok(marker::clusters(store).await?)).await?;
+            connect(location, &self.access.options, async |store| Ok(marker::clusters(store).await?)).await?;
         let catalogue = read_catalogue(&repository, survey.cluster).await?;
         let others = clusters.into_iter().filter(|cluster| *cluster != survey.cluster);
-        let others = join_all(others.map(|cluster| inspect_other(&repository, cluster, &catalogue))).await;
-        // A key file that is missing here matters only if the archive is needed, which is reported then.
-        if let Some(Ok(configured)) = location.identity_file.as_deref().map(Identities::from_file) {
-            identities.add(configured);
-        }
+        let inspect = async |cluster| (inspect_other(&repository, cluster, &catalogue, self.observer).await, cluster);
+        let highest_other = join_all(others.map(inspect)).await.into_iter().max();
+        let revision_max = revision_max_of(&catalogue);
+        let own_revision_max = revision_max.max(survey.revision_max());
         let committed = survey.snapshot.iter().map(|file| file.position).chain(survey.committed);
         Ok(Comparison {
             repository,
-            identities,
+            identities: self.access.identities_for(location),
             last: catalogue.objects().map(|object| object.last.into()).max(),
             plan: CatchUpPlan::new(&catalogue, committed, |entry| self.outline.contains(entry)),
-            revision_max: revision_max_of(&catalogue),
-            others_revision_max: others.into_iter().max().unwrap_or_default(),
+            revision_max,
+            others_revision_max: highest_other.map(|(revision, _)| revision).unwrap_or_default(),
+            successor: highest_other.filter(|(revision, _)| *revision > own_revision_max).map(|(_, cluster)| cluster),
         })
+    }
+
+    /// An archived cluster that may have replaced the survivor's. Revisions never go back across a recovery.
+    pub(super) fn successor(&self) -> Option<ClusterId> {
+        let considered = self.all.iter().filter(|archive| !archive.is_ignored);
+        considered.flat_map(|archive| &archive.comparison).find_map(|comparison| comparison.successor)
     }
 
     /// The archives that can add to the surviving data.
@@ -217,38 +223,38 @@ impl<'a> Archives<'a> {
     }
 
     /// The archive to continue from; `None` if the survivor has the newest data.
-    pub(super) fn newest(&self) -> Option<NewestArchive<'_>> {
+    pub(crate) fn newest(&self) -> Option<NewestArchive<'_>> {
         self.usable().max_by_key(|archive| (archive.plan.end, !archive.plan.is_encrypted(), !archive.lacks_key()))
     }
 
     /// Replaces the newest archive, which has failed, by an equally new one. Returns the failure if there is none.
-    pub(super) fn fall_back(&mut self, failure: Failure) -> Result<(), Failure> {
+    pub(super) fn fall_back(&mut self, failure: Error) -> Result<(), Error> {
         let Some(failed) = self.newest() else { return Err(failure) };
         let (url, name, end) = (failed.location.url.clone(), &failed.location.name, failed.plan.end);
         if !self.usable().any(|other| other.location.url != url && other.plan.end == end && !other.lacks_key()) {
             return Err(failed.with_override(failure));
         }
-        note(&format!("warning: archive {name} can't be used, so an equally new one is tried: {failure}"));
+        self.observer.warn(&format!("archive {name} can't be used, so an equally new one is tried: {failure}"));
         if let Some(archive) = self.all.iter_mut().find(|archive| archive.location.url == url) {
-            archive.data_error = Some(failure.to_string());
+            archive.data_error = Some(failure);
         }
         Ok(())
     }
 
     /// The last entry that the recovery keeps.
-    pub(super) fn end(&self) -> LogPosition {
+    pub(crate) fn end(&self) -> LogPosition {
         self.newest().map_or(self.survivor.survey().last, |archive| archive.plan.end)
     }
 
     /// The last entry of an archive, if the recovery does not reach it.
-    pub(super) fn unreached(&self, comparison: &Comparison) -> Option<LogPosition> {
+    pub(crate) fn unreached(&self, comparison: &Comparison) -> Option<LogPosition> {
         let archived = self.newest().map(|archive| archive.plan.end);
         comparison.last.filter(|last| Some(*last) > archived && !self.outline.contains(*last))
     }
 
     /// An upper bound on the archived revisions that the recovered data does not include. Other clusters in a
     /// repository count, because they usually served the same clients.
-    pub(super) fn revision_floor(&self) -> Revision {
+    pub(crate) fn revision_floor(&self) -> Revision {
         let highest = |comparison: &Comparison| {
             let own = self.unreached(comparison).map(|_| comparison.revision_max);
             comparison.others_revision_max.max(own.unwrap_or_default())
@@ -262,21 +268,21 @@ impl<'a> Archives<'a> {
             let Some(last) = archive.comparison.as_ref().ok().and_then(|found| self.unreached(found)) else { continue };
             let ArchiveLocation { name, url, .. } = &archive.location;
             let advice = match archive.is_ignored {
-                true if self.args.ignore_archive.contains(name) => "omit --ignore-archive to keep them".to_owned(),
+                true if self.access.ignored.contains(name) => "omit --ignore-archive to keep them".to_owned(),
                 true => format!("give --archive {} to keep them", redacted(url)),
                 false => "they follow a gap, which 'quorate backup show' lists".to_owned(),
             };
-            note(&format!("warning: archive {name} has entries up to {last} that are not recovered; {advice}"));
+            self.observer.warn(&format!("archive {name} has entries up to {last} that are not recovered; {advice}"));
         }
     }
 
     /// Fails if the recovery would lose writes that the operator may be able to get.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check(&self) -> Result<(), Error> {
         let blocks = |archive: &&Archive| {
             !archive.is_ignored && archive.comparison.as_ref().is_err_and(|error| error.is_reachable)
         };
         if let Some(Archive { location: ArchiveLocation { name, .. }, .. }) = self.all.iter().find(blocks) {
-            return Err(Failure::usage(format!(
+            return Err(Error::usage(format!(
                 "archive {name} is reachable, but can't be read; nothing was changed. If access is denied, give --config \
                  or --credentials-file. If it is corrupt, see 'quorate backup verify'. To continue without it, give \
                  --ignore-archive {name}"
@@ -287,22 +293,22 @@ impl<'a> Archives<'a> {
 }
 
 impl NewestArchive<'_> {
-    pub(super) fn lacks_key(&self) -> bool {
+    pub(crate) fn lacks_key(&self) -> bool {
         self.plan.is_encrypted() && self.comparison.identities.is_empty()
     }
 
-    fn check_key(&self) -> Result<(), Failure> {
+    fn check_key(&self) -> Result<(), Error> {
         if !self.lacks_key() {
             return Ok(());
         }
-        Err(self.with_override(Failure::usage(format!(
+        Err(self.with_override(Error::usage(format!(
             "archive {} has newer data, up to {}, but is encrypted; give its private key with --identity",
             self.location.name, self.plan.end
         ))))
     }
 
     /// Adds the way to recover without this archive to an error.
-    fn with_override(&self, failure: Failure) -> Failure {
+    fn with_override(&self, failure: Error) -> Error {
         let name = &self.location.name;
         failure.with(&format!(
             "nothing was changed. To continue without this archive, and lose the writes that only it has, give \
@@ -310,25 +316,32 @@ impl NewestArchive<'_> {
         ))
     }
 
-    pub(super) async fn download(&self, recovery: &PendingRecovery<'_>) -> Result<StagedCatchUp, Failure> {
+    pub(super) async fn download(
+        &self,
+        recovery: &PendingRecovery<'_>,
+        observer: &dyn Observer,
+    ) -> Result<StagedCatchUp, Error> {
         let Comparison { repository, identities, .. } = self.comparison;
-        let failed = |error| archive::stage_failure(repository, &error);
+        let failed = |error| stage_failure(repository, &error);
         let stage = Stage::open(&recovery.stage()).map_err(failed)?;
-        let bar = archive::bytes_bar("fetching", self.plan.bytes());
-        let count = |progress: Progress| bar.inc(progress.bytes());
-        let staged = stage.fill_catch_up(repository, self.plan, identities, count).await;
-        bar.finish_and_clear();
-        staged.map_err(failed)
+        let counter = observer.progress("fetching", self.plan.bytes());
+        let count = |progress: Progress| counter(progress.bytes());
+        stage.fill_catch_up(repository, self.plan, identities, count).await.map_err(failed)
     }
 }
 
 /// The highest revision of another cluster in the repository. Warns if that cluster may have replaced `own`.
-async fn inspect_other(repository: &Repository, cluster: ClusterId, own: &Catalogue) -> Revision {
+async fn inspect_other(
+    repository: &Repository,
+    cluster: ClusterId,
+    own: &Catalogue,
+    observer: &dyn Observer,
+) -> Revision {
     let name = cluster_name(cluster);
     let catalogue = match read_catalogue(repository, cluster).await {
         Ok(catalogue) => catalogue,
         Err(error) => {
-            note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
+            observer.note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
             return Revision::ZERO;
         }
     };
@@ -336,8 +349,8 @@ async fn inspect_other(repository: &Repository, cluster: ClusterId, own: &Catalo
     if let Some((at, own)) = last_write(&catalogue).zip(last_write(own))
         && at > own
     {
-        note(&format!(
-            "warning: {} also holds cluster {name}, which was written later, at {}. If that cluster has replaced this \
+        observer.warn(&format!(
+            "{} also holds cluster {name}, which was written later, at {}. If that cluster has replaced this \
              one, this data is outdated: join that cluster, or run 'quorate restore --cluster {name}'",
             repository.url(),
             rfc3339(at)

@@ -1,13 +1,12 @@
-//! Opens and reads the old cluster's object stores for `recover`, in bounded time.
+//! Opens and reads the old cluster's object stores, in bounded time.
 
 use std::time::Duration;
 
+use super::error::Error;
 use crate::backup::catalogue::{Catalogue, CatalogueError};
 use crate::backup::marker::MarkerError;
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::target::{self, Options};
-use crate::cli::Failure;
-use crate::cli::archive::StoreArgs;
 use crate::node::ArchiveLocation;
 use crate::types::ClusterId;
 
@@ -15,11 +14,11 @@ use crate::types::ClusterId;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a store that responds may take to return an archive's manifests.
-const READ_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why a store's contents can't be read.
-pub(super) struct ReadFailure {
-    pub(super) reason: String,
+pub(crate) struct ReadFailure {
+    pub(crate) reason: String,
     /// Whether the store denies access or has corrupt contents, as opposed to being unreachable or gone.
     pub(super) is_reachable: bool,
 }
@@ -53,12 +52,11 @@ fn has_option(url: &str, name: &str) -> bool {
     target::check_options(url, &Options::from([(name.to_owned(), String::new())])).is_ok()
 }
 
-/// The store options of the command line. Each applies to the stores that have it.
-pub(super) fn store_options(args: &StoreArgs) -> Result<Options, Failure> {
-    let options = args.options()?;
+/// Checks the store options of the command line. Each applies to the stores that have it.
+pub(crate) fn check_options(options: Options) -> Result<Options, Error> {
     let is_known = |name: &str| ["s3://bucket", "az://bucket", "gs://bucket"].iter().any(|url| has_option(url, name));
     match options.keys().find(|name| !is_known(name)) {
-        Some(name) => Err(Failure::usage(format!("no store has the option \"{name}\"; see docs/operate/backups.md"))),
+        Some(name) => Err(Error::usage(format!("no store has the option \"{name}\"; see docs/operate/backups.md"))),
         None => Ok(options),
     }
 }
@@ -111,7 +109,10 @@ pub(super) async fn read_catalogue(repository: &Repository, cluster: ClusterId) 
     within(READ_TIMEOUT, async { Catalogue::read(repository, cluster).await.map_err(failure) }).await
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, ReadFailure>>) -> Result<T, ReadFailure> {
+pub(super) async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, ReadFailure>>,
+) -> Result<T, ReadFailure> {
     let result = tokio::time::timeout(limit, work).await;
     result.map_err(|_| format!("the store did not respond within {} s", limit.as_secs()))?
 }

@@ -1,0 +1,130 @@
+//! `quorate node rejoin`: makes this node a member of the cluster that a recovery has created on another node.
+//!
+//! The command only chooses the cluster, and leaves a request in the data directory. The node moves its old data aside
+//! when that cluster has admitted it.
+
+use super::check::{self, Check};
+use super::error::Error;
+use super::nodes::{self, Nodes};
+use super::site::Site;
+use crate::node::{self, NodeDescription, StoredMember};
+use crate::types::{ClusterId, Revision};
+
+/// The result of a rejoin.
+#[derive(Debug)]
+pub(crate) struct Rejoined {
+    pub(crate) cluster: ClusterId,
+    /// Whether the node belonged to that cluster before this run.
+    pub(crate) was_member: bool,
+    /// Whether the node had the data of another cluster.
+    pub(crate) had_data: bool,
+    /// `None` if the operator must start the node.
+    pub(crate) check: Option<Check>,
+}
+
+/// Joins the recovered cluster, and checks the result. `via` is the peer address of one of its members.
+pub(crate) async fn rejoin(site: &Site<'_>, via: Option<&str>) -> Result<Rejoined, Error> {
+    if node::has_unfinished_swap(&site.data_dir) {
+        return Err(Error::refused(
+            "a recovery on this node was interrupted; nothing was changed. Run that command again to finish it",
+        ));
+    }
+    site.unlock()?;
+    let stored = site.stored_member()?;
+    let nodes = Nodes::ask(site, stored.as_ref(), via).await;
+    let cluster = choose(&nodes, stored.as_ref(), via)?;
+    let was_member = stored.as_ref().is_some_and(|stored| stored.cluster == cluster);
+    let requested = node::requested_join(&site.data_dir);
+    // A request for another cluster is replaced, also by the node's own cluster.
+    if requested.map_or(!was_member, |requested| requested != cluster) {
+        let addresses: Vec<String> = nodes.of(cluster).map(|node| node.peer_addr.clone()).collect();
+        site.stop()?;
+        node::request_join(&site.data_dir, cluster, &addresses)?;
+    }
+    let check = match site.enable()? {
+        true => Some(Box::pin(check::run(site, cluster, stored.as_ref(), false)).await?),
+        false => None,
+    };
+    Ok(Rejoined { cluster, was_member, had_data: stored.is_some() && !was_member, check })
+}
+
+/// The cluster that this node should belong to, which may be its own. It is never an older one.
+fn choose(nodes: &Nodes, stored: Option<&StoredMember>, via: Option<&str>) -> Result<ClusterId, Error> {
+    let serving = || nodes.all.iter().filter(|node| nodes::serves(node));
+    let is_asked = |node: &&NodeDescription| via.is_none_or(|via| node.peer_addr == via);
+    // A recovery raises the revision, so the newest cluster has the highest one.
+    let newest = serving().filter(is_asked).max_by_key(|node| revision(node));
+    let Some((node, cluster)) = newest.and_then(|node| Some((node, node.cluster?))) else {
+        let place = via.map_or_else(|| "the addresses that this node knows".to_owned(), str::to_owned);
+        return Err(Error::unavailable(format!(
+            "no cluster serves at {place}; nothing was changed. First run 'quorate node recover' on one node. If that is \
+             done, give that node's peer address: quorate node rejoin HOST:PORT"
+        )));
+    };
+    let Some(stored) = stored else { return Ok(cluster) };
+    let own_revision = nodes.own().and_then(|own| own.state.as_ref()).map(|state| state.revision);
+    let name = &node.name;
+    match (node.parent, own_revision) {
+        (Some(_), _) if cluster == stored.cluster => Ok(cluster),
+        (None, _) if stored.parent.is_none() => Err(Error::refused(format!(
+            "{name} serves cluster {cluster}, which no recovery has created; nothing was changed. First run \
+             'quorate node recover' on one node"
+        ))),
+        (Some(parent), _) if parent == stored.cluster => Ok(cluster),
+        (Some(_), Some(own)) if revision(node) > own => Ok(cluster),
+        (Some(_), None) if Some(cluster) != stored.parent => via.map(|_| cluster).ok_or_else(|| {
+            Error::refused(format!(
+                "{name} serves cluster {cluster}, which was not recovered from this node's cluster {}; nothing was \
+                 changed. If it is the right one, run: quorate node rejoin {}",
+                stored.cluster, node.peer_addr
+            ))
+        }),
+        _ => Err(Error::refused(format!(
+            "{name} serves cluster {cluster}, which is older than this node's cluster {}; nothing was changed. Start this \
+             node, and run this command on {name} instead",
+            stored.cluster
+        ))),
+    }
+}
+
+fn revision(node: &NodeDescription) -> Revision {
+    node.state.as_ref().map(|state| state.revision).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recovery::nodes::tests::{id, member, nodes};
+
+    #[test]
+    fn a_node_joins_only_a_newer_recovered_cluster() {
+        let (old, recovered) = (member("n3", 1, true), member("n2", 2, true));
+        for (running, own, via, expected) in [
+            (vec![old.clone(), recovered.clone()], Some(1), None, Ok(2)),
+            (vec![old.clone(), recovered.clone()], None, None, Ok(2)),
+            (vec![old.clone(), recovered.clone()], Some(2), None, Ok(2)),
+            (vec![old.clone()], Some(1), None, Err("no recovery has created")),
+            (vec![member("n2", 2, false)], Some(1), None, Err("no cluster serves")),
+            (vec![recovered.clone()], Some(1), Some("n3"), Err("no cluster serves at n3")),
+            (vec![old.clone()], Some(2), None, Err("is older")),
+            (vec![old, recovered.clone()], Some(2), Some("n3"), Err("is older")),
+            (vec![recovered.clone()], Some(3), Some("n2"), Err("is older")),
+            (vec![recovered, member("n1", 4, false)], Some(4), Some("n2"), Err("is older")),
+            (vec![member("n2", 3, true), member("n1", 1, false)], Some(1), None, Ok(3)),
+            (vec![member("n2", 3, true)], Some(1), None, Err("run: quorate node rejoin n2")),
+            (vec![member("n2", 3, true)], Some(1), Some("n2"), Ok(3)),
+        ] {
+            let stored = own.map(|cluster| StoredMember {
+                name: "n1".into(),
+                cluster: id(cluster),
+                parent: member("n1", cluster, true).parent,
+                peer_addrs: Vec::new(),
+            });
+            match (choose(&nodes(&running), stored.as_ref(), via), expected) {
+                (Ok(cluster), Ok(expected)) if cluster == id(expected) => {}
+                (Err(error), Err(text)) if error.message.contains(text) => {}
+                other => panic!("{other:?} for cluster {own:?}, via {via:?}, with {running:?}"),
+            }
+        }
+    }
+}

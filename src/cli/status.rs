@@ -1,10 +1,12 @@
-//! `status`: asks each endpoint for its own status, and fails if one does not answer.
+//! `status`: asks each endpoint for its own status, and fails if one does not answer or two clusters claim a member.
 
-use std::collections::BTreeMap;
+mod split;
+
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
+use self::split::Replies;
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, known};
@@ -19,10 +21,17 @@ use crate::wire::StatusReply;
 const POLL: Duration = Duration::from_millis(200);
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
+/// How often `--wait` compares the memberships, if several clusters reply.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the other endpoints have for their first reply, when `--wait` ends without them.
+const FIRST_REPLY_WAIT: Duration = Duration::from_secs(2);
+
 /// Show the status of each endpoint
 ///
 /// Each --endpoint is asked once. JSON output has one object per line, in the order of the endpoints that answer. If an
-/// endpoint does not answer, the others are still shown, and the exit code is 3.
+/// endpoint does not answer, the others are still shown, and the exit code is 3. If the endpoints belong to two
+/// clusters that claim the same member, as old members do after a recovery, the exit code is 1, also with --wait.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate status --endpoint http://127.0.0.1:7480,http://127.0.0.1:7482")]
 pub(super) struct Status {
@@ -34,46 +43,86 @@ pub(super) struct Status {
     any: bool,
 }
 
+/// What the endpoints have replied.
+struct Survey {
+    replies: Replies,
+    /// The position of the first endpoint that was ready, with `--any`.
+    first_ready: Option<usize>,
+    /// Set if two clusters claim the same member.
+    split: Option<Failure>,
+}
+
+/// Why `--wait` asks an endpoint again; `None` if the node is ready or refuses the request.
+fn reason_to_wait(reply: &Result<Response<StatusReply>, Error>) -> Option<String> {
+    match reply {
+        Ok(status) => status.value.not_ready_reason.clone(),
+        Err(Error::Unavailable { last, .. }) => Some(last.clone()),
+        Err(_) => None,
+    }
+}
+
 impl Status {
-    /// With `--wait`, asks until the node is ready or refuses the request.
-    async fn status_of(&self, client: &Client) -> Result<Response<StatusReply>, Error> {
-        let (began, mut has_reported) = (clock::now(), false);
-        loop {
-            let reply = client.status().await;
-            let reason = match &reply {
-                Ok(status) => status.value.not_ready_reason.as_ref(),
-                Err(Error::Unavailable { last, .. }) => Some(last),
-                Err(_) => None,
-            };
+    /// Asks all endpoints. With `--wait`, asks again until they are ready, or until two clusters claim a member.
+    async fn survey(&self, endpoints: &[String], clients: &[Client]) -> Survey {
+        let ask = |at: usize, pause: Duration| async move {
+            tokio::time::sleep(pause).await;
+            (at, Box::pin(clients[at].status()).await)
+        };
+        let mut pending: FuturesUnordered<_> = (0..clients.len()).map(|at| ask(at, Duration::ZERO)).collect();
+        let mut survey = Survey { replies: Replies::new(), first_ready: None, split: None };
+        let began = clock::now();
+        let mut compared_at = began;
+        let mut has_reported = vec![false; clients.len()];
+        while let Some((at, reply)) = pending.next().await {
+            let reason = reason_to_wait(&reply);
+            let is_ready = reply.is_ok() && reason.is_none();
+            survey.replies.insert(at, reply);
+            if self.any && is_ready {
+                survey.first_ready = Some(at);
+                break;
+            }
             let Some(reason) = reason.filter(|_| self.wait.is_some_and(|wait| began.elapsed() < wait.0)) else {
-                return reply;
+                continue;
             };
-            if began.elapsed() > REPORT_AFTER && !std::mem::replace(&mut has_reported, true) {
+            // An old member without a quorum never becomes ready.
+            if compared_at.elapsed() > COMPARE_INTERVAL {
+                survey.split = split::find(endpoints, clients, &survey.replies).await;
+                compared_at = clock::now();
+            }
+            if survey.split.is_some() {
+                break;
+            }
+            if began.elapsed() > REPORT_AFTER && !std::mem::replace(&mut has_reported[at], true) {
                 note(&format!("still waiting: {reason}"));
             }
-            tokio::time::sleep(POLL).await;
+            pending.push(ask(at, POLL));
         }
-    }
-
-    /// The replies in the order of the clients, with each client's position. With `--any`, only the first ready node's.
-    async fn replies(&self, clients: &[Client]) -> (Vec<usize>, Vec<Result<Response<StatusReply>, Error>>) {
-        let requests = clients.iter().enumerate().map(|(at, client)| async move { (at, self.status_of(client).await) });
-        let mut pending: FuturesUnordered<_> = requests.collect();
-        let mut replies = BTreeMap::new();
-        while let Some((at, reply)) = pending.next().await {
-            if self.any && reply.as_ref().is_ok_and(|status| status.value.not_ready_reason.is_none()) {
-                return (vec![at], vec![reply]);
-            }
-            replies.insert(at, reply);
+        let deadline = clock::now() + FIRST_REPLY_WAIT;
+        while survey.replies.len() < clients.len()
+            && let Ok(Some((at, reply))) = tokio::time::timeout_at(deadline, pending.next()).await
+        {
+            survey.replies.insert(at, reply);
         }
-        replies.into_iter().unzip()
+        if survey.split.is_none() {
+            survey.split = split::find(endpoints, clients, &survey.replies).await;
+        }
+        survey
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let endpoints = global.endpoints()?;
         let clients = endpoints.iter().map(|endpoint| global.client_once(endpoint));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
-        let (positions, replies) = self.replies(&clients).await;
+        let Survey { mut replies, first_ready, split } = Box::pin(self.survey(endpoints, &clients)).await;
+        replies.retain(|at, _| first_ready.is_none_or(|first| first == *at));
+        let shown = Box::pin(self.show(global, &clients, replies)).await;
+        split.map_or(shown, Err)
+    }
+
+    /// Prints the replies. Fails if an endpoint gave no status, or with `--wait`, if one is not ready.
+    async fn show(&self, global: &Global, clients: &[Client], replies: Replies) -> Result<(), Failure> {
+        let endpoints = global.endpoints()?;
+        let (positions, replies): (Vec<_>, Vec<_>) = replies.into_iter().unzip();
         let unready = replies.iter().flatten().find_map(|status| {
             Some(format!("{} is not ready: {}", status.value.name, status.value.not_ready_reason.as_ref()?))
         });
@@ -130,7 +179,7 @@ impl Status {
         match silent.first() {
             None => self.wait.and(unready).map_or(Ok(()), |unready| Err(Failure::unavailable(unready))),
             Some(first) => {
-                let (count, all) = (silent.len(), global.endpoints()?.len());
+                let (count, all) = (silent.len(), endpoints.len());
                 Err(Failure::unavailable(format!("{count} of {all} endpoints gave no status: {first}")))
             }
         }

@@ -4,12 +4,14 @@ use std::fs;
 
 use tokio::time::{Instant, sleep};
 
+use crate::cluster_process::alarms::reaches;
 use crate::cluster_process::membership::{await_members, cluster_of, votes};
 use crate::cluster_process::newest_data::with_warnings;
 use crate::cluster_process::operator::quorate;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 use crate::cluster_process::recovering::{await_log, recover};
 use crate::cluster_process::setup::alone;
+use crate::cluster_process::witness::{until, with_witness};
 
 /// Waits until the node has the alarm with this text in its detail, or with `None`, until the alarm is cleared.
 pub(crate) async fn await_alarm(node: &Member, name: &str, detail: Option<&str>) {
@@ -190,6 +192,102 @@ async fn a_recovery_beside_running_members_warns_first_and_still_succeeds() {
     let preview = recover(&cluster.nodes[0], &[]).unwrap();
     assert!(preview["responding_members"].as_array().unwrap().is_empty(), "{preview}");
     assert!(preview["warnings"][0].as_str().unwrap().contains("give --config"), "{preview}");
+}
+
+/// Recovers one node as a new cluster, while the others keep running. Returns the ids of the old and the new cluster.
+async fn split_off(cluster: &mut Cluster, at: usize) -> [String; 2] {
+    let line = format!("recover --data-dir {} --as-new-cluster --yes", cluster.nodes[at].name);
+    let (done, _) = with_warnings(cluster, &line);
+    start(&mut cluster.nodes[at]).await;
+    ["cluster_id", "new_cluster_id"].map(|field| done[field].to_string())
+}
+
+/// Runs `status` on all endpoints, and checks that it does not use up a long `--wait` or `--timeout`.
+fn status_of_all(cluster: &Cluster, token: &str, flags: &str) -> Result<String, (i32, String)> {
+    let line = format!("status --timeout 60s --endpoint {} {flags}", cluster.endpoints().join(","));
+    let began = Instant::now();
+    let result = quorate(&cluster.nodes[0], token, line.trim_end());
+    assert!(began.elapsed() < PATIENCE, "{line}: {result:?}");
+    result
+}
+
+/// Asserts that each form of `status` fails, and names both clusters and the first two nodes.
+fn assert_status_reports_split(cluster: &Cluster, token: &str, ids: &[String; 2]) {
+    for flags in ["", "--output json", "--wait 2m", "--wait 2m --any", "--wait 2m --any --output json"] {
+        let (code, errors) = status_of_all(cluster, token, flags).unwrap_err();
+        let message = errors.lines().next_back().unwrap();
+        assert!(code == 1 && message.contains("runbooks.md#two-clusters-share-addresses"), "{flags}: {errors}");
+        for part in ids.iter().chain(&cluster.endpoints()[..2]) {
+            assert!(message.contains(part.as_str()), "{flags}: no {part} in {message}");
+        }
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn status_fails_while_old_members_claim_the_recovered_node() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    run(&cluster.nodes[0], "put a 1");
+    cluster.converged().await;
+    cluster.nodes[0].kill();
+    let ids = split_off(&mut cluster, 0).await;
+    cluster.ready().await;
+    assert_status_reports_split(&cluster, "", &ids);
+
+    cluster.nodes[2].kill();
+    until(&cluster.nodes[1], "status", "no: ").await;
+    assert_status_reports_split(&cluster, "", &ids);
+
+    // One old member is down, and the other accepts connections but does not reply.
+    cluster.nodes[1].signal("STOP");
+    let shown = status_of_all(&cluster, "", "--wait 2m --any --output json").unwrap();
+    assert!(shown.lines().count() == 1 && shown.contains(&ids[1]), "{shown}");
+}
+
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+async fn status_reports_a_split_whether_or_not_the_old_cluster_accepts_the_token() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    let shared = run(&cluster.nodes[0], "auth enable");
+    // A linearizable read makes each node apply the token.
+    for node in &cluster.nodes {
+        quorate(node, &shared, "--timeout 60s list a").unwrap();
+    }
+    cluster.nodes[0].kill();
+    let ids = split_off(&mut cluster, 0).await;
+    assert_status_reports_split(&cluster, &shared, &ids);
+
+    let own = quorate(&cluster.nodes[0], &shared, "--timeout 60s auth token create --user root").unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    while !quorate(&cluster.nodes[0], &own, "status --output json").unwrap().contains("other_cluster") {
+        assert!(Instant::now() < deadline, "no alarm is raised");
+        sleep(POLL).await;
+    }
+    assert_status_reports_split(&cluster, &own, &ids);
+}
+
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+async fn status_fails_while_the_old_site_serves_with_the_witness() {
+    let mut cluster = with_witness().await;
+    cluster.nodes[1].kill();
+    reaches(&cluster.nodes[0], "quorate_witness_engaged", 1.0).await;
+    let ids = split_off(&mut cluster, 1).await;
+    assert_status_reports_split(&cluster, "", &ids);
+}
+
+#[apply(concurrent_test!)]
+async fn status_accepts_unrelated_clusters_with_the_same_node_names() {
+    let mut source = Cluster::start(&Settings::default()).await;
+    source.nodes[0].kill();
+    let mut standby = alone(&[]).await;
+    standby.start_all().await;
+    let mut unformed = Cluster::prepare(&Settings::default()).await;
+    unformed.nodes[0].start();
+    until(&unformed.nodes[0], "status --output json", r#""cluster_id":0"#).await;
+    let endpoints = [&source.nodes[1], &standby.nodes[0], &unformed.nodes[0]].map(|node| node.url("")).join(",");
+    let shown = run(&standby.nodes[0], &format!("status --output json --endpoint {endpoints}"));
+    assert_eq!(shown.lines().count(), 3, "{shown}");
+    run(&standby.nodes[0], &format!("status --wait 1m --any --endpoint {endpoints}"));
 }
 
 /// A stopped cluster that has grown from one member. That member still lists only itself, and has lost its directory.

@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::load::Load;
+use crate::cluster_process::operator::quorate;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::setup::alone;
 
 /// A drill is scheduled every minute, and the node may take another minute to notice that it is due.
 const DRILLED_WITHIN: Duration = Duration::from_secs(200);
@@ -340,6 +342,35 @@ async fn a_restored_cluster_suspends_the_old_targets_until_they_are_set_again() 
     until(&restored, "it archives", PATIENCE, |info| info.archived_index >= status.applied_index).await;
     assert!(names(&store).contains(&cluster_name(ClusterId::new(status.cluster_id))));
     assert_eq!(names(&store).len(), before.len() + 1);
+}
+
+#[apply(concurrent_test!)]
+async fn initializing_a_suspended_target_succeeds_and_names_the_command_that_resumes_it() {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    let store = folder(&cluster, "store");
+    let run = |node: &Member, line: &str| quorate(node, "", &format!("--timeout 60s {line}"));
+    let node = &mut cluster.nodes[0];
+    run(node, &format!("backup add main {}", url(&store))).unwrap();
+    run(node, "put a 1 --offsite").unwrap();
+    until(node, "a full snapshot is archived", PATIENCE, |info| info.full.is_some()).await;
+    run(node, "snapshot save saved.snapshot").unwrap();
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    std::fs::remove_dir_all(&store).unwrap();
+    std::fs::create_dir(&store).unwrap();
+    let restore = format!("restore --from saved.snapshot --data-dir n1 --name n1 --peer-addr {} --yes", node.peer_addr);
+    run(node, &restore).unwrap();
+    node.start();
+    node.ready().await;
+    until(node, "it is suspended", PATIENCE, |info| info.idle.is_some()).await;
+    let (_, error) = run(node, "backup set main").unwrap_err();
+    assert!(error.contains("quorate backup init"), "{error}");
+
+    let shown = run(node, "backup init main").unwrap();
+    assert_eq!(shown.lines().next_back().unwrap().trim(), "quorate backup set main", "{shown}");
+    run(node, "backup set main").unwrap();
+    run(node, "put b 1 --offsite").unwrap();
 }
 
 #[apply(long_tier!)]

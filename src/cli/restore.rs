@@ -4,12 +4,15 @@
 //! directory that is not empty. The same command resumes an interrupted restore. `restore_prefix` restores a part of
 //! the data.
 
+mod configured_store;
+
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
+pub(super) use self::configured_store::with_configured_store;
 use super::archive::{self, ClusterArg, KeyArgs, StoreArgs, fetch_and_share, restore_failure};
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
@@ -142,24 +145,23 @@ impl PointArgs {
 struct NewNode {
     data_dir: PathBuf,
     member: Member,
+    /// The file in `--config`.
+    config: Option<PathBuf>,
 }
 
 impl Restore {
     pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         self.apply_config();
         self.subtree.check(self.point.target())?;
-        let asks = self.step == Step::Run && !self.yes;
-        if asks && !std::io::stdin().is_terminal() {
-            return Err(Failure::usage(
-                "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
-            ));
-        }
+        let asks = self.asks()?;
         if !self.from.contains(":/") && !Path::new(&self.from).is_dir() {
             // A plan needs no data directory, so it uses a temporary one.
             let folder = if self.step == Step::Plan { Some(scratch(None)?) } else { None };
             return self.into_recover(folder.as_ref().map(Scratch::path))?.run(global).await;
         }
         let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
+        (self.store, self.keys) =
+            with_configured_store(self.encryption.config.as_deref(), &self.from, &self.store, &self.keys);
         let repository = self.store.open(&self.from)?;
         let catalogue = archive::catalogue(&repository, &self.cluster, self.has_point()).await?;
         let (plan, after_change) = self.plans(&repository, &catalogue).await?;
@@ -215,6 +217,17 @@ impl Restore {
             ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
         ]);
         print(global, fields, result, &created, &node)
+    }
+
+    /// Whether the operator must confirm. Fails if that is not possible.
+    fn asks(&self) -> Result<bool, Failure> {
+        let asks = self.step == Step::Run && !self.yes;
+        if asks && !std::io::stdin().is_terminal() {
+            return Err(Failure::usage(
+                "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
+            ));
+        }
+        Ok(asks)
     }
 
     fn has_point(&self) -> bool {
@@ -308,7 +321,7 @@ impl Restore {
             ));
         };
         let member = recover::first_member(&self.encryption, name, peer_addr, self.client_url.clone());
-        Ok(NewNode { data_dir: data_dir.clone(), member })
+        Ok(NewNode { data_dir: data_dir.clone(), member, config: self.encryption.config.clone() })
     }
 
     /// Raises the plan's highest archived revision to the highest of any cluster in the repository. The other clusters
@@ -521,7 +534,7 @@ fn print(
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&next_steps::describe(created, &node.data_dir, &[]))?;
+            out.text(&next_steps::describe_with(created, &node.data_dir, &[], node.config.as_deref()))?;
         }
     }
     out.finish()

@@ -21,6 +21,8 @@ types "$first"
 printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
 output_has 'Join n1, n2 with an empty directory' "join must contain $HOST:7481" "status --wait 10m --endpoint $QUORATE_ENDPOINT"
 output_has 'quorate backup set main'
+# The node has no configuration file, so the service's directory is unknown.
+lacks 'systemctl|node rejoin' cat block.out
 test -d /var/lib/quorate/before-recovery-1
 printed recovery 'systemctl start quorate && quorate status'
 output_has some/prefix/1

@@ -1,4 +1,4 @@
-"""The Recovery page: restorable windows, restore commands that are really run, mirrors and feeds."""
+"""The Recovery page: restorable windows, the commands that restore them, mirrors and feeds."""
 
 import contextlib
 import datetime
@@ -79,11 +79,50 @@ def run_shown(console: Console, step: str, more: str = "") -> str:
     return site.execute(["sh", "-c", script], console.lab.client_environment() | {"HOME": str(site.folder)})
 
 
+def words_shown(console: Console, step: str) -> list[str]:
+    """The words that a shell makes of a command. For the commands that need root, a service or another machine."""
+    shown = command_of(console.page, step).inner_text()
+    script = f"show() {{ printf '%s\\n' \"$@\"; }}\nshow {shown}"
+    return console.lab.site.execute(["sh", "-c", script], {"HOME": "HOME"}).splitlines()
+
+
+@scenario(short=True)
+def a_cluster_is_restored_with_the_commands_of_the_runbook(console: Console) -> None:
+    def add_witness(route: Route) -> None:
+        witness = {"id": 9, "url": None, "engaged": False, "stale": False, "replicas": [], "unreachable_from": []}
+        route.fulfill(json=lab.call("GET", "/v1/cluster") | {"witness": witness})
+
+    lab = console.lab
+    with target(lab, "whole", "whole", recipients=[generate_key(lab, "whole.key")]):
+        archive = lab.call("GET", "/v1/backups/whole/windows")
+        moment = written(archive["windows"][-1]["to"]["time_unix_ms"])
+        page = console.open("#/recovery")
+        point_of(page).fill(moment)
+        recover = ["quorate", "node", "recover", "--identity", "HOME/backup.key"]
+        point = ["--cluster", archive["cluster"], "--to-time", moment]
+        assert words_shown(console, "2. Copy the key") == ["scp", "-p", "prod/operator/backup.key", "root@127.0.0.1:"]
+        assert words_shown(console, "3. Recover") == recover + point
+        expect(command_of(page, "4. Rejoin")).to_have_text("quorate node rejoin")
+        run_shown(console, "5. Check")
+        page.get_by_label("Private key file").fill(f"~/key {AWKWARD}")
+        assert words_shown(console, "Copy the key")[2:] == [f"HOME/key {AWKWARD}", "root@127.0.0.1:backup.key"]
+
+        page.route("**/v1/cluster", add_witness)
+        expect(command_of(page, "Recover")).to_contain_text("--fence-witness")
+        assert words_shown(console, "Recover") == [*recover, "--fence-witness", *point]
+
+        page.get_by_role("button", name="A copy").click()
+        page.get_by_label("Directory of the copy").fill(AWKWARD)
+        assert words_shown(console, "3. Rehearse") == [*recover, "--rehearse", AWKWARD, *point]
+        expect(command_of(page, "Rejoin")).to_be_hidden()
+        page.unroute_all(behavior="wait")
+
+
 @scenario(short=True)
 def the_command_shown_restores_the_moment_picked(console: Console) -> None:
     lab, prefix = console.lab, f"-{AWKWARD}/"
     recipient = generate_key(lab, f"key {AWKWARD}")
-    with target(lab, "drill", f"store {AWKWARD}", recipients=[recipient]), lab.other("restored", bootstrap=False) as new:
+    with target(lab, "drill", f"store {AWKWARD}", recipients=[recipient]):
         revision = lab.put(f"{prefix}a", "wanted")
         moment = now_ms()
         wait_until("the clock has advanced", lambda: now_ms() > moment + 1)
@@ -96,25 +135,18 @@ def the_command_shown_restores_the_moment_picked(console: Console) -> None:
         expect(command_of(page, "Preview")).to_contain_text(f"--to-time {written(moment)}")
         run_shown(console, "Preview")
 
-        directory = lab.site.folder / f"data {AWKWARD}"
-        page.get_by_label("Data directory").fill(str(directory))
-        page.get_by_label("Node name").fill("restored")
-        page.get_by_label("Peer address").fill(new.nodes["restored"].peer)
-        page.get_by_label("Client URL").fill(new.urls["restored"])
-        page.get_by_label("Private key file").fill(f"~/key {AWKWARD}")
-        run_shown(console, "2. Restore", "--yes")
-        directory.rename(lab.site.folder / "restored")
-        new.start("restored")
-        new.token = lab.token
-        assert (new.get(f"{prefix}a"), new.get(f"{prefix}b")) == (b"wanted", None)
-
-        point_of(page).fill(str(revision))
         page.get_by_role("button", name="One prefix only").click()
         expect(page.get_by_text('Fill in "Key prefix"')).to_be_visible()
         page.get_by_label("Key prefix").fill(prefix)
+        page.get_by_label("Private key file").fill(f"~/key {AWKWARD}")
         page.get_by_label("Replace the keys").check()
         run_shown(console, "2. Restore", "--yes")
         assert (lab.get(f"{prefix}a"), lab.get(f"{prefix}b")) == (b"wanted", None)
+
+        lab.put(f"{prefix}a", "another mistake")
+        point_of(page).fill(str(revision))
+        run_shown(console, "2. Restore", "--yes")
+        assert lab.get(f"{prefix}a") == b"wanted"
 
 
 @scenario()
@@ -192,16 +224,17 @@ def the_timeline_works_by_mouse_and_keyboard(console: Console) -> None:
         ]:
             page.keyboard.press(key)
             expect(slider).to_have_attribute("aria-valuetext", written(unix_ms))
-            expect(command_of(page, "2. Restore")).to_contain_text(f"--to-time {written(unix_ms)}")
+            expect(command_of(page, "2. Recover")).to_contain_text(f"--to-time {written(unix_ms)}")
 
         page.keyboard.press("+")
         assert abs(hours_before_end_at(0.75) - 13.5) < 0.2, "the view is 42 hours around the moment"
 
-        page.get_by_label("Node name").fill("typed")
+        page.get_by_role("button", name="A copy").click()
+        page.get_by_label("Directory of the copy").fill("typed")
         for _ in range(2):
             page.wait_for_event("requestfinished", lambda request: request.url.endswith("/windows"))
-        expect(page.get_by_label("Node name")).to_be_focused()
-        expect(command_of(page, "2. Restore")).to_contain_text("--name typed")
+        expect(page.get_by_label("Directory of the copy")).to_be_focused()
+        expect(command_of(page, "2. Rehearse")).to_contain_text("--rehearse typed")
 
 
 @scenario()
@@ -312,7 +345,7 @@ def restore_command(console: Console) -> None:
     pretend_a_week(console, "offsite", end)
     page = console.open("#/recovery")
     point_of(page).fill(written(end - 30 * HOUR_MS))
-    expect(command_of(page, "2. Restore")).to_be_visible()
+    expect(command_of(page, "3. Recover")).to_be_visible()
 
 
 @view(member_down=False)

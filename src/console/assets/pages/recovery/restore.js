@@ -2,94 +2,23 @@
 
 import { fill, h, update } from "../../lib/dom.js";
 import { count, dateTime, duration, list, plural, utcDateTime } from "../../lib/format.js";
-import { health } from "../../lib/health.js";
-import { session } from "../../lib/session.js";
-import { button, codeBlock, segmented } from "../../ui/controls.js";
-import { checkbox, field, input } from "../../ui/forms.js";
+import { button, codeBlock } from "../../ui/controls.js";
+import { field, input } from "../../ui/forms.js";
 import { notice } from "../../ui/states.js";
 import { eventList } from "./change-list.js";
-import { option, pathOption, restoreCommand } from "./command.js";
+import { restoreCommand } from "./command.js";
+import { destinationForm } from "./destination.js";
 import { obstacle, parsePoint, spansOf, textOf, utc } from "./points.js";
 import { timeline } from "./timeline.js";
 
 /** @typedef {import("./points.js").Archive} Archive */
 /** @typedef {import("./points.js").Point} Point */
-/** @typedef {{ label: string, control: HTMLInputElement, element: HTMLElement }} Setting */
 /**
  * @typedef {object} Context
  * @property {URLSearchParams} query May preset `point` and `prefix`.
  * @property {() => import("./change-search.js").ChangeSearch | null | undefined} changes The summary of the history.
  * @property {() => unknown} onUndone
  */
-
-/**
- * @param {string} label
- * @param {string | undefined} value
- * @param {string} [hint]
- * @returns {Setting}
- */
-function setting(label, value, hint) {
-  const control = input({ value, class: "mono" });
-  return { label, control, element: field(label, control, hint) };
-}
-
-/**
- * The options of the command, besides the archive and the point.
- * @param {boolean} isEncrypted
- * @param {() => void} onChange
- * @param {string | null} presetPrefix
- */
-function destinationForm(isEncrypted, onChange, presetPrefix) {
-  const { status, cluster } = health.state.data ?? {};
-  const member = cluster?.members.find(({ id }) => id === status?.id);
-  const directory = setting("Data directory", "/var/lib/quorate-restored", "Must be empty or new.");
-  const name = setting("Node name", member?.name);
-  const peer = setting("Peer address", member?.peer_addr);
-  const client = setting("Client URL", member?.client_url);
-  const prefix = setting("Key prefix", presetPrefix ?? "");
-  const into = setting("Into the cluster at", member?.client_url);
-  const identity = setting("Private key file", "key.txt", "Decrypts the archive.");
-  const replace = checkbox("Replace the keys that exist under the prefix");
-  const fields = h("div.stack", { oninput: onChange });
-  let isPrefix = presetPrefix !== null;
-  const shown =
-    () => [...isPrefix ? [prefix, into] : [directory, name, peer, client], ...isEncrypted ? [identity] : []];
-  const arrange = () =>
-    fill(fields, h("div.form-grid", shown().map(({ element }) => element)), isPrefix && replace.element);
-  const modes = [{ value: "cluster", label: "As a new cluster" }, { value: "prefix", label: "One prefix only" }];
-  const mode = segmented("What to restore", modes, isPrefix ? "prefix" : "cluster", (value) => {
-    isPrefix = value === "prefix";
-    arrange();
-    onChange();
-  });
-  arrange();
-  return {
-    element: h("div.stack", h("div", mode), fields),
-    missing: () => shown().filter(({ control }) => !control.value).map(({ label }) => `"${label}"`),
-    lines: () => [
-      ...isEncrypted ? [pathOption("identity", identity.control.value)] : [],
-      ...isPrefix
-        ? [
-          `${option("prefix", prefix.control.value)} ${option("into", into.control.value)}` +
-          (replace.input.checked ? " --replace --skip-leased" : " --only-deleted"),
-        ]
-        : [
-          `${pathOption("data-dir", directory.control.value)} ${option("name", name.control.value)}`,
-          `${option("peer-addr", peer.control.value)} ${option("client-url", client.control.value)}`,
-        ],
-    ],
-    advice: () =>
-      isPrefix
-        ? (replace.input.checked
-          ? "It replaces the prefix in the running cluster, except for keys that have or had a lease."
-          : "It writes only the keys that the running cluster lacks, except those that had a lease.") +
-          (session.enabled ? " Set QUORATE_TOKEN first." : "") +
-          (into.control.value.startsWith("https:") ? " With a private CA, set QUORATE_CACERT." : "")
-        : "Stop or isolate the old cluster first. With encryption at rest, set QUORATE_CONFIG or " +
-          "QUORATE_ENCRYPTION_KEY_FROM as for the node. Afterwards start this node, and join the others with empty " +
-          "data directories.",
-  };
-}
 
 /** @param {Point} point */
 function meaning(point) {
@@ -112,11 +41,11 @@ function summary(archive) {
 }
 
 /**
- * @param {string} title
- * @param {string} text
- * @param {string} command
+ * @param {import("./destination.js").Step} step
+ * @param {number} index
  */
-function step(title, text, command) {
+function stepView({ name, text, command }, index) {
+  const title = `${index + 1}. ${name}`;
   return h(
     "div.stack-s",
     { role: "group", "aria-label": title },
@@ -151,12 +80,14 @@ export function restorePanel(archive, { query, changes, onUndone }) {
     }
     const preview = "It changes nothing. The store's credentials come from the environment, or add --credentials-file.";
     const missing = form.missing();
+    const steps = [
+      { name: "Preview", text: preview, command: restoreCommand("restore plan", archive, point) },
+      ...missing.length ? [] : form.steps(archive, point),
+    ];
     update(
       commands,
-      step("1. Preview", preview, restoreCommand("restore plan", archive, point)),
-      missing.length
-        ? notice("info", "", `Fill in ${list(missing)} to get the restore command.`)
-        : step("2. Restore", form.advice(), restoreCommand("restore", archive, point, form.lines())),
+      ...steps.map(stepView),
+      missing.length > 0 && notice("info", "", `Fill in ${list(missing)} to get the restore command.`),
     );
   }
 

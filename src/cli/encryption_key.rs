@@ -20,7 +20,8 @@ pub(super) struct EncryptionArg {
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
     encryption_key_from: Option<KeyFrom>,
     /// Configuration file of the node, for its encryption key and an archive's backup settings; a new cluster from a
-    /// snapshot or an archive gets its zone and client URL. 'restore' also reads its name, data directory and peer address
+    /// snapshot or an archive gets its zone and client URL. 'restore' also reads its name, data directory and peer
+    /// address
     #[arg(long, env = "QUORATE_CONFIG", hide_env_values = true, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
 }

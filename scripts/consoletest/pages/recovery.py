@@ -89,7 +89,7 @@ def words_shown(console: Console, step: str) -> list[str]:
 @scenario(short=True)
 def a_cluster_is_restored_with_the_commands_of_the_runbook(console: Console) -> None:
     def add_witness(route: Route) -> None:
-        witness = {"id": 9, "url": None, "engaged": False, "stale": False, "replicas": [], "unreachable_from": []}
+        witness: dict[str, object] = {"id": 9, "engaged": False, "stale": False, "replicas": [], "unreachable_from": []}
         route.fulfill(json=lab.call("GET", "/v1/cluster") | {"witness": witness})
 
     lab = console.lab

@@ -119,7 +119,8 @@ mod tests {
         let member = |number: u64| {
             json!({
                 "id": number, "name": format!("n{number}"), "role": "voter", "zone": "",
-                "peer_addr": format!("n{number}.{domain}:7481"), "client_url": format!("http://n{number}.{domain}:7480"),
+                "peer_addr": format!("n{number}.{domain}:7481"),
+                "client_url": format!("http://n{number}.{domain}:7480"),
                 "reachable": reachable || number == id,
             })
         };

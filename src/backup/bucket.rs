@@ -84,6 +84,23 @@ pub(super) fn is_same_option(one: &str, other: &str) -> bool {
     Cloud::ALL.iter().any(|cloud| cloud.option(one).is_some_and(|name| cloud.option(other) == Some(name)))
 }
 
+/// Whether `given` has an alternative to the option `name` of `defaults`, or another key than its session token is for.
+pub(super) fn is_superseded(name: &str, defaults: &Options, given: &Options) -> bool {
+    fn value<'a>(options: &'a Options, option: &str) -> Option<&'a String> {
+        options.iter().find(|(name, _)| is_same_option(name, option)).map(|(_, value)| value)
+    }
+    if is_same_option(name, "aws_session_token") {
+        let keys = value(defaults, "aws_access_key_id").zip(value(given, "aws_access_key_id"));
+        if keys.is_some_and(|(default, given)| default != given) {
+            return true;
+        }
+    }
+    ALTERNATIVE_OPTIONS.iter().any(|alternatives| {
+        alternatives.iter().any(|option| is_same_option(name, option))
+            && alternatives.iter().any(|option| value(given, option).is_some())
+    })
+}
+
 impl Cloud {
     const ALL: [Self; 3] = [Self::S3, Self::Azure, Self::Google];
 

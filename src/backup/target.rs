@@ -199,10 +199,12 @@ pub fn redacted(url: &str) -> String {
 #[doc(hidden)]
 pub use crate::compat::names::backup_target::*;
 
-/// Adds each default whose option is not set under any of its names.
+/// Adds each default whose option is not set under any of its names, and is not superseded by another option.
 pub(crate) fn add_default_options(options: &mut Options, defaults: &Options) {
+    let given = options.clone();
     for (name, value) in defaults {
-        if !options.keys().any(|given| bucket::is_same_option(given, name)) {
+        let is_set = options.keys().any(|set| bucket::is_same_option(set, name));
+        if !is_set && !bucket::is_superseded(name, defaults, &given) {
             options.insert(name.clone(), value.clone());
         }
     }

@@ -154,13 +154,8 @@ impl NewMember<'_> {
     }
 }
 
-/// Like [`describe_with`], without `--config`.
-pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String]) -> String {
-    describe_with(created, data_dir, others, None)
-}
-
 /// `others` are the names of the former members, if they are known. `config` is the file in `--config`.
-pub(super) fn describe_with(created: &NewCluster, data_dir: &Path, others: &[String], config: Option<&Path>) -> String {
+pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String], config: Option<&Path>) -> String {
     let absolute = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     let member = &created.founder.member;
     let name = &member.name;

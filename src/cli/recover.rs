@@ -372,7 +372,7 @@ impl Recover {
             Format::Text => {
                 out.line("")?;
                 out.text(&text(&outcome))?;
-                out.text(&next_steps::describe(created, &self.data_dir, others))?;
+                out.text(&next_steps::describe(created, &self.data_dir, others, self.encryption.config.as_deref()))?;
             }
         }
         out.finish()

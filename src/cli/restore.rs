@@ -13,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 pub(super) use self::configured_store::with_configured_store;
-use super::archive::{self, ClusterArg, KeyArgs, StoreArgs, fetch_and_share, restore_failure};
+use super::archive::{self, ClusterArg, Console, KeyArgs, StoreArgs, fetch_and_share, restore_failure};
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
 use super::fields::{self, Field, size, time};
@@ -36,6 +36,7 @@ use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster};
 use crate::raft::RevisionBump;
+use crate::recovery::catalogues;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
 /// Whether to preview or perform the restore.
@@ -324,22 +325,10 @@ impl Restore {
         Ok(NewNode { data_dir: data_dir.clone(), member, config: self.encryption.config.clone() })
     }
 
-    /// Raises the plan's highest archived revision to the highest of any cluster in the repository. The other clusters
-    /// are usually successors of this one, so the same clients have seen their revisions.
+    /// Raises the plan's highest archived revision to the highest of any cluster in the repository.
     async fn include_other_clusters(&self, repository: &Repository, plan: &mut Plan) -> Result<(), Failure> {
-        for cluster in archive::clusters(repository).await?.into_iter().filter(|cluster| *cluster != plan.cluster) {
+        for (cluster, highest) in catalogues::revisions_of_others(repository, plan.cluster, &Console).await? {
             let name = cluster_name(cluster);
-            let highest = match archive::read_to_gap(repository, cluster).await {
-                Ok(archive) => {
-                    archive.gap.inspect(|gap| failure::note(&format!("not all revisions are considered: {gap}")));
-                    plan::revision_max_of(&archive.catalogue)
-                }
-                // An unreadable archive of another cluster must not prevent this restore.
-                Err(error) => {
-                    failure::note(&format!("the revisions of cluster {name} are not considered: {error}"));
-                    continue;
-                }
-            };
             if self.bump_revision.is_some_and(|skipped| plan.revision_min.get().saturating_add(skipped) < highest.get())
             {
                 failure::note(&format!(
@@ -534,7 +523,7 @@ fn print(
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&next_steps::describe_with(created, &node.data_dir, &[], node.config.as_deref()))?;
+            out.text(&next_steps::describe(created, &node.data_dir, &[], node.config.as_deref()))?;
         }
     }
     out.finish()

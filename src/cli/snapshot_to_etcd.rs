@@ -15,7 +15,7 @@ use super::encryption_key::EncryptionArg;
 use super::failure::note;
 use super::output::Format;
 use super::prompt::ask;
-use super::restore::PointArgs;
+use super::restore::{PointArgs, with_configured_store};
 use super::restore_prefix::{ArchiveSource, blocking};
 use super::restore_warnings::report_failed_check;
 use super::scratch::scratch;
@@ -109,13 +109,14 @@ impl ToEtcd {
     }
 
     async fn replay(&self, url: &str, folder: &Path) -> Result<(StateMachine, ClusterId), Failure> {
-        let repository = self.store.open(url)?;
+        let (store, keys) = with_configured_store(self.encryption.config.as_deref(), url, &self.store, &self.keys);
+        let repository = store.open(url)?;
         let has_point = self.point.target() != RestorePoint::Latest;
         let catalogue = archive::catalogue(&repository, &self.cluster, has_point).await?;
         let plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
         plan.astray.into_iter().for_each(|anomaly| note(&super::restore::warning(anomaly)));
         report_failed_check(&repository, plan.cluster).await;
-        let identities = self.keys.for_plan(&plan)?;
+        let identities = keys.for_plan(&plan)?;
         let source = ArchiveSource { repository: &repository, catalogue: &catalogue, identities: &identities };
         Ok((Box::pin(source.build_state(&plan, folder, "archive")).await?.0, plan.cluster))
     }

@@ -64,6 +64,7 @@ mod recovering;
 mod refusals;
 mod registers;
 mod restore;
+mod restore_config;
 mod restore_steps;
 mod returning;
 mod rolled_back;

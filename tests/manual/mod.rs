@@ -36,12 +36,17 @@ scenes! {
     "data" => import_export_feeds_and_migration_work,
     "deploy" => a_cluster_is_started_and_changed_while_it_serves,
     "encryption" => a_directory_is_encrypted,
-    "production" => a_secure_cluster_is_set_up_and_survives_a_replacement_a_restore_and_a_recovery,
+    "hand-made" => a_cluster_without_init_or_a_service_is_recovered_on_its_newest_survivor,
+    "production" => a_secure_cluster_in_three_sites_is_set_up_maintained_and_recovered,
     "recovery" => a_survivor_or_a_snapshot_becomes_a_cluster,
     "runbooks" => the_runbooks_diagnose_and_repair_failures,
     "security" => certificates_users_and_the_audit_log_are_turned_on,
+    #[apply(long_tier!)]
+    "standby" => a_cluster_with_a_standby_is_set_up_maintained_and_recovered,
     "syncs" => a_mirror_replicates_switches_over_and_fails_over,
     "topology" => two_sites_fail_over_with_a_witness_before_and_after_a_restore,
+    #[apply(long_tier!)]
+    "two-sites" => two_sites_with_a_witness_are_set_up_maintained_and_recovered,
 }
 
 /// Blocks that no test runs: the page, words that identify the block, and what running it would need.

@@ -77,8 +77,10 @@ pub(crate) fn foreign(block: &str) -> Option<&str> {
     })
 }
 
+/// The text of a scene. A line `include NAME` stands for the text of that scene or part.
 pub(crate) fn scene(name: &str) -> String {
-    fs::read_to_string(root().join(format!("tests/manual/scenes/{name}.sh"))).unwrap()
+    let text = fs::read_to_string(root().join(format!("tests/manual/scenes/{name}.sh"))).unwrap();
+    text.lines().map(|line| line.strip_prefix("include ").map_or_else(|| format!("{line}\n"), scene)).collect()
 }
 
 /// The block that a line `printed PAGE 'WORDS'` of a scene runs, and what follows on that line.

@@ -44,12 +44,16 @@ exits_with() {
     ((code == $1)) || { echo "exit code $code from ${*:2}"; return 1; }
 }
 
-# Runs a block of the manual. site.rs has replaced the page and the words with the block's file name.
+# printed PAGE 'WORDS' [CODE]: runs a block of the manual, which exits with this code or 0. site.rs has replaced the page
+# and the words with the block's file name.
 printed() {
-    mv "blocks/$1" block
+    local code=0
+    [[ ! -e blocks/$1 ]] || mv "blocks/$1" "block-$1"
+    cp "block-$1" block
     sed 's/^/$ /' block
-    bash -eu block >block.out 2>&1 || { cat block.out; return 1; }
+    bash -eu block >block.out 2>&1 || code=$?
     cat block.out
+    ((code == ${2:-0})) || { echo "exit code $code"; return 1; }
 }
 
 # output_has PATTERN...: the output of the last block matches each pattern.
@@ -60,11 +64,11 @@ types() { echo "$1" >&9; }
 
 ready() { eventually curl -fsSk "${SCHEME:-http}://$HOST:7480/readyz"; }
 
-# A fake systemctl with start, stop and kill, which simulates a crash.
+# A fake systemctl. Its kill simulates a crash.
 systemctl() {
     [[ $* != 'enable --now quorate' ]] || set -- start quorate
-    [[ $2 == quorate ]] || return 5
-    case $1 in
+    [[ ${*: -1} == quorate ]] || return 5
+    case ${*:1:$#-1} in
     start)
         [[ ! -e $DISK/pid ]] || return 0
         (
@@ -75,11 +79,21 @@ systemctl() {
         ) >>"$DISK/journal" 2>&1 &
         eventually test -s "$DISK/pid"
         ;;
-    stop) kill -TERM "$(<"$DISK/pid")" && eventually test ! -e "$DISK/pid" ;;
+    stop) [[ ! -e $DISK/pid ]] || { kill -TERM "$(<"$DISK/pid")" && eventually test ! -e "$DISK/pid"; } ;;
+    restart) systemctl stop quorate && systemctl start quorate ;;
+    reload) kill -HUP "$(<"$DISK/pid")" ;;
+    is-active | 'is-active --quiet' | '--quiet is-active') [[ -e $DISK/pid ]] ;;
+    cat) [[ -e $DISK/unit ]] && echo "ExecStart=$(<"$DISK/unit")" ;;
     kill) kill -KILL "$(<"$DISK/pid")" && eventually test ! -e "$DISK/pid" ;;
     *) return 2 ;;
     esac
 }
+
+# The program finds the function through this script.
+mkdir "$SITE/bin"
+printf '%s\n' '#!/bin/bash' 'systemctl "$@"' >"$SITE/bin/systemctl"
+chmod +x "$SITE/bin/systemctl"
+PATH=$SITE/bin:$PATH
 
 # Makes 'quorate serve' with these flags the service of this machine, and stops the previous one.
 service() {

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::diagnosis::{MemberReport, Warning};
+use crate::backup::target::folder_of;
 use crate::config::HostPort;
+use crate::state::Level;
 use crate::wire::{BackupsReply, ClusterReply, MemberInfo};
 
 /// `reports` are keyed by the URL at which the node responded. `backups` is absent if it could not be read.
@@ -25,6 +27,12 @@ pub(super) fn warnings(
     }
     warnings.extend(unknown_archives(backups));
     let Some(BackupsReply { backups: targets }) = backups else { return warnings };
+    let levels = own().filter(|(_, report)| report.status.has_state());
+    let level = levels.filter_map(|(_, report)| Some(report.status.format.as_ref()?.level)).max();
+    if level.is_some_and(|level| level < Level::BACKUP_DIRECTORIES.get()) {
+        let directories = targets.iter().filter(|target| folder_of(&target.url).is_some());
+        warnings.extend(directories.map(|target| unchecked_directory(&target.name)));
+    }
     let configured = settings.iter().filter_map(|report| report.settings.get("backup")?.as_array()).flatten();
     let mut blocks: Vec<(&str, &Value)> =
         configured.filter_map(|block| Some((block["name"].as_str()?, block))).collect();
@@ -46,6 +54,15 @@ pub(super) fn warnings(
         ),
     }));
     warnings
+}
+
+fn unchecked_directory(name: &str) -> Warning {
+    let text = format!(
+        "the backup target {name} is a directory, and below format level {} a member without its mount archives to the \
+         local disk unnoticed; upgrade all members, and run 'quorate level raise'",
+        Level::BACKUP_DIRECTORIES.get()
+    );
+    Warning { code: "backup_directory_unchecked", text }
 }
 
 /// Warns where the state of the archives could not be read, so that "no warnings" does not vouch for them.

@@ -15,6 +15,7 @@ from .store import Store, prefix_range
 
 # Longer timers than the default, so that a busy machine causes no elections.
 TIMERS = ("--heartbeat-interval=200", "--election-timeout=2000")
+SITES = {"east": ("east1", "east2"), "west": ("west1", "west2")}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -22,6 +23,8 @@ class Deployment:
     mtls: bool = False
     authentication: bool = False
     flags: tuple[str, ...] = ()
+    # The members of SITES instead of three. They have etcd's default timers, so that clients see the usual outages.
+    two_sites: bool = False
 
 
 class CertificateAuthority:
@@ -54,15 +57,16 @@ class DeploymentLauncher(EtcdLauncher):
     """Gives etcd and `quorate etcd` the same command line."""
 
     def __init__(self, binary: Path, subcommand: list[str], processes: Processes, deployment: Deployment) -> None:
-        super().__init__(binary, processes, [*TIMERS, *deployment.flags], start_seconds_max=WAIT_SECONDS)
+        timers = () if deployment.two_sites else TIMERS
+        super().__init__(binary, processes, [*timers, *deployment.flags], start_seconds_max=WAIT_SECONDS)
         self.subcommand, self.scheme = subcommand, "https" if deployment.mtls else "http"
         self.tls: ssl.SSLContext | None = None
-        self.tls_flags: dict[str, list[str]] = {}
+        self.member_flags: dict[str, list[str]] = {}
 
     def add(self, name: str, client: str | None = None, peer: str | None = None) -> Node:
         node = super().add(name, client, peer)
         node.scheme = self.scheme
-        node.flags += self.tls_flags.get(name, [])
+        node.flags += self.member_flags.get(name, [])
         return node
 
     def command(self, node: Node) -> list[object]:
@@ -82,14 +86,19 @@ class DeployedStore(Store):
     def __init__(self, binary: Path, subcommand: list[str], processes: Processes, deployment: Deployment) -> None:
         launcher = DeploymentLauncher(binary, subcommand, processes, deployment)
         self.root_password: str | None = None
+        if deployment.two_sites:
+            launcher.member_flags = {name: [f"--quorate-set=zone={site}"] for site, names in SITES.items() for name in names}
+        else:
+            launcher.member_flags = {name: [] for name in NODES}
         if deployment.mtls:
             self.ca, peer_ca = (CertificateAuthority(processes.folder / name) for name in ("client-ca", "peer-ca"))
-            launcher.tls_flags = {name: self.ca.member_flags(name, "") + peer_ca.member_flags(name, "peer-") for name in NODES}
+            for name, flags in launcher.member_flags.items():
+                flags += self.ca.member_flags(name, "") + peer_ca.member_flags(name, "peer-")
             # etcd's JSON gateway refuses a certificate with a Common Name while authentication is enabled.
             self.certificate, self.key = self.ca.issue_client("nameless", "/O=clients")
             self.tls = launcher.tls = ssl.create_default_context(cafile=self.ca.certificate)
             self.tls.load_cert_chain(self.certificate, self.key)
-        super().__init__(launcher, "etcd_server_is_leader")
+        super().__init__(launcher, "etcd_server_is_leader", launcher.member_flags)
         if deployment.authentication:
             password = self.add_user("root")
             self.gateway("auth/enable", {})

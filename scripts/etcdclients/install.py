@@ -16,9 +16,11 @@ CONDA_FORGE = {
     "postgresql": ("postgresql=18",),
     "coredns": ("coredns=1.8.4",),
     "protoc": ("libprotobuf",),
+    "java": ("openjdk=17",),
 }
 PYPI = ("patroni[etcd3]==4.1.*", "psycopg2-binary==2.9.*", "aetcd==1.0.*", "etcd3gw==2.8.*")
 DEBIAN = ("etcd-server", "etcd-client")
+DEBIAN_MIRROR = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
 # From Debian 13, because conda-forge and Debian 12 have only 3.4, which lacks etcdutl. The programs need glibc 2.34, so
 # they run on Debian 12. A release ships two of them. The checksums are from Debian's signed package index.
 ETCD_3_5_VERSION = "3.5.16-4"
@@ -40,7 +42,9 @@ ETCD_3_5_SHA256 = {
         "etcd-server": "9fad2a23eadba36f65be7838195c9398f1279a4e23c9d83a812589bc4156746a",
     },
 }
-PROGRAM_FOLDERS = {"etcd": "usr/bin", "etcd-3.5": "usr/bin", "rust": "debug/examples"}
+# Also from Debian 13, because the client library of 3.4 has another import path. Go's programs are statically linked.
+GO_SUITE, GO_PACKAGES = "trixie", ("golang-1.24-go", "golang-etcd-server-dev")
+PROGRAM_FOLDERS = {"etcd": "usr/bin", "etcd-3.5": "usr/bin", "go": "usr/lib/go-1.24/bin", "rust": "debug/examples"}
 INSTALL_SECONDS_MAX = 1800
 
 
@@ -54,10 +58,9 @@ def download_etcd_3_5(folder: Path) -> None:
     architecture = subprocess.check_output([required("dpkg"), "--print-architecture"], text=True).strip()
     if architecture not in ETCD_3_5_SHA256:
         raise Failure(f"etcd's packages have no checksums for {architecture}; add them to ETCD_3_5_SHA256 in {__file__}")
-    mirror = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
     folder.mkdir(parents=True)
     for name, checksum in ETCD_3_5_SHA256[architecture].items():
-        url, archive = f"{mirror}/pool/main/e/etcd/{name}_{ETCD_3_5_VERSION}_{architecture}.deb", folder / f"{name}.deb"
+        url, archive = f"{DEBIAN_MIRROR}/pool/main/e/etcd/{name}_{ETCD_3_5_VERSION}_{architecture}.deb", folder / f"{name}.deb"
         try:
             # apt verifies the checksum, and uses this machine's proxy settings.
             run([required("/usr/lib/apt/apt-helper"), "download-file", url, archive, f"SHA256:{checksum}"], timeout=INSTALL_SECONDS_MAX)
@@ -67,6 +70,28 @@ def download_etcd_3_5(folder: Path) -> None:
                 "or set DEBIAN_MIRROR to an archive of snapshot.debian.org"
             ) from error
         run(["dpkg", "--extract", archive, folder], timeout=INSTALL_SECONDS_MAX)
+
+
+def download_go(folder: Path) -> None:
+    """Unpacks Go, and the sources of etcd's client and its dependencies. apt gets its own state, so the machine's is unchanged."""
+    state = folder / "apt"
+    for name in ("lists/partial", "archives/partial", "sources.list.d"):
+        (state / name).mkdir(parents=True)
+    (state / "status").touch()
+    (state / "sources.list").write_text(f"deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] {DEBIAN_MIRROR} {GO_SUITE} main\n")
+    settings = {
+        "Dir::Etc::sourcelist": state / "sources.list",
+        "Dir::Etc::sourceparts": state / "sources.list.d",
+        "Dir::State": state,
+        "Dir::State::status": state / "status",
+        "Dir::Cache": state,
+    }
+    apt = [required("apt-get"), "-qq", *(f"--option={name}={value}" for name, value in settings.items())]
+    run([*apt, "update"], timeout=INSTALL_SECONDS_MAX)
+    run([*apt, "install", "--download-only", "--no-install-recommends", *GO_PACKAGES], timeout=INSTALL_SECONDS_MAX)
+    for archive in state.glob("archives/golang-*.deb"):
+        subprocess.run([required("dpkg"), "--extract", archive, folder], check=True, timeout=INSTALL_SECONDS_MAX)
+    shutil.rmtree(state)
 
 
 class Cache:
@@ -87,6 +112,7 @@ class Cache:
             "python": " ".join(PYPI),
             "etcd": " ".join(DEBIAN),
             "etcd-3.5": ETCD_3_5_VERSION,
+            "go": " ".join((GO_SUITE, *GO_PACKAGES)),
             "rust": (sources / "Cargo.lock").read_text() + (sources / "src" / "main.rs").read_text(),
         }[package]
         marker = folder / "installed.txt"
@@ -122,6 +148,8 @@ class Cache:
                 run([required("dpkg"), "--extract", archive, folder], timeout=INSTALL_SECONDS_MAX)
         elif package == "etcd-3.5":
             download_etcd_3_5(folder)
+        elif package == "go":
+            download_go(folder)
         else:
             command = [
                 required("micromamba"),

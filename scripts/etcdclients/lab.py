@@ -22,6 +22,7 @@ from .store import QuorateStore, Store, etcd_store
 CLONE_NEWUSER, CLONE_NEWNET = 0x1000_0000, 0x4000_0000
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 NOBODY = 65534
+COMMAND_SECONDS_MAX = 2 * WAIT_SECONDS
 
 
 def isolate_network() -> None:
@@ -44,6 +45,10 @@ class Lab:
     """`quorate` is the binary under test, or None to run against etcd. Everything is stopped on exit, the clients first."""
 
     seed: int = 1
+    # Whether a cluster in two sites gets a witness.
+    has_witness: bool = True
+    # False for a scenario that sets up its own cluster.
+    has_store: bool = True
 
     def __init__(self, folder: Path, cache: Cache, quorate: Path | None, kills_leader: bool, deployment: Deployment | None = None) -> None:
         self.folder, self.cache, self.quorate, self.kills_leader = folder, cache, quorate, kills_leader
@@ -58,21 +63,23 @@ class Lab:
         self.files.mkdir(parents=True)
         with self.cleanup:
             self.cleanup.callback(shutil.rmtree, self.files, ignore_errors=True)
-            store_processes = self.cleanup.enter_context(Processes(self.folder / "store"))
-            self.store: Store
-            if self.deployment:
-                binary, subcommand = (self.quorate, ["etcd"]) if self.quorate else (self.cache.program("etcd", "etcd"), [])
-                self.store = DeployedStore(binary, subcommand, store_processes, self.deployment)
-            elif self.quorate:
-                self.store = QuorateStore(self.quorate, store_processes)
-            else:
-                self.store = etcd_store(self.cache.program("etcd", "etcd"), store_processes)
+            self.store_processes = self.cleanup.enter_context(Processes(self.folder / "store"))
+            if self.has_store:
+                self.store = self.start_store()
             self.processes = self.cleanup.enter_context(Processes(self.folder / "clients"))
             self.cleanup = self.cleanup.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.cleanup.close()
+
+    def start_store(self) -> Store:
+        if self.deployment:
+            binary, subcommand = (self.quorate, ["etcd"]) if self.quorate else (self.cache.program("etcd", "etcd"), [])
+            return DeployedStore(binary, subcommand, self.store_processes, self.deployment)
+        if self.quorate:
+            return QuorateStore(self.quorate, self.store_processes)
+        return etcd_store(self.cache.program("etcd", "etcd"), self.store_processes)
 
     def deployed_store(self) -> DeployedStore:
         if not isinstance(self.store, DeployedStore):
@@ -91,19 +98,19 @@ class Lab:
         """The output so far of a process that `start` started."""
         return (self.folder / "clients" / f"{name}.log").read_text(errors="replace")
 
-    def attempt(self, command: Sequence[object], stdin: str = "") -> tuple[int, str, str]:
+    def attempt(self, command: Sequence[object], stdin: str = "", seconds: float = COMMAND_SECONDS_MAX) -> tuple[int, str, str]:
         """Runs a command to its end: exit code, standard output and standard error."""
         words = [str(word) for word in command]
         done = subprocess.run(
-            words, input=stdin, env=self.environment, cwd=self.files, capture_output=True, text=True, timeout=2 * WAIT_SECONDS, check=False
+            words, input=stdin, env=self.environment, cwd=self.files, capture_output=True, text=True, timeout=seconds, check=False
         )
         with open(self.folder / "commands.log", "a") as log:
             log.write(f"$ {' '.join(words)}\n{done.stdout[-4000:]}{done.stderr[-4000:]}")
         return done.returncode, done.stdout, done.stderr
 
-    def output(self, command: Sequence[object], stdin: str = "") -> str:
+    def output(self, command: Sequence[object], stdin: str = "", seconds: float = COMMAND_SECONDS_MAX) -> str:
         """The standard output of a command that must succeed."""
-        code, output, errors = self.attempt(command, stdin)
+        code, output, errors = self.attempt(command, stdin, seconds)
         expect(code == 0, f"{' '.join(map(str, command))} exited with {code}: {(output + errors)[-1500:]}")
         return output
 

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import signal
+from collections.abc import Mapping
 
 from cluster import free_ports
 
@@ -15,7 +16,7 @@ TIMERS = {"ttl": 22, "loop_wait": 2, "retry_timeout": 10}
 
 
 class Node:
-    def __init__(self, lab: Lab, name: str, etcd_options: dict[str, str]) -> None:
+    def __init__(self, lab: Lab, name: str, settings: Mapping[str, object], etcd_options: dict[str, str]) -> None:
         self.lab, self.name, self.data = lab, name, lab.files / name
         api_port, self.port = free_ports(2)
         api, address = f"127.0.0.1:{api_port}", f"127.0.0.1:{self.port}"
@@ -25,7 +26,7 @@ class Node:
             "name": name,
             "restapi": {"listen": api, "connect_address": api},
             "etcd3": {"hosts": [url.partition("://")[2] for url in lab.store.urls_leader_first()], **etcd_options},
-            "bootstrap": {"dcs": TIMERS, "initdb": ["no-sync"]},
+            "bootstrap": {"dcs": settings, "initdb": ["no-sync"]},
             "watchdog": {"mode": "off"},
             "postgresql": {
                 "listen": address,
@@ -43,7 +44,10 @@ class Node:
         self.file = lab.files / f"{name}.yml"
         self.file.write_text(json.dumps(configuration))
         lab.cleanup.callback(self.crash)
-        lab.start(name, [lab.cache.program("python", "patroni"), self.file])
+        self.start()
+
+    def start(self) -> None:
+        self.lab.start(self.name, [self.lab.cache.program("python", "patroni"), self.file])
 
     def crash(self) -> None:
         """Kills Patroni, and then PostgreSQL, which would outlive it."""
@@ -72,15 +76,20 @@ def patronictl(lab: Lab, node: Node, *arguments: str) -> str:
     return lab.output([lab.cache.program("python", "patronictl"), "-c", node.file, *arguments])
 
 
-def run(lab: Lab, **etcd_options: str) -> None:
+def start_pair(lab: Lab, settings: Mapping[str, object], etcd_options: dict[str, str]) -> tuple[Node, Node]:
+    """A primary and its replica, with one row in the table `t`."""
     lab.step("bootstrapping a primary and a replica")
-    first = Node(lab, "pg1", etcd_options)
+    first = Node(lab, "pg1", settings, etcd_options)
     wait_until("pg1 is the primary", first.is_primary)
-    second = Node(lab, "pg2", etcd_options)
+    second = Node(lab, "pg2", settings, etcd_options)
     wait_until("pg2 streams from pg1", second.is_streaming)
     expect(first.sql("create table t as select 1 as n"), "pg1 rejected a write")
     second.wait_for_rows(1)
+    return first, second
 
+
+def run(lab: Lab, **etcd_options: str) -> None:
+    first, second = start_pair(lab, TIMERS, etcd_options)
     lab.step("changing the configuration, which the replica learns from its watch")
     with lab.leader_down():
         change = {"postgresql": {"parameters": {"work_mem": "7MB"}}}

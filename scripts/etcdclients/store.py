@@ -1,8 +1,9 @@
-"""The cluster under test: three members of Quorate or of etcd, behind one interface."""
+"""The cluster under test: members of Quorate or of etcd, behind one interface."""
 
 import base64
 import shutil
 import ssl
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +21,22 @@ def encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
+def decoded(text: str) -> str:
+    return base64.b64decode(text).decode()
+
+
 def prefix_range(prefix: str) -> dict[str, str]:
     return {"key": encoded(prefix), "range_end": encoded(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
 
 
 class Store:
-    """Bootstraps the cluster. `urls` has the three initial members only."""
+    """Bootstraps the cluster. `urls` has the initial members only."""
 
     tls: ssl.SSLContext | None = None
 
-    def __init__(self, launcher: Launcher, leader_metric: str) -> None:
+    def __init__(self, launcher: Launcher, leader_metric: str, names: Iterable[str] = NODES) -> None:
         self.launcher, self.leader_metric = launcher, leader_metric
-        self.urls = {name: launcher.add(name).url for name in NODES}
+        self.urls = {name: launcher.add(name).url for name in names}
         launcher.bootstrap()
 
     def start_learner(self, name: str, peer_url: str, initial_cluster: str) -> None:
@@ -45,13 +50,13 @@ class Store:
     def endpoints(self) -> str:
         return ",".join(self.urls.values())
 
-    def leader(self) -> str:
-        def find() -> str | None:
-            running = (name for name in self.urls if name in self.launcher.running)
-            leaders = [name for name in running if metric(request(f"{self.urls[name]}/metrics", tls=self.tls), self.leader_metric)]
-            return leaders[0] if len(leaders) == 1 else None
+    def leader_now(self) -> str | None:
+        running = (name for name in self.urls if name in self.launcher.running)
+        leaders = [name for name in running if metric(request(f"{self.urls[name]}/metrics", tls=self.tls), self.leader_metric)]
+        return leaders[0] if len(leaders) == 1 else None
 
-        return wait_until("the store has a leader", find)
+    def leader(self) -> str:
+        return wait_until("the store has a leader", self.leader_now)
 
     def urls_leader_first(self) -> list[str]:
         leader = self.leader()

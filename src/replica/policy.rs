@@ -300,8 +300,11 @@ impl Policy {
             _ => retention::tight_due_bytes(self.snapshot_log_bytes, snapshots.next.rewrite),
         };
         let logged = self.written.saturating_sub(self.written_at_newest);
-        let may_start = state.compaction != CompactionStatus::Running
-            || !retention::waits_for_compaction(logged, due_bytes, *is_short);
+        let waits = state.compaction == CompactionStatus::Running
+            && retention::waits_for_compaction(logged, due_bytes, *is_short);
+        // Each snapshot would otherwise be larger than the last, and hold compaction back for longer.
+        let can_compact = files.state_disk.is_none_or(|disk| disk.space.free >= floor(disk.space, 0));
+        let may_start = !(waits || state.is_compaction_overdue && can_compact);
         let is_log_long = may_start && self.uncovered(sizes) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
         let is_wasteful = may_start && files.is_newest_wasteful();
         // These do not wait for a backup that holds the newest snapshot.

@@ -50,6 +50,7 @@ pub(crate) struct StateSizes {
     pub(crate) values: u64,
     pub(crate) garbage: u64,
     pub(crate) compaction: CompactionStatus,
+    pub(crate) is_compaction_overdue: bool,
     /// Whether garbage collection waits for a snapshot.
     pub(crate) is_collection_limited: bool,
 }

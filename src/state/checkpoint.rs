@@ -79,7 +79,7 @@ impl Checkpointer {
     }
 
     /// Blocks until there is work; `None` once closed. A checkpoint comes first. While compaction lags too far, only
-    /// the size of the overlay starts one.
+    /// the size of the overlay starts one. With an overdue backlog, compaction first gets its turn.
     #[must_use]
     pub fn next_work(&self) -> Option<CheckpointWork> {
         self.wait_until(|signal| self.work(signal))
@@ -118,7 +118,7 @@ impl Checkpointer {
 
     fn work(&self, signal: &CheckpointSignal) -> Option<CheckpointWork> {
         let is_due = self.is_over_soft_limit() || signal.requested && self.compaction_lag_percent() < 100;
-        if is_due && self.store.can_freeze() {
+        if is_due && self.store.can_freeze() && !self.store.compaction.lock().precedes_checkpoint() {
             return Some(CheckpointWork::Checkpoint);
         }
         (signal.is_link_check_due || self.store.compaction.lock().has_work()).then_some(CheckpointWork::Compaction)

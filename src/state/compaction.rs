@@ -135,6 +135,11 @@ impl StateReader {
         self.store.compaction.lock().can_remove_user_versions()
     }
 
+    /// Whether compaction is so far behind that no snapshot should hold it back.
+    pub(crate) fn is_compaction_overdue(&self) -> bool {
+        self.store.compaction.lock().is_overdue()
+    }
+
     /// Whether physical compaction has finished, and has removed versions of user keys since the snapshot with the
     /// marker `copy` was taken. Does not wait for the checkpointer.
     pub(crate) fn has_compacted_since(&self, copy: &Applied) -> bool {

@@ -409,3 +409,19 @@ fn a_disk_counts_as_freeing_space_only_if_that_work_fits_and_not_for_long() {
     assert!(!is_freeing(CompactionStatus::Finished, 1_001 * MIB, 0), "the snapshot would stop at the log's floor");
     assert_eq!([29, 30].map(|seconds| is_freeing(CompactionStatus::Waiting, 500 * MIB, seconds)), [true, false]);
 }
+
+#[test]
+fn a_snapshot_waits_for_an_overdue_compaction_even_on_a_low_disk_unless_compaction_has_no_space() {
+    let snapshot = |is_overdue, free| {
+        let mut member = Member::new(0);
+        member.last = 2 * SNAPSHOT_LOG;
+        let mut sizes = Measurements { is_short: true, ..member.measure() };
+        (sizes.state.compaction, sizes.state.is_compaction_overdue) = (CompactionStatus::Running, is_overdue);
+        sizes.disks[0].space.free = free;
+        Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes).decide(member.now, &sizes).snapshot
+    };
+    assert_eq!(
+        [snapshot(false, 100 * MIB), snapshot(true, 100 * MIB), snapshot(true, MIB)],
+        [SnapshotDecision::Take, SnapshotDecision::None, SnapshotDecision::Take]
+    );
+}

@@ -85,6 +85,7 @@ impl SnapshotStore {
             values,
             garbage,
             compaction,
+            is_compaction_overdue: reader.is_compaction_overdue(),
             is_collection_limited: reader.is_garbage_collection_limited(),
         }
     }

@@ -34,6 +34,10 @@ const BACKLOG_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 250_000 };
 const SPARE_BYTES_PER_BACKLOG_RECORD: u64 = 4_096;
 const BACKLOG_RECORDS_MIN: usize = if cfg!(test) { 4 } else { 2_000 };
 
+/// Beyond this multiple of the backlog's limit, checkpoints wait for compaction. Only the leader slows writes down
+/// before that, and its pauses are too short for a slow machine.
+const OVERDUE_TIMES: usize = 4;
+
 impl RemovedRecords {
     pub(in crate::state) fn is_nothing(&self) -> bool {
         *self == Self::default()
@@ -164,6 +168,8 @@ pub(in crate::state) struct CompactionState {
     /// The backlog of records to examine, which checkpoints add to.
     pub(super) backlog: usize,
     backlog_max: usize,
+    /// An overdue backlog must shrink to this before the next checkpoint.
+    backlog_target: usize,
     /// The usage of value files.
     pub(in crate::state) files: FileTable,
 }
@@ -185,6 +191,7 @@ impl CompactionState {
             disk_bytes: 0,
             backlog: 0,
             backlog_max: BACKLOG_RECORDS_MAX,
+            backlog_target: 0,
             files: FileTable::open(&*users.engine)?,
         };
         // Compaction may have finished since the debt was stored.
@@ -206,8 +213,10 @@ impl CompactionState {
     /// so it counts only for itself.
     pub(in crate::state) fn note_written(&mut self, [users, internal]: [usize; 2]) {
         let users = if self.has_user_versions_to_remove() { users.saturating_mul(BACKLOG_PER_RECORD) } else { 0 };
-        let backlog = self.backlog.saturating_add(users).saturating_add(internal);
-        self.backlog = if self.is_behind() { backlog } else { 0 };
+        let added = users.saturating_add(internal);
+        // The backlog shrinks with each checkpoint, and the wait stays in proportion to the size of that checkpoint.
+        self.backlog_target = self.backlog.saturating_sub(added / 2);
+        self.backlog = if self.is_behind() { self.backlog.saturating_add(added) } else { 0 };
     }
 
     /// Counts the bytes of long values that a checkpoint of `revisions` has replaced, if compaction has unfinished work.
@@ -244,6 +253,17 @@ impl CompactionState {
     /// Like [`Self::compaction_lag_percent`], but also while a reader holds compaction back.
     pub(in crate::state) fn backlog_percent(&self) -> usize {
         self.backlog.saturating_mul(100) / self.backlog_max
+    }
+
+    /// Whether the next checkpoint waits, even if the overlay is full. Under steady load one is always due, and
+    /// compaction shares its thread.
+    pub(in crate::state) fn precedes_checkpoint(&mut self) -> bool {
+        self.backlog > self.backlog_target.max(OVERDUE_TIMES * self.backlog_max) && self.due().is_some()
+    }
+
+    /// Whether compaction can run, and needs more than one turn between checkpoints to catch up.
+    pub(super) fn is_overdue(&mut self) -> bool {
+        self.backlog.min(self.backlog_target) > OVERDUE_TIMES * self.backlog_max && self.due().is_some()
     }
 
     pub(super) fn set_space_for_backlog(&mut self, spare_bytes: u64) {

@@ -68,6 +68,42 @@ fn lagging_compaction_does_not_delay_the_checkpoint_of_a_filling_overlay() {
     assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Checkpoint)));
 }
 
+/// Fills the overlay with ten versions and compacts them. Returns how many versions are removed before their checkpoint.
+fn update_until_checkpoint(harness: &mut Harness) -> usize {
+    (0..10).for_each(|_| harness.done(put("a", "1")));
+    let newest = harness.machine.applied().revision;
+    harness.done(operation(Operation::Compact(newest)));
+    let (checkpointer, mut removed) = (harness.machine.checkpointer(), 0);
+    while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
+        removed += checkpointer.compact().unwrap().versions;
+    }
+    harness.checkpoint().unwrap();
+    removed
+}
+
+#[test]
+fn compaction_keeps_up_although_a_checkpoint_is_always_due() {
+    let (mut harness, _) = lagging_compaction();
+    for round in 0..30 {
+        update_until_checkpoint(&mut harness);
+        let stored = records(&harness.machine.pin()).len();
+        assert!(stored <= 40, "{stored} versions after round {round}");
+    }
+}
+
+#[test]
+fn after_a_snapshot_compaction_catches_up_in_bounded_turns_between_checkpoints() {
+    let (mut harness, _) = lagging_compaction();
+    let (reader, snapshot) = (harness.machine.reader(), harness.machine.pin());
+    assert_eq!([(); 10].map(|()| update_until_checkpoint(&mut harness)), [0; 10]);
+    assert!(!reader.is_compaction_overdue(), "nothing waits for a compaction that can't run");
+    drop(snapshot);
+    assert!(reader.is_compaction_overdue());
+    let turns = [(); 12].map(|()| update_until_checkpoint(&mut harness));
+    assert!(turns[0] > 20 && turns.iter().all(|removed| *removed < 40), "{turns:?}");
+    assert!(!reader.is_compaction_overdue() && records(&harness.machine.pin()).len() <= 40);
+}
+
 #[test]
 fn compaction_may_lag_less_on_a_disk_with_little_spare_space() {
     let (harness, _) = lagging_compaction();

@@ -251,7 +251,9 @@ impl CheckpointThread {
                         return;
                     }
                     // All members compact and sweep at the same time, and usually no request waits for it.
-                    if work != Some(CheckpointWork::Checkpoint) && !worker.checkpointer.has_urgent_garbage() {
+                    if work != Some(CheckpointWork::Checkpoint)
+                        && !needs_space(&worker.checkpointer, &worker.disk.gauge)
+                    {
                         let cpu = clock::own_thread_cpu().saturating_sub(cpu_before);
                         let lag_percent = worker.checkpointer.compaction_lag_percent();
                         worker.rest(compaction_pause(cpu, started.elapsed(), lag_percent));
@@ -295,6 +297,11 @@ impl CheckpointThread {
     }
 }
 
+/// Whether compaction must not pause. Its lag does not show that: only writes add to it, and a low disk rejects them.
+fn needs_space(checkpointer: &Checkpointer, gauge: &DiskGauge) -> bool {
+    gauge.report().is_short || checkpointer.has_urgent_garbage()
+}
+
 /// The pause after a step of compaction, which aims at a quarter of a core and half of the disk's time. Time spent
 /// waiting for a core is not multiplied, or compaction would nearly stop on a busy machine.
 fn compaction_pause(cpu: Duration, elapsed: Duration, lag_percent: u32) -> Duration {
@@ -336,6 +343,15 @@ mod tests {
         let ms = Duration::from_millis;
         let pauses = steps.map(|(cpu, elapsed, lag)| compaction_pause(ms(cpu), ms(elapsed), lag).as_millis());
         assert_eq!(pauses, [30, 25, 50, 15, 0, 250]);
+    }
+
+    #[test]
+    fn compaction_does_not_pause_on_a_member_that_has_no_space_for_its_catch_up() {
+        let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+        let (checkpointer, gauge) = (machine.checkpointer(), DiskGauge::default());
+        assert!(!needs_space(&checkpointer, &gauge));
+        drop(gauge.block_catch_up(Some(LogPosition::default())));
+        assert!(needs_space(&checkpointer, &gauge) && checkpointer.compaction_lag_percent() == 0);
     }
 
     /// An engine that panics on every commit.

@@ -428,9 +428,11 @@ impl Scrub<'_> {
             (bytes, scrub) =
                 self.work(move || scrub.step::<Fault>(&mut verified.lock()).map(|bytes| (bytes, scrub))).await?;
             // An outdated shared snapshot keeps more and more value files that nothing else needs.
-            let can_wait =
-                !is_shared || self.verifier.raft.snapshot_files().first().is_some_and(|file| file.path() == newest);
-            self.rest(bytes, self.is_throttled && can_wait).await;
+            let raft = &self.verifier.raft;
+            let is_outdated = is_shared && raft.snapshot_files().first().is_none_or(|file| file.path() != newest);
+            // No snapshot is removed or replaced while it is read, and the reserve has no space for that.
+            let is_tight = raft.disk().report().is_short || raft.disk().usage().is_some_and(|disk| disk.is_tight());
+            self.rest(bytes, self.is_throttled && !is_outdated && !is_tight).await;
         }
         Ok(())
     }

@@ -29,6 +29,10 @@ use crate::storage;
 /// The pause before retrying a snapshot that failed on a full disk. Tests use a shorter one.
 const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
 
+/// While compaction runs, that pause can last this multiple of the failed attempt, up to a limit.
+const COMPACTION_WAIT_TIMES: u32 = 4;
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(300);
+
 /// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
 const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
 
@@ -52,6 +56,15 @@ fn corruption_to_repair(error: &SnapshotStoreError) -> Option<String> {
 fn corrupt_value(error: &SnapshotStoreError) -> Option<storage::CorruptValue> {
     let SnapshotStoreError::Write(WriteError::Records(error)) = error else { return None };
     error.corrupt_value()
+}
+
+/// Waits after an attempt that did not fit. Each attempt holds compaction back, which may be what makes the next fit.
+async fn pause_after_full_disk(attempt: Duration, is_compacting: impl Fn() -> bool) {
+    let retry_by = clock::now() + (attempt * COMPACTION_WAIT_TIMES).min(COMPACTION_WAIT_MAX);
+    tokio::time::sleep(FULL_DISK_PAUSE).await;
+    while clock::now() < retry_by && is_compacting() {
+        tokio::time::sleep(SPACE_POLL).await;
+    }
 }
 
 /// Writes one snapshot of a state that was pinned between two applies.
@@ -147,7 +160,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         }
         let started = clock::now();
         let handle = loop {
-            let snapshots = self.snapshots.clone();
+            let (snapshots, attempted_at) = (self.snapshots.clone(), clock::now());
             let written = match &mut self.guard {
                 Some(guard) => guard.write(snapshots, pinned).await?,
                 None => Some(background::run("snapshot", move || snapshots.write(&pinned)).await?),
@@ -160,7 +173,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // space. So the next attempt uses a later state.
                 Some(Err(error)) if error.is_full() => {
                     tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
-                    tokio::time::sleep(FULL_DISK_PAUSE).await;
+                    let reader = &self.reader;
+                    pause_after_full_disk(attempted_at.elapsed(), || reader.load().is_compacting()).await;
                 }
                 // The state machine can't wait for a repair here. The next attempt marks the whole store as corrupt.
                 Some(Err(error)) if corrupt_value(&error).is_some() && self.corrupt_values.abandon() => {}
@@ -178,5 +192,19 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             "snapshot written and verified"
         );
         as_openraft(handle)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_snapshot_that_does_not_fit_leaves_most_of_the_time_to_compaction() {
+        for (attempt, compaction, expected) in [(30, 0, 0), (30, 50, 50), (30, 999, 120), (200, 999, 300)] {
+            let started = clock::now();
+            pause_after_full_disk(Duration::from_secs(attempt), || started.elapsed().as_secs() < compaction).await;
+            assert_eq!(started.elapsed().as_secs(), expected, "{attempt} s, with {compaction} s of compaction");
+        }
     }
 }

@@ -191,7 +191,7 @@ impl StorageKeeper {
     /// Fails only if Raft has stopped.
     async fn free_space(
         &self,
-        Decisions { snapshot, remove, purge, .. }: Decisions,
+        Decisions { snapshot, remove, purge, shrinks_state, .. }: Decisions,
         sizes: &Measurements,
     ) -> Result<(), openraft::error::Fatal<TypeConfig>> {
         let snapshots = &self.state.snapshots;
@@ -207,6 +207,14 @@ impl StorageKeeper {
             let snapshots = Arc::clone(snapshots);
             // A panic is already logged.
             let _ = host::blocking(move || snapshots.remove_older(&remove)).await;
+        }
+        if shrinks_state {
+            // The first reopening releases the free pages, so that the second can move the last pages into them.
+            let reader = self.state.reader();
+            let shrink = move || (0..2).try_for_each(|_| reader.drop_engine_caches());
+            if let Ok(Err(error)) = host::blocking(shrink).await {
+                tracing::warn!(%error, "can't shrink the state store");
+            }
         }
         let is_due = match snapshot {
             SnapshotDecision::None => false,

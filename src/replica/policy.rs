@@ -36,6 +36,9 @@ const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 const COPIES_AT_ONCE: u64 = 2;
 const COPIES_IN_REFILL: u64 = 4;
 
+/// Shrinking the state store rewrites its metadata, which is smaller than its rows divided by this.
+const METADATA_DIVISOR: u64 = 128;
+
 /// What is due.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Decisions {
@@ -47,6 +50,8 @@ pub(crate) struct Decisions {
     pub(crate) garbage: GarbageLimits,
     /// Whether the state should check which of its value files have become collectable.
     pub(crate) rechecks_value_files: bool,
+    /// Whether the state store should return its free pages to the file system.
+    pub(crate) shrinks_state: bool,
     /// The disk and reserve by which writes are admitted; `None` to keep the last ones.
     pub(crate) disk: Option<(DiskUsage, DataSizes)>,
     pub(crate) refill: RefillSpace,
@@ -86,6 +91,8 @@ pub(crate) struct Policy {
     activity: LogActivity,
     replacement_checked_at: Instant,
     was_freeing: bool,
+    /// The size of the state store when it was last shrunk, for as long as it needs that.
+    shrunk_from: Option<u64>,
 }
 
 impl Policy {
@@ -113,6 +120,7 @@ impl Policy {
             activity: LogActivity { at: now, written },
             replacement_checked_at: now,
             was_freeing: false,
+            shrunk_from: None,
         }
     }
 
@@ -159,10 +167,28 @@ impl Policy {
             purge,
             garbage: files.garbage_limits(),
             rechecks_value_files: may_replace || pressure > Pressure::None,
+            shrinks_state: state_disk.is_some_and(|disk| self.shrinks_state(sizes, data, disk)),
             disk: enforced.filter(|_| !self.was_freeing).map(|disk| (disk, data)),
             refill,
             lacks_catch_up_space: self.lacks_catch_up_space(now, sizes, data),
         }
+    }
+
+    /// sled frees pages only in the course of later writes, which a member without space does not get.
+    fn shrinks_state(&mut self, sizes: &Measurements, data: DataSizes, disk: DiskUsage) -> bool {
+        let (state, least) = (sizes.state, floor(disk.space, 0));
+        if !sizes.is_short || data.free_pages <= least.max(data.rows / 2) {
+            self.shrunk_from = None;
+            return false;
+        }
+        let is_due = state.compaction != CompactionStatus::Running
+            && !sizes.awaits_refill
+            && disk.space.free >= least / 2 + data.rows / METADATA_DIVISOR
+            && self.shrunk_from.is_none_or(|rows| rows.abs_diff(state.rows) > least);
+        if is_due {
+            self.shrunk_from = Some(state.rows);
+        }
+        is_due
     }
 
     /// The reserve for a refill that is pending, or starts now. Writes would otherwise fill the disk, because a

@@ -107,7 +107,8 @@ impl PagedEngine {
             .map_err(|error| sled.mark_broken(error))
     }
 
-    /// Flushes, and reopens sled if it keeps `pinned_bytes_max` or more of written leaves in memory.
+    /// Flushes, and reopens sled if it keeps `pinned_bytes_max` or more of written leaves in memory. With zero, it
+    /// also frees the unused ends of sled's files.
     fn flush_within(&self, writer: &mut PageWriter, pinned_bytes_max: u64) -> Result<(), Error> {
         let PageReader { store, index, cache } = &self.pages;
         writer.journal.write(store, &index.read())?;
@@ -124,7 +125,9 @@ impl PagedEngine {
                 // Set before the flush, so that reads which have just started end in time.
                 self.is_reopening.store(true, Ordering::Relaxed);
                 sled.flush_checked()?;
-                store.with_direct_reads(|| sled.reopen())?;
+                store.with_direct_reads(
+                    || if pinned_bytes_max == 0 { sled.reopen_truncated() } else { sled.reopen() },
+                )?;
                 self.is_reopening.store(false, Ordering::Relaxed);
             }
             PieceMedium::Sled(sled) => sled.finish_flush(&sled.flush_checked()?)?,

@@ -33,6 +33,8 @@
 //!   keep leaves smaller.
 //! - sled does not detect an earlier copy of one of its files. It serves old values, or searches for a leaf forever.
 //!   `stamps` detects the copy, and `watchdog` detects the stuck call.
+//! - sled truncates a slab only by what it has freed since it was opened, and only dozens of flushes later. `slabs`
+//!   truncates the rest while the store is closed.
 //! - sled does not sync its settings file, its own directory after creating `metadata`, or the parent directory. We
 //!   sync those after opening.
 //! - Each opening runs the `sync` program twice, and so waits for every file system of the host. `opening` prevents
@@ -43,6 +45,7 @@ mod metadata;
 mod opening;
 mod rows;
 mod scan;
+mod slabs;
 
 use std::any::Any;
 use std::fs::{File, TryLockError};
@@ -318,10 +321,25 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
 
     /// Closes the flushed store and reopens it, so that sled releases its memory. Calls wait meanwhile.
     pub(super) fn reopen(&self) -> Result<(), Error> {
+        self.reopen_after(|| ())
+    }
+
+    /// Like [`Self::reopen`], and frees the disk space after the last leaf of each slab. That reads all metadata.
+    pub(super) fn reopen_truncated(&self) -> Result<(), Error> {
+        self.reopen_after(|| {
+            if let Err(error) = slabs::truncate_unused(&self.path) {
+                tracing::warn!(path = %self.path.display(), %error, "can't free the unused disk space of the store");
+            }
+        })
+    }
+
+    fn reopen_after(&self, while_closed: impl FnOnce()) -> Result<(), Error> {
         let (mut handles, started) = (self.handles.write(), clock::now());
         let old = handles.take();
         // After a panic here, a leaked handle may still hold the lock. Opening then reports that.
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(old)));
+        if catch_unwind(AssertUnwindSafe(|| drop(old))).is_ok() {
+            while_closed();
+        }
         self.stamp(stamps::sync_and_record)?;
         let unverified = SledConfig { verify: false, ..self.config.clone() };
         let db = open_with_retry(&self.path, &unverified, |_| Ok(()))

@@ -425,3 +425,20 @@ fn a_snapshot_waits_for_an_overdue_compaction_even_on_a_low_disk_unless_compacti
         [SnapshotDecision::Take, SnapshotDecision::None, SnapshotDecision::Take]
     );
 }
+
+#[test]
+fn a_low_disk_shrinks_a_state_store_with_many_free_pages_until_that_frees_nothing() {
+    let member = Member::new(0);
+    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &member.measure());
+    let shrinks = |(is_short, rows, free): (bool, u64, u64)| {
+        let mut sizes = Measurements { is_short, ..member.measure() };
+        (sizes.state.rows, sizes.state.live_rows, sizes.disks[0].space.free) = (rows * MIB, 1_000 * MIB, free * MIB);
+        policy.decide(member.now, &sizes).shrinks_state
+    };
+    let (ample, exhausted, dense) = ((false, 4_000, 9_000), (true, 4_000, 1), (true, 1_400, 100));
+    let (sparse, smaller) = ((true, 4_000, 100), (true, 2_000, 100));
+    assert_eq!(
+        [ample, exhausted, sparse, smaller, smaller, dense, smaller].map(shrinks),
+        [false, false, true, true, false, false, true]
+    );
+}

@@ -200,6 +200,26 @@ fn deleting_rows_merges_and_removes_their_pages() {
 }
 
 #[test]
+fn dropping_the_caches_twice_frees_the_disk_space_of_rows_that_were_deleted_before_a_restart() {
+    for directory in [Directory::new(), Directory::new().encrypted()] {
+        let (engine, mut random) = (directory.open().unwrap(), StdRng::seed_from_u64(1));
+        let mut value = || (0..200).map(|_| random.random::<u8>()).collect::<Bytes>();
+        commit_all(&engine, (0..5_000).map(|number| Write::Put(key(number), value())));
+        engine.flush().unwrap();
+        let full_bytes = engine.size_on_disk().unwrap();
+        commit_all(&engine, (0..4_750).map(key).map(Write::Delete));
+        let rows = engine.scan(ALL).unwrap();
+        drop(engine);
+        let engine = directory.open().unwrap();
+        (0..2).for_each(|_| engine.drop_caches().unwrap());
+        let bytes = engine.size_on_disk().unwrap();
+        assert!(bytes < full_bytes / 2, "{bytes} of {full_bytes} bytes are left");
+        drop(engine);
+        assert_eq!(directory.open().unwrap().scan(ALL).unwrap(), rows);
+    }
+}
+
+#[test]
 fn readers_see_each_stable_row_once_while_its_page_is_split_merged_and_reloaded() {
     let directory = Directory::new().starved();
     let (engine, is_done) = (directory.open().unwrap(), AtomicBool::new(false));

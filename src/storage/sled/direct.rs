@@ -46,19 +46,11 @@ pub(in crate::storage) struct DirectReader {
 impl DirectReader {
     /// Reads the store's metadata. Nothing may be flushed meanwhile.
     pub(in crate::storage) fn open(store: &Path) -> io::Result<Self> {
-        let files =
-            (1..LISTING_ATTEMPTS).fold(read_metadata(store), |read, _| read.or_else(|_| read_metadata(store)))?;
-        let mut by_id = HashMap::new();
-        for file in files {
-            replay(&file, &mut by_id).ok_or(io::ErrorKind::InvalidData)?;
-        }
-        let mut leaves: Vec<_> = by_id.into_values().filter(|(_, location)| *location != 0).collect();
+        let own = read_leaves(store)?.into_iter().filter(|leaf| leaf.tree == DEFAULT_TREE);
+        let mut leaves: Vec<_> = own.map(|leaf| (leaf.lowest, leaf.location)).collect();
         leaves.sort_unstable();
         let slabs = store.join("slabs");
-        let names = fs::read_dir(&slabs)?.flatten();
-        let mut slot_sizes: Vec<u64> = names.filter_map(|slab| slab.file_name().to_str()?.parse().ok()).collect();
-        slot_sizes.sort_unstable();
-        Ok(Self { slabs, slot_sizes, leaves, reading: Mutex::default() })
+        Ok(Self { slot_sizes: slot_sizes(&slabs)?, slabs, leaves, reading: Mutex::default() })
     }
 
     /// The unverified value of a key; `None` if it is missing or can't be read.
@@ -79,13 +71,43 @@ impl DirectReader {
     }
 
     fn read_slot(&self, location: u64) -> Option<Vec<u8>> {
-        let (rank, slot) = ((location >> 56).checked_sub(1)?, location & (u64::MAX >> 8));
-        let size = *self.slot_sizes.get(rank as usize).filter(|size| **size <= LEAF_BYTES_MAX)?;
+        let (rank, slot) = rank_and_slot(location)?;
+        let size = *self.slot_sizes.get(rank).filter(|size| **size <= LEAF_BYTES_MAX)?;
         let mut bytes = vec![0; size as usize];
         let _reading = self.reading.lock();
         File::open(self.slabs.join(size.to_string())).ok()?.read_exact_at(&mut bytes, slot.checked_mul(size)?).ok()?;
         Some(bytes)
     }
+}
+
+/// A leaf's record in the metadata.
+pub(super) struct Leaf {
+    tree: u64,
+    lowest: Bytes,
+    pub(super) location: u64,
+}
+
+/// The leaves of all trees at the last flush.
+pub(super) fn read_leaves(store: &Path) -> io::Result<Vec<Leaf>> {
+    let files = (1..LISTING_ATTEMPTS).fold(read_metadata(store), |read, _| read.or_else(|_| read_metadata(store)))?;
+    let mut by_id = HashMap::new();
+    for file in files {
+        replay(&file, &mut by_id).ok_or(io::ErrorKind::InvalidData)?;
+    }
+    Ok(by_id.into_values().filter(|leaf| leaf.location != 0).collect())
+}
+
+/// The slot size of each slab in a folder, ascending.
+pub(super) fn slot_sizes(slabs: &Path) -> io::Result<Vec<u64>> {
+    let names = fs::read_dir(slabs)?.flatten();
+    let mut sizes: Vec<u64> = names.filter_map(|slab| slab.file_name().to_str()?.parse().ok()).collect();
+    sizes.sort_unstable();
+    Ok(sizes)
+}
+
+/// The rank of a location's slab by size, and its slot.
+pub(super) fn rank_and_slot(location: u64) -> Option<(usize, u64)> {
+    Some(((location >> 56).checked_sub(1)? as usize, location & (u64::MAX >> 8)))
 }
 
 /// The contents of the newest metadata snapshot, and of the logs after it.
@@ -97,15 +119,15 @@ fn read_metadata(store: &Path) -> io::Result<Vec<Vec<u8>>> {
     std::iter::once(read("snapshot_", snapshot)).chain(logs).collect()
 }
 
-/// Applies a metadata file to the lowest keys and the locations of the leaves by id.
-fn replay(mut file: &[u8], leaves: &mut HashMap<u64, (Bytes, u64)>) -> Option<()> {
+/// Applies a metadata file to the leaves by id.
+fn replay(mut file: &[u8], leaves: &mut HashMap<u64, Leaf>) -> Option<()> {
     while !file.is_empty() {
         let mut records = Bytes::from(zstd::decode_all(take_frame(&mut file)?).ok()?);
         while !records.is_empty() {
             let [id, tree, location] = [(); 3].map(|()| records.try_get_u64_le().ok());
             let lowest = take_bytes(&mut records)?;
             // An id may be reused by another tree.
-            leaves.insert(id?, (lowest, if tree? == DEFAULT_TREE { location? } else { 0 }));
+            leaves.insert(id?, Leaf { tree: tree?, lowest, location: location? });
         }
     }
     Some(())

@@ -153,6 +153,7 @@ impl StorageKeeper {
             appended: self.log.metrics().appended_bytes.get(),
             copied: self.state.copied_bytes(),
             purged,
+            committed: self.log.committed().map(index),
             last: self.log.last().map(index),
             needed: by_members,
             archived: None,

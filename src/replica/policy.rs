@@ -237,6 +237,14 @@ impl Policy {
         if self.is_current(sizes) { 0 } else { self.written.saturating_sub(self.covered) }
     }
 
+    /// An estimate of the log after entry `from` up to entry `to`, without the two chunks that a purge can leave.
+    fn log_between(&self, log: LogSizes, from: Option<u64>, to: Option<u64>) -> u64 {
+        let [purged, from, to, last] = [log.purged, from, to, log.last].map(Option::unwrap_or_default);
+        let (entries, all) = (to.min(last).saturating_sub(from.max(purged)), last.saturating_sub(purged).max(1));
+        let bytes = u128::from(log.bytes) * u128::from(entries) / u128::from(all);
+        u64::try_from(bytes).unwrap_or(log.bytes).saturating_sub(self.snapshot_log_bytes / 2)
+    }
+
     fn data_sizes(&self, sizes: &Measurements) -> DataSizes {
         let Measurements { log, state, snapshots, .. } = sizes;
         // The log since the last snapshot may all be new data, but a snapshot holds no more than the state does.
@@ -247,6 +255,8 @@ impl Policy {
             rows: state.live_rows,
             free_pages: state.rows.saturating_sub(state.live_rows),
             overlay: state.overlay,
+            // A quarantined member may apply nothing before its refill, which has a reserve of its own.
+            unapplied: if sizes.awaits_refill { 0 } else { self.log_between(*log, state.applied, log.committed) },
             // Copies in progress already occupy some of the space reserved for them.
             next_snapshot: next_snapshot.saturating_sub(snapshots.unfinished),
             values: state.values,
@@ -331,7 +341,10 @@ impl Policy {
         // Each snapshot would otherwise be larger than the last, and hold compaction back for longer.
         let can_compact = files.state_disk.is_none_or(|disk| disk.space.free >= floor(disk.space, 0));
         let may_start = !(waits || state.is_compaction_overdue && can_compact);
-        let is_log_long = may_start && self.uncovered(sizes) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
+        // The newest snapshot lacks what was logged before it began, but applied later.
+        let applied = if *is_short { self.log_between(sizes.log, self.newest.flatten(), state.applied) } else { 0 };
+        let is_log_long =
+            may_start && self.uncovered(sizes).max(applied) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
         let is_wasteful = may_start && files.is_newest_wasteful();
         // These do not wait for a backup that holds the newest snapshot.
         let is_urgent =

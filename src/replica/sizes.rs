@@ -27,6 +27,7 @@ pub(crate) struct LogSizes {
     pub(crate) appended: u64,
     pub(crate) copied: u64,
     pub(crate) purged: Option<u64>,
+    pub(crate) committed: Option<u64>,
     pub(crate) last: Option<u64>,
     /// Members need the entries after this one.
     pub(crate) needed: Option<u64>,

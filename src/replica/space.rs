@@ -55,6 +55,12 @@ pub(super) fn floor(disk: DiskSpace, overlay: u64) -> u64 {
     LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
 }
 
+/// The free space that entries leave while a member applies them more slowly than they arrive. Its log can be purged
+/// only after it was applied and a snapshot has fitted, so a log that took this space would stay for good.
+fn lag_reserve(disk: DiskSpace, sizes: DataSizes) -> u64 {
+    if sizes.unapplied == 0 { 0 } else { margin(disk) + sizes.unapplied + sizes.next_snapshot }
+}
+
 /// The reason for rejecting the leader's data. It never varies: the leader recognizes it, and rate-limits it in its log.
 pub(crate) const NO_SPACE: &str = "this member's disk is nearly full; free disk space on it";
 
@@ -72,6 +78,8 @@ pub(crate) struct DataSizes {
     /// The pages that sled will reuse or release.
     pub(crate) free_pages: u64,
     pub(crate) overlay: u64,
+    /// An estimate of the committed log that is not applied yet; zero if that is little.
+    pub(crate) unapplied: u64,
     /// An upper estimate of the next snapshot's size.
     pub(crate) next_snapshot: u64,
     /// The live bytes of the value files.
@@ -288,9 +296,10 @@ impl DiskGauge {
     /// what this node has added so far.
     pub(crate) fn check_entries(&self, bytes: u64, added: u64, awaits_refill: bool) -> io::Result<()> {
         let Some(Measurement { usage, report, sizes, refill }) = *self.latest.lock() else { return Ok(()) };
+        let free = usage.space.free.saturating_sub(lag_reserve(usage.space, sizes));
         let unmeasured = bytes + added.saturating_sub(report.measured_at);
         // Entries take space twice: in the log and in the state store.
-        let fits = usage.space.free >= floor(usage.space, sizes.overlay) + 2 * unmeasured;
+        let fits = free >= floor(usage.space, sizes.overlay) + 2 * unmeasured;
         let blocks_refill = awaits_refill && refill.log_bytes.is_some_and(|bytes_max| unmeasured > bytes_max);
         if bytes > 0 && (!fits || blocks_refill) { Err(no_space()) } else { Ok(()) }
     }

@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::host::DiskSpace;
 use crate::replica::sizes::{LogSizes, NextSnapshotSizes, SnapshotSizes, StateSizes};
-use crate::replica::space::DiskReport;
+use crate::replica::space::{DiskGauge, DiskReport};
 
 const MIB: u64 = 1024 * 1024;
 const DISK: u64 = 16 * 1024 * MIB;
@@ -96,6 +96,7 @@ impl Member {
                 appended: self.last - self.started_at,
                 copied: 0,
                 purged: Some(self.purged),
+                committed: Some(self.last),
                 last: Some(self.last),
                 needed: None,
                 archived: self.archived,
@@ -441,4 +442,33 @@ fn a_low_disk_shrinks_a_state_store_with_many_free_pages_until_that_frees_nothin
         [ample, exhausted, sparse, smaller, smaller, dense, smaller].map(shrinks),
         [false, false, true, true, false, false, true]
     );
+}
+
+#[test]
+fn a_member_that_applies_slowly_keeps_the_space_for_the_snapshot_that_frees_its_log() {
+    let mut member = Member::new(0);
+    member.snapshots[0].index = MIB;
+    let (gauge, snapshot_bytes) = (DiskGauge::default(), DISK / 8);
+    let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &member.measure());
+    // Returns whether entries are accepted, whether the snapshot fits, and whether it is due.
+    let mut measure = |member: &Member, applied: u64, free_max: u64| {
+        let mut sizes = Measurements { is_short: gauge.report().is_short, ..member.measure() };
+        (sizes.state.applied, sizes.snapshots.next.reserve) = (Some(applied), snapshot_bytes);
+        let free = sizes.disks[0].space.free.min(free_max);
+        sizes.disks[0].space.free = free;
+        let decisions =
+            (0..2).map(|_| policy.decide(member.now, &sizes)).find(|decided| decided.disk.is_some()).unwrap();
+        let (usage, data) = decisions.disk.unwrap();
+        gauge.set(usage, data, decisions.refill, member.last);
+        let accepts = gauge.check_entries(MIB, member.last, false).is_ok();
+        (accepts, free > snapshot_bytes, decisions.snapshot == SnapshotDecision::Take)
+    };
+    while measure(&member, MIB, DISK).0 {
+        member.last += 8 * MIB;
+    }
+    assert!(member.last > DISK / 4 && measure(&member, MIB, DISK).1, "{member:?}");
+    // This snapshot began when all of the log was written, and little of it applied.
+    member.snapshots[0].index = 2 * MIB;
+    assert_eq!(measure(&member, 2 * MIB, snapshot_bytes + MIB), (false, true, false));
+    assert_eq!(measure(&member, member.last, snapshot_bytes + MIB), (true, true, true));
 }

@@ -15,6 +15,7 @@ from typing import Any
 from cluster import Failure
 
 from baddays.case import Case, Violation
+from baddays.client import RequestError
 from baddays.lab import MIB, Lab
 from baddays.load import DataSet
 
@@ -25,6 +26,14 @@ LIVE_SHARE = 0.85 / 6
 UPDATES_PER_KEY = 10
 # A drill is due each minute.
 DRILL_SECONDS_MAX = 150
+REPORT_SECONDS = 10
+# Compaction lags by the records that checkpoints have written, less the keys and the compacted versions.
+REPORTED_METRICS = re.compile(
+    r"^quorate_(raft_(?:is_leader|term|(?:last_log|applied|snapshot|purged)_index)|store_(?:revision|compacted_revision|\w+_bytes)"
+    r"|checkpoint_records_total|compacted_versions_total|apply_throttled_seconds_total|catchup_active|snapshot_installing) (\S+)$",
+    re.MULTILINE,
+)
+LOG_LINES = 40
 
 
 def folder_bytes(folder: Path) -> int:
@@ -38,13 +47,52 @@ def folder_bytes(folder: Path) -> int:
     return sum(sizes.values())
 
 
+def fetch(lab: Lab, name: str, path: str) -> str:
+    try:
+        return lab.client(name, 2).request("GET", path).decode()
+    except RequestError as error:
+        return str(error)
+
+
+def print_usage(lab: Lab, name: str) -> None:
+    """One line for the case's log. A `.tmp` file is a snapshot in progress, which holds compaction back."""
+    data = lab.nodes[name].data
+    sizes = {"free": shutil.disk_usage(lab.disk(name)).free} | {f"{folder}/": folder_bytes(data / folder) for folder in FOLDERS}
+    for file in sorted(data.glob("snapshots/*")):
+        with contextlib.suppress(FileNotFoundError):
+            sizes[file.name] = folder_bytes(file) if file.is_dir() else file.stat().st_size
+    words = [f"{part}={size / MIB:.1f}MiB" for part, size in sizes.items()]
+    words += [f"{metric}={float(value):.0f}" for metric, value in REPORTED_METRICS.findall(fetch(lab, name, "/metrics"))]
+    print(time.strftime("%T", time.gmtime()), name, *words, flush=True)
+
+
+def print_diagnosis(lab: Lab) -> None:
+    """What each member has on its disk, what may hold that space, and what it has logged."""
+    for name in lab.nodes:
+        print(f"--- {name} at the failure")
+        print_usage(lab, name)
+        for path in ("/v1/alarms", "/v1/verify", "/v1/backups"):
+            print(path, fetch(lab, name, path).strip())
+        lines = lab.log(name).splitlines()
+        earlier = [line for line in lines[:-LOG_LINES] if "space" in line]
+        print(*earlier[-LOG_LINES:], "...", *lines[-LOG_LINES:], sep="\n", flush=True)
+
+
 class DiskSampler:
-    """Records the lowest free space of any member, and the largest size of each folder."""
+    """Records the lowest free space of any member, and the largest size of each folder. Prints the usage regularly."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab, self.free_min = lab, lab.settings.formula_disk_mib * MIB
         self.sizes_max = dict.fromkeys(FOLDERS, 0)
         threading.Thread(target=self.sample, daemon=True).start()
+        threading.Thread(target=self.report, daemon=True).start()
+
+    def report(self) -> None:
+        while True:
+            for name in self.lab.nodes:
+                with contextlib.suppress(FileNotFoundError):
+                    print_usage(self.lab, name)
+            time.sleep(REPORT_SECONDS)
 
     def sample(self) -> None:
         while True:
@@ -123,6 +171,10 @@ def formula(lab: Lab, value_bytes: int, encrypted: bool) -> None:
         lab.notes.append(f"{UPDATES_PER_KEY} updates per key")
         expect_catch_up_from_snapshot(lab, data)
         expect_drill(lab)
+    except Exception:
+        print_diagnosis(lab)
+        lab.notes.append(f"diagnosis in {lab.folder / 'case.log'}")
+        raise
     finally:
         lab.notes += [f"{data.count} keys", str(sampler)]
         data.note_retries()

@@ -84,6 +84,7 @@ class DataSet:
                     return None
                 if error.is_out_of_space or time.monotonic() > deadline:
                     raise Violation(f"a write failed after {self.updated / self.count:.2f} updates per key: {error}") from error
+                print(time.strftime("%T", time.gmtime()), f"retrying {path} after {error}", flush=True)
                 self.retries[error.status] += 1
                 time.sleep(0.2)
 

@@ -122,9 +122,13 @@ impl StorageKeeper {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let log_dir = data_dir_of(self.state.snapshots.dir()).join("log");
         let (mut policy, mut is_marked) = (None, log_dir.join(CATCH_UP_MARKER).exists());
+        let mut was_short = false;
         loop {
             ticks.tick().await;
             let Ok(sizes) = self.measure().await else { continue };
+            if !std::mem::replace(&mut was_short, sizes.is_short) && sizes.is_short {
+                log_usage(&sizes);
+            }
             let policy =
                 policy.get_or_insert_with(|| Policy::new(self.snapshot_log_bytes, self.me, clock::now(), &sizes));
             policy.reserves_catch_up |= is_marked;
@@ -224,6 +228,23 @@ impl StorageKeeper {
         };
         if is_due { self.raft.trigger().snapshot().await } else { Ok(()) }
     }
+}
+
+/// Logs what takes the disk space, and what holds it.
+fn log_usage(Measurements { log, state, snapshots, .. }: &Measurements) {
+    tracing::info!(
+        log_bytes = log.bytes,
+        log_needed_after = log.needed,
+        log_archived_to = log.archived,
+        row_bytes = state.rows,
+        live_row_bytes = state.live_rows,
+        value_bytes = state.values,
+        garbage_bytes = state.garbage,
+        compaction = ?state.compaction,
+        next_snapshot_bytes = snapshots.next.reserve,
+        snapshots_in_use = snapshots.files.iter().filter(|file| file.is_in_use).count(),
+        "less than the reserved disk space is free"
+    );
 }
 
 /// Logs changes of leader, checks whether this node still has a quorum if it leads, and tracks the members' addresses.

@@ -168,6 +168,28 @@ fn the_other_site_leaves_a_new_leader_time_to_engage_the_witness() {
     assert_eq!((serving(&measures, at..end), measures.elections_in(ARMED..end)), (vec![place], 1));
 }
 
+/// The first run finds the election that follows the leader's yield. The others cut the link shortly before it, so both
+/// sites compete for the witness, and the other site asks early.
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+fn one_site_serves_if_the_link_is_cut_after_a_yield_and_the_other_site_is_slow_too() {
+    let (recovered, end) = (ARMED + 10_000, ARMED + 30_000);
+    let fsync = plan(2, end, Vec::new()).settings.timers.election_max.as_millis() as u64 + 200;
+    let yielding = slow_disks(ARMED, [0], fsync, recovered - ARMED);
+    let elections = run(2, recovered, yielding.clone()).elections;
+    let (elected, successor) = *elections.iter().find(|(at, _)| *at > ARMED).expect("the leader yields");
+    assert_eq!(successor, 1);
+    for at in [elected - 1_000, elected - 100] {
+        let behaviour = StoreBehaviour { delay: (400, 500), refused: 0, unanswered: 0 };
+        for slow in [vec![(at, Fault::Store { behaviour, steps: end })], slow_disks(at, [1], 600, end)] {
+            let measures = run(2, end, [yielding.clone(), vec![cut(at, end)], slow].concat());
+            // A write from before the cut may still wait for its fsyncs.
+            let sites = serving(&measures, at + 3 * fsync..end);
+            assert!(sites.len() == 1 && serving(&measures, end - 4_000..end) == sites, "cut at {at}: {sites:?}");
+        }
+    }
+}
+
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn an_idle_engaged_site_resumes_after_a_cut_between_its_members() {

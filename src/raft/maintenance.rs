@@ -122,9 +122,13 @@ impl StorageKeeper {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let log_dir = data_dir_of(self.state.snapshots.dir()).join("log");
         let (mut policy, mut is_marked) = (None, log_dir.join(CATCH_UP_MARKER).exists());
+        let mut was_short = false;
         loop {
             ticks.tick().await;
             let Ok(sizes) = self.measure().await else { continue };
+            if !std::mem::replace(&mut was_short, sizes.is_short) && sizes.is_short {
+                log_usage(&sizes);
+            }
             let policy =
                 policy.get_or_insert_with(|| Policy::new(self.snapshot_log_bytes, self.me, clock::now(), &sizes));
             policy.reserves_catch_up |= is_marked;
@@ -153,6 +157,7 @@ impl StorageKeeper {
             appended: self.log.metrics().appended_bytes.get(),
             copied: self.state.copied_bytes(),
             purged,
+            committed: self.log.committed().map(index),
             last: self.log.last().map(index),
             needed: by_members,
             archived: None,
@@ -191,7 +196,7 @@ impl StorageKeeper {
     /// Fails only if Raft has stopped.
     async fn free_space(
         &self,
-        Decisions { snapshot, remove, purge, .. }: Decisions,
+        Decisions { snapshot, remove, purge, shrinks_state, .. }: Decisions,
         sizes: &Measurements,
     ) -> Result<(), openraft::error::Fatal<TypeConfig>> {
         let snapshots = &self.state.snapshots;
@@ -208,6 +213,14 @@ impl StorageKeeper {
             // A panic is already logged.
             let _ = host::blocking(move || snapshots.remove_older(&remove)).await;
         }
+        if shrinks_state {
+            // The first reopening releases the free pages, so that the second can move the last pages into them.
+            let reader = self.state.reader();
+            let shrink = move || (0..2).try_for_each(|_| reader.drop_engine_caches());
+            if let Ok(Err(error)) = host::blocking(shrink).await {
+                tracing::warn!(%error, "can't shrink the state store");
+            }
+        }
         let is_due = match snapshot {
             SnapshotDecision::None => false,
             SnapshotDecision::Take => is_unchanged(),
@@ -215,6 +228,23 @@ impl StorageKeeper {
         };
         if is_due { self.raft.trigger().snapshot().await } else { Ok(()) }
     }
+}
+
+/// Logs what takes the disk space, and what holds it.
+fn log_usage(Measurements { log, state, snapshots, .. }: &Measurements) {
+    tracing::info!(
+        log_bytes = log.bytes,
+        log_needed_after = log.needed,
+        log_archived_to = log.archived,
+        row_bytes = state.rows,
+        live_row_bytes = state.live_rows,
+        value_bytes = state.values,
+        garbage_bytes = state.garbage,
+        compaction = ?state.compaction,
+        next_snapshot_bytes = snapshots.next.reserve,
+        snapshots_in_use = snapshots.files.iter().filter(|file| file.is_in_use).count(),
+        "less than the reserved disk space is free"
+    );
 }
 
 /// Logs changes of leader, checks whether this node still has a quorum if it leads, and tracks the members' addresses.

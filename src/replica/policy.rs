@@ -36,6 +36,9 @@ const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 const COPIES_AT_ONCE: u64 = 2;
 const COPIES_IN_REFILL: u64 = 4;
 
+/// Shrinking the state store rewrites its metadata, which is smaller than its rows divided by this.
+const METADATA_DIVISOR: u64 = 128;
+
 /// What is due.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Decisions {
@@ -47,6 +50,8 @@ pub(crate) struct Decisions {
     pub(crate) garbage: GarbageLimits,
     /// Whether the state should check which of its value files have become collectable.
     pub(crate) rechecks_value_files: bool,
+    /// Whether the state store should return its free pages to the file system.
+    pub(crate) shrinks_state: bool,
     /// The disk and reserve by which writes are admitted; `None` to keep the last ones.
     pub(crate) disk: Option<(DiskUsage, DataSizes)>,
     pub(crate) refill: RefillSpace,
@@ -86,6 +91,8 @@ pub(crate) struct Policy {
     activity: LogActivity,
     replacement_checked_at: Instant,
     was_freeing: bool,
+    /// The size of the state store when it was last shrunk, for as long as it needs that.
+    shrunk_from: Option<u64>,
 }
 
 impl Policy {
@@ -113,6 +120,7 @@ impl Policy {
             activity: LogActivity { at: now, written },
             replacement_checked_at: now,
             was_freeing: false,
+            shrunk_from: None,
         }
     }
 
@@ -159,10 +167,28 @@ impl Policy {
             purge,
             garbage: files.garbage_limits(),
             rechecks_value_files: may_replace || pressure > Pressure::None,
+            shrinks_state: state_disk.is_some_and(|disk| self.shrinks_state(sizes, data, disk)),
             disk: enforced.filter(|_| !self.was_freeing).map(|disk| (disk, data)),
             refill,
             lacks_catch_up_space: self.lacks_catch_up_space(now, sizes, data),
         }
+    }
+
+    /// sled frees pages only in the course of later writes, which a member without space does not get.
+    fn shrinks_state(&mut self, sizes: &Measurements, data: DataSizes, disk: DiskUsage) -> bool {
+        let (state, least) = (sizes.state, floor(disk.space, 0));
+        if !sizes.is_short || data.free_pages <= least.max(data.rows / 2) {
+            self.shrunk_from = None;
+            return false;
+        }
+        let is_due = state.compaction != CompactionStatus::Running
+            && !sizes.awaits_refill
+            && disk.space.free >= least / 2 + data.rows / METADATA_DIVISOR
+            && self.shrunk_from.is_none_or(|rows| rows.abs_diff(state.rows) > least);
+        if is_due {
+            self.shrunk_from = Some(state.rows);
+        }
+        is_due
     }
 
     /// The reserve for a refill that is pending, or starts now. Writes would otherwise fill the disk, because a
@@ -211,6 +237,14 @@ impl Policy {
         if self.is_current(sizes) { 0 } else { self.written.saturating_sub(self.covered) }
     }
 
+    /// An estimate of the log after entry `from` up to entry `to`, without the two chunks that a purge can leave.
+    fn log_between(&self, log: LogSizes, from: Option<u64>, to: Option<u64>) -> u64 {
+        let [purged, from, to, last] = [log.purged, from, to, log.last].map(Option::unwrap_or_default);
+        let (entries, all) = (to.min(last).saturating_sub(from.max(purged)), last.saturating_sub(purged).max(1));
+        let bytes = u128::from(log.bytes) * u128::from(entries) / u128::from(all);
+        u64::try_from(bytes).unwrap_or(log.bytes).saturating_sub(self.snapshot_log_bytes / 2)
+    }
+
     fn data_sizes(&self, sizes: &Measurements) -> DataSizes {
         let Measurements { log, state, snapshots, .. } = sizes;
         // The log since the last snapshot may all be new data, but a snapshot holds no more than the state does.
@@ -221,6 +255,8 @@ impl Policy {
             rows: state.live_rows,
             free_pages: state.rows.saturating_sub(state.live_rows),
             overlay: state.overlay,
+            // A quarantined member may apply nothing before its refill, which has a reserve of its own.
+            unapplied: if sizes.awaits_refill { 0 } else { self.log_between(*log, state.applied, log.committed) },
             // Copies in progress already occupy some of the space reserved for them.
             next_snapshot: next_snapshot.saturating_sub(snapshots.unfinished),
             values: state.values,
@@ -300,9 +336,15 @@ impl Policy {
             _ => retention::tight_due_bytes(self.snapshot_log_bytes, snapshots.next.rewrite),
         };
         let logged = self.written.saturating_sub(self.written_at_newest);
-        let may_start = state.compaction != CompactionStatus::Running
-            || !retention::waits_for_compaction(logged, due_bytes, *is_short);
-        let is_log_long = may_start && self.uncovered(sizes) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
+        let waits = state.compaction == CompactionStatus::Running
+            && retention::waits_for_compaction(logged, due_bytes, *is_short);
+        // Each snapshot would otherwise be larger than the last, and hold compaction back for longer.
+        let can_compact = files.state_disk.is_none_or(|disk| disk.space.free >= floor(disk.space, 0));
+        let may_start = !(waits || state.is_compaction_overdue && can_compact);
+        // The newest snapshot lacks what was logged before it began, but applied later.
+        let applied = if *is_short { self.log_between(sizes.log, self.newest.flatten(), state.applied) } else { 0 };
+        let is_log_long =
+            may_start && self.uncovered(sizes).max(applied) >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
         let is_wasteful = may_start && files.is_newest_wasteful();
         // These do not wait for a backup that holds the newest snapshot.
         let is_urgent =

@@ -27,6 +27,7 @@ pub(crate) struct LogSizes {
     pub(crate) appended: u64,
     pub(crate) copied: u64,
     pub(crate) purged: Option<u64>,
+    pub(crate) committed: Option<u64>,
     pub(crate) last: Option<u64>,
     /// Members need the entries after this one.
     pub(crate) needed: Option<u64>,
@@ -50,6 +51,7 @@ pub(crate) struct StateSizes {
     pub(crate) values: u64,
     pub(crate) garbage: u64,
     pub(crate) compaction: CompactionStatus,
+    pub(crate) is_compaction_overdue: bool,
     /// Whether garbage collection waits for a snapshot.
     pub(crate) is_collection_limited: bool,
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::disks::{Disk, LOG, SNAPSHOTS, STATE};
 use super::retention::{self, LogActivity, LogView, Pressure};
-use super::sizes::{CompactionStatus, Measurements, SnapshotFileSizes};
+use super::sizes::{CompactionStatus, LogSizes, Measurements, SnapshotFileSizes};
 use super::space::{DataSizes, DiskUsage, RefillSpace, RepairSpace, floor, margin};
 use crate::clock::Instant;
 use crate::state::GarbageLimits;

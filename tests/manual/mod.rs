@@ -52,8 +52,9 @@ scenes! {
 /// Blocks that no test runs: the page, words that identify the block, and what running it would need.
 const EXEMPT: &[(&str, &str, &str)] = &[
     ("README", "cargo install", "cargo itself"),
-    ("etcd", "put greeting", "etcdctl; scripts/etcd-clients does the same"),
-    ("etcd", "make-mirror", "etcdctl and etcd; scripts/etcd-clients does the same"),
+    ("clients", "auth user set", "etcdctl, Go, Python and Java; scripts/etcd-clients runs it"),
+    ("etcd", "put app/greeting", "etcdctl; scripts/etcd-clients runs it"),
+    ("etcd", "make-mirror", "etcdctl and etcd; scripts/etcd-clients runs it"),
     ("etcd", "restore plan", "Kubernetes; scripts/etcd-clients does the same"),
     ("install", "apt-get install", "root; scripts/package-test runs it"),
     ("install", "put greeting", "root; scripts/package-test runs it"),

@@ -25,6 +25,7 @@ pub(crate) mod tests;
 mod trust;
 mod verifier;
 
+pub(crate) use ca::hosts_in;
 pub use ca::{CertificateAuthority, IssuedCertificate};
 pub use client::{ClientTls, remedy};
 pub(crate) use client::{certificate_rejection, explain};

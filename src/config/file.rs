@@ -31,6 +31,16 @@ pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
 }
 
 impl NodeSettings {
+    /// The text that [`Self::from_file`] would parse.
+    pub(crate) fn text_of(path: &Path) -> Result<String, ConfigError> {
+        read_text(path)
+    }
+
+    /// Whether a key is a setting of the node that no `[[backup]]` or `[[sync]]` block has.
+    pub(crate) fn is_only_top_level(key: &str) -> bool {
+        !["name", "backup", "sync"].contains(&key) && Self::DESCRIPTIONS.iter().any(|(known, _)| *known == key)
+    }
+
     /// Reads the settings of a TOML file, whose keys are the flags with `_` for `-`.
     ///
     /// # Errors

@@ -12,12 +12,14 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
 use rustls::SignatureScheme;
-use rustls::pki_types::{AlgorithmIdentifier, DnsName, PrivateKeyDer, alg_id};
+use rustls::pki_types::{AlgorithmIdentifier, DnsName, PrivateKeyDer, UnixTime, alg_id};
 
 use super::der::{self, BIT_STRING, SEQUENCE, SUBJECT_KEY_ID};
 use super::identity::Identity;
-use super::names::{self, MemberName, client_uri, cluster_uri};
+use super::leaf::Purpose;
+use super::names::{self, MemberName, client_uri, clients_of_uri, cluster_uri};
 use super::pem;
+use super::trust::TrustStore;
 use crate::clock;
 use crate::types::{InvalidValue, Name};
 
@@ -91,6 +93,11 @@ pub(super) fn self_signed(node: &str) -> Result<Identity, InvalidValue> {
     generate(&params(node, SELF_SIGNED_DAYS)).map(|(identity, _)| identity)
 }
 
+/// The host names and IP addresses of the first certificate in a file; none if it can't be read.
+pub(crate) fn hosts_in(certificate: &Path) -> Vec<String> {
+    pem::certificates(certificate).map(|chain| names::hosts(&chain[0])).unwrap_or_default()
+}
+
 impl CertificateAuthority {
     /// Creates a CA for a cluster.
     ///
@@ -144,6 +151,18 @@ impl CertificateAuthority {
     /// # Errors
     /// [`InvalidValue`] for an invalid host.
     pub fn member(&self, node: Name, hosts: &[String], days: u32) -> Result<IssuedCertificate, InvalidValue> {
+        self.member_of(&self.cluster, node, hosts, days)
+    }
+
+    /// Like [`Self::member`], also for a standby of the CA's cluster. Its members are no peers of that cluster, but
+    /// accept its client certificates.
+    pub(crate) fn member_of(
+        &self,
+        cluster: &Name,
+        node: Name,
+        hosts: &[String],
+        days: u32,
+    ) -> Result<IssuedCertificate, InvalidValue> {
         let mut params = params(node.as_str(), days);
         for host in hosts.iter().map(String::as_str).chain(LOOPBACK_NAMES) {
             let name = match host.parse::<IpAddr>() {
@@ -158,8 +177,11 @@ impl CertificateAuthority {
                 params.subject_alt_names.push(name);
             }
         }
-        let name = MemberName { cluster: self.cluster.clone(), node }.to_string();
+        let name = MemberName { cluster: cluster.clone(), node }.to_string();
         params.subject_alt_names.push(SanType::URI(name.try_into().map_err(failed)?));
+        if *cluster != self.cluster {
+            params.subject_alt_names.push(SanType::URI(clients_of_uri(&self.cluster).try_into().map_err(failed)?));
+        }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.sign(params)
     }
@@ -174,6 +196,13 @@ impl CertificateAuthority {
         params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(failed)?)];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.sign(params)
+    }
+
+    /// Whether the files have an unexpired member certificate from this CA, and its key.
+    pub(crate) fn has_issued(&self, certificate: &Path, key: &Path) -> bool {
+        let trust = TrustStore::new(vec![self.identity.chain[0].clone()]);
+        let is_trusted = |own: Identity| trust.verify(&own.chain[0], &[], Purpose::Server, UnixTime::now()).is_ok();
+        Identity::read(certificate, key).is_ok_and(is_trusted)
     }
 
     fn sign(&self, mut params: CertificateParams) -> Result<IssuedCertificate, InvalidValue> {

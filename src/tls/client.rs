@@ -15,7 +15,7 @@ use super::errors::{describe, tls_error};
 use super::identity::Identity;
 use super::trust::TrustStore;
 use super::verifier::Verifier;
-use super::{NO_ROOTS, Stream, install};
+use super::{NO_ROOTS, Stream, install, pem};
 use crate::types::InvalidValue;
 
 /// Why the server rejected the client certificate, if that is the error. The server has then processed no request.
@@ -135,5 +135,13 @@ impl ClientTls {
         let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::clone(&self.0)).connect(host, stream).await?;
         Ok(Stream::Tls(Box::new(stream.into())))
+    }
+
+    /// Whether the server presents the first certificate of this file.
+    pub(crate) async fn is_shown(&self, certificate: &Path, host: &str, stream: TcpStream) -> io::Result<bool> {
+        let expected = pem::certificates(certificate).map_err(io::Error::other)?;
+        let Stream::Tls(tls) = self.connect(host, stream).await? else { return Ok(false) };
+        let shown = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        Ok(shown.is_some_and(|shown| shown[..] == expected[0][..]))
     }
 }

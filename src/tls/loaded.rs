@@ -30,7 +30,9 @@ const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"h2"];
 pub(super) struct LoadedTls {
     pub(super) digest: [u8; 32],
     /// The cluster in this node's `quorate://` name, if it has one.
-    pub(super) cluster: Option<Name>,
+    cluster: Option<Name>,
+    /// The cluster in the `quorate://` names of clients. On a standby, it is the primary.
+    pub(super) client_cluster: Option<Name>,
     pub(super) expiries: Vec<FileExpiry>,
     pub(super) from_members: Option<TlsAcceptor>,
     pub(super) to_members: Option<TlsConnector>,
@@ -167,6 +169,7 @@ impl LoadedTls {
         self.add_expiry(expiry, ca_file.filter(|_| expiry.link == ChainLink::Root).unwrap_or(certificate));
         if self.cluster.is_none() {
             self.cluster = names::member(&identity.chain[0]).ok().map(|name| name.cluster);
+            self.client_cluster = names::clients_of(&identity.chain[0]).or_else(|| self.cluster.clone());
         }
         Ok(identity)
     }

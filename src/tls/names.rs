@@ -3,6 +3,7 @@
 //! A member certificate has at most one `quorate://` name. Signatures are not checked here.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
@@ -11,6 +12,9 @@ use super::der::{self, ALTERNATIVE_NAMES};
 use crate::types::{InvalidValue, Name, UserName};
 
 const SCHEME: &str = "quorate://";
+
+/// The scheme of the URI with which a standby's member accepts the client certificates of its primary.
+const CLIENTS_OF: &str = "quorate-clients://";
 
 /// The path segment before the user name in a client URI.
 const CLIENTS: &str = "client/";
@@ -53,6 +57,16 @@ pub(super) fn cluster_uri(cluster: &Name) -> String {
     format!("{SCHEME}{cluster}")
 }
 
+/// The URI in the certificate of a member whose clients have certificates for another cluster.
+pub(super) fn clients_of_uri(cluster: &Name) -> String {
+    format!("{CLIENTS_OF}{cluster}")
+}
+
+/// The cluster in a [`clients_of_uri`].
+pub(super) fn clients_of(certificate: &[u8]) -> Option<Name> {
+    alternative_names(certificate, URI).find_map(|uri| str::from_utf8(uri).ok()?.strip_prefix(CLIENTS_OF)?.parse().ok())
+}
+
 fn alternative_names(certificate: &[u8], kind: u8) -> impl Iterator<Item = &[u8]> {
     let all = der::elements(der::extension(certificate, ALTERNATIVE_NAMES).unwrap_or_default());
     all.filter(move |(tag, _)| *tag == kind).map(|(_, name)| name)
@@ -82,6 +96,15 @@ pub(super) fn dns_names(certificate: &[u8]) -> Vec<String> {
     alternative_names(certificate, DNS_NAME).map(|name| String::from_utf8_lossy(name).into_owned()).collect()
 }
 
+/// The DNS names and IP addresses.
+pub(super) fn hosts(certificate: &[u8]) -> Vec<String> {
+    let address = |bytes: &[u8]| {
+        let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+        ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
+    };
+    dns_names(certificate).into_iter().chain(alternative_names(certificate, IP_ADDRESS).filter_map(address)).collect()
+}
+
 /// The subject's Common Name. Of several, the last one counts, as in etcd.
 pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
     let attributes = der::elements(der::subject(certificate)?).flat_map(|(_, set)| der::elements(set));
@@ -97,7 +120,7 @@ pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
     }
 }
 
-/// The user of a verified client certificate. `cluster` is that of the node's own `quorate://` name.
+/// The user of a verified client certificate. `cluster` is the one that the node's clients are named in.
 ///
 /// A member's Common Name is its node name, and must not give it the permissions of a user with the same name.
 pub(super) fn user(certificate: &CertificateDer<'_>, cluster: Option<&Name>, by_common_name: bool) -> Option<UserName> {

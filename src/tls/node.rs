@@ -175,7 +175,7 @@ impl NodeTls {
         }
         let loaded = self.0.loaded.load_full();
         let stream = accept(loaded.from_clients.as_ref(), stream, &self.0.client_log).await?;
-        let (cluster, by_common_name) = (loaded.cluster.as_ref(), self.0.settings.client_common_name);
+        let (cluster, by_common_name) = (loaded.client_cluster.as_ref(), self.0.settings.client_common_name);
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let user = certificate.and_then(|certificate| names::user(certificate, cluster, by_common_name));
         let user = user.map(|user| user.to_string());

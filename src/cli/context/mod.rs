@@ -10,7 +10,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use self::file::{Context, Contexts};
-pub(super) use self::select::{Source, Sources, foreign_endpoint, has_endpoint, resolve};
+pub(super) use self::select::{Source, Sources, for_cluster, foreign_endpoint, has_endpoint, resolve};
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading};
@@ -36,6 +36,7 @@ pub(super) enum ContextCommand {
     Use(Use),
     List(List),
     Show(Show),
+    Endpoints(Endpoints),
     Remove(Remove),
 }
 
@@ -94,6 +95,14 @@ pub(super) struct Show {
     name: Option<Name>,
 }
 
+/// Print the endpoints of a context, separated by commas
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate sync add shop --from \"$(quorate context endpoints prod)\" --data shop/")]
+pub(super) struct Endpoints {
+    /// Name of the context
+    name: Name,
+}
+
 /// Remove a context; the files that it names are kept
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate context remove staging")]
@@ -110,6 +119,11 @@ impl ContextCommand {
             Self::Use(choice) => choice.run(global, path),
             Self::List(List {}) => list(global, path),
             Self::Show(show) => show.run(global, path),
+            Self::Endpoints(Endpoints { name }) => {
+                let all = Contexts::read(path)?;
+                let endpoints = &all.get(name.as_str(), path)?.endpoints;
+                print(global, &json!({ "endpoints": endpoints }), &endpoints.join(","))
+            }
             Self::Remove(remove) => remove.run(global, path),
         }
     }
@@ -134,23 +148,62 @@ impl Set {
     }
 }
 
+/// Fails if the file at `path` has a context of this name.
+pub(super) fn check_unused(path: &Path, name: &Name) -> Result<(), Failure> {
+    if Contexts::read(path)?.contexts.contains_key(name.as_str()) { Err(name_taken(name)) } else { Ok(()) }
+}
+
+fn name_taken(name: &Name) -> Failure {
+    Failure::usage(format!(
+        "the context '{name}' already exists; choose another name, or run 'quorate context remove {name}'"
+    ))
+}
+
+fn path_text(file: &Path) -> Result<String, Failure> {
+    let text = file.to_str().map(str::to_owned);
+    text.ok_or_else(|| Failure::usage(format!("can't save {}; give a path that is UTF-8", file.display())))
+}
+
 /// Saves the context of a new cluster in the file at `path`. Fails if the name is taken.
 pub(super) fn create(path: &Path, name: &Name, endpoints: &[String], ca: &Path, token: &Path) -> Result<(), Failure> {
-    let text = |file: &Path| {
-        let text = file.to_str().map(str::to_owned);
-        text.ok_or_else(|| Failure::usage(format!("can't save {}; give a path that is UTF-8", file.display())))
-    };
     let context = Context {
         endpoints: endpoints.to_vec(),
-        cacert: Some(text(ca)?),
-        token_file: Some(text(token)?),
+        cacert: Some(path_text(ca)?),
+        token_file: Some(path_text(token)?),
         ..Context::default()
     };
     Contexts::update(path, |all| match all.contexts.insert(name.to_string(), context.clone()) {
-        Some(_) => Err(Failure::usage(format!(
-            "the context '{name}' already exists; choose another name, or run 'quorate context remove {name}'"
-        ))),
+        Some(_) => Err(name_taken(name)),
         None => Ok(()),
+    })
+}
+
+/// The endpoints of a context in the file at `path`; none if there is no such context.
+pub(super) fn endpoints_in(path: &Path, name: &Name) -> Result<Vec<String>, Failure> {
+    Ok(Contexts::read(path)?.contexts.remove(name.as_str()).unwrap_or_default().endpoints)
+}
+
+/// Replaces a context's `earlier` endpoints by the `current` ones, and sets its CA file. Keeps its other endpoints,
+/// such as a load balancer. A context with none of these endpoints may be another cluster's, and is not changed.
+pub(super) fn follow(
+    path: &Path,
+    name: &Name,
+    earlier: &[String],
+    current: &[String],
+    ca: Option<&Path>,
+) -> Result<(), Failure> {
+    let Some(old) = Contexts::read(path)?.contexts.remove(name.as_str()) else { return Ok(()) };
+    let mut others = old.endpoints.clone();
+    others.retain(|url| !has_endpoint(earlier, url) && !has_endpoint(current, url));
+    let is_related = others.len() < old.endpoints.len();
+    let cacert = ca.map(path_text).transpose()?.or_else(|| old.cacert.clone());
+    let new = Context { endpoints: [others.as_slice(), current].concat(), cacert, ..old.clone() };
+    if !is_related || new == old {
+        return Ok(());
+    }
+    Contexts::update(path, |all| {
+        all.contexts.insert(name.to_string(), new.clone());
+        Ok(())
     })
 }
 
@@ -317,4 +370,22 @@ fn print(global: &Global, json: &Value, text: &str) -> Result<(), Failure> {
         Format::Text => out.line(text)?,
     }
     out.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_context_follows_its_members_and_keeps_its_other_endpoints() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, name) = (folder.path().join("contexts.toml"), "prod".parse::<Name>().unwrap());
+        let urls = |hosts: &str| hosts.split(' ').map(|host| format!("https://{host}:1")).collect::<Vec<_>>();
+        create(&file, &name, &urls("a b balancer"), Path::new("ca.crt"), Path::new("token")).unwrap();
+        follow(&file, &name, &urls("x"), &urls("y"), Some(Path::new("other.crt"))).unwrap();
+        assert_eq!(endpoints_in(&file, &name).unwrap(), urls("a b balancer"));
+        follow(&file, &name, &urls("b"), &urls("a c"), Some(Path::new("new.crt"))).unwrap();
+        assert_eq!(endpoints_in(&file, &name).unwrap(), urls("balancer a c"));
+        assert_eq!(Contexts::read(&file).unwrap().contexts["prod"].cacert.as_deref(), Some("new.crt"));
+    }
 }

@@ -126,6 +126,24 @@ pub(in crate::cli) fn resolve(
     Ok(Connection { context: Some(name.to_owned()), ..connection })
 }
 
+/// The connection to a cluster with known endpoints. Its credentials come from flags, or else from the context of the
+/// cluster's name, if that has one of the endpoints. Variables are ignored: they may be meant for another cluster.
+pub(in crate::cli) fn for_cluster(
+    given: Connection,
+    name: &Name,
+    endpoints: Vec<String>,
+    sources: &Sources,
+) -> Result<Connection, Failure> {
+    let mut connection = Connection { endpoints, ..sources.without_variables(given) };
+    let Some(path) = &sources.file else { return Ok(connection) };
+    let context = Contexts::read(path)?.contexts.remove(name.as_str()).unwrap_or_default();
+    if connection.endpoints.iter().any(|endpoint| has_endpoint(&context.endpoints, endpoint)) {
+        complete(&mut connection, &context, sources, path)
+            .map_err(|why| Failure::usage(format!("can't use the context '{name}' in {}: {why}", path.display())))?;
+    }
+    Ok(connection)
+}
+
 /// Fills in the options that were not given from the context. Options that belong together come from a single source.
 fn complete(connection: &mut Connection, context: &Context, sources: &Sources, file: &Path) -> Result<(), String> {
     let path = |text: Option<&str>| -> Result<Option<PathBuf>, String> {

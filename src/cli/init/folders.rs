@@ -1,185 +1,247 @@
-//! The files of `init`. Every folder has mode 0700, and every file has mode 0600.
+//! Makes each member's folder match the operator's folder.
+//!
+//! A folder's `version` rises with every change, so that `install.sh` can refuse an older copy. The files are written
+//! in an order that lets the next run complete an interrupted one. A folder that gets another CA file or data key also
+//! gets a new certificate: a node that presents it has installed the rest.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
+use toml::Table;
 
-use super::node::Node;
-use crate::backup::seal::Identities;
-use crate::backup::{credentials, target};
+use super::cluster::{Cluster, MARKER, Member, ORIGINS};
+use super::files::{self, CA, CERTIFICATE, CONFIG, DATA_KEY, KEY, NewFolders, SYNC_FILES, usage};
+use super::state::KeyKind;
+use super::stores;
 use crate::cli::Failure;
-use crate::cli::failure::note;
-use crate::cli::tls::{CA_DAYS, CERTIFICATE_DAYS};
+use crate::cli::tls::CERTIFICATE_DAYS;
 use crate::config::{Name, NodeSettings, ResolvedConfig};
-use crate::service::NewToken;
-use crate::tls::CertificateAuthority;
+use crate::encryption::MasterKeys;
+use crate::tls::{self, PeerIdentity};
 
-pub(super) const OPERATOR: &str = "operator";
-pub(super) const CA: &str = "ca.crt";
-pub(super) const TOKEN: &str = "root.token";
-pub(super) const SETUP_SECRET: &str = "setup.secret";
-pub(super) const BACKUP_KEY: &str = "backup.key";
-pub(super) const CREDENTIALS: &str = "store.credentials";
-const CA_KEY: &str = "ca.key";
-const COMMON: &str = "common.toml";
-const CONFIG: &str = "quorate.toml";
+const VERSION: &str = "version";
 
-/// Where `install.sh` puts the object store's credentials.
-pub(super) const INSTALLED_CREDENTIALS: &str = "/etc/quorate/store.credentials";
+/// The operator's file with the data keys that rotations have removed. Copies of a data directory still need them.
+pub(super) const RETIRED_KEYS: &str = "retired-data.keys";
 
-/// The settings for the other paths of `install.sh`.
-pub(super) const INSTALLED_PATHS: &str = r#"data_dir = "/var/lib/quorate"
-tls_cert = "/etc/quorate/node.crt"
-tls_key = "/etc/quorate/node.key"
-tls_ca = "/etc/quorate/ca.crt"
-setup_secret_file = "/etc/quorate/setup.secret"
-encryption_key_from = "/etc/quorate/data.key"
-"#;
+/// The settings that `common.toml` can't have.
+const PER_NODE: [&str; 8] = [
+    "name",
+    "client_addr",
+    "peer_addr",
+    "client_listen",
+    "peer_listen",
+    "advertise_client_url",
+    "advertise_peer_addr",
+    "replaces",
+];
 
-/// The folders that this run has created. Dropping the list removes them.
-#[derive(Default)]
-pub(super) struct NewFolders(Vec<PathBuf>);
+/// What every folder gets anew.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    Nothing,
+    Certificates,
+    DataKeys,
+}
 
-impl NewFolders {
-    /// Fails if the path exists.
-    pub(super) fn create(&mut self, path: &Path) -> Result<(), Failure> {
-        let made = DirBuilder::new().mode(0o700).create(path);
-        made.map_err(|error| failure("create", path, &error).with("choose another name, or another --dir"))?;
-        self.0.push(path.to_owned());
-        Ok(())
+/// What an update has changed.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) folders: BTreeSet<PathBuf>,
+    /// The keys of the settings that differ on a member that had a folder.
+    pub(super) settings: BTreeSet<String>,
+}
+
+/// Files by their path in a node's folder, in the order in which they are written.
+type Contents = Vec<(PathBuf, Vec<u8>)>;
+
+/// Checks the configuration of every member. Changes nothing.
+pub(super) fn check(cluster: &Cluster) -> Result<(), Failure> {
+    if let Some(key) = PER_NODE.into_iter().chain(ORIGINS).find(|key| cluster.common.has(key)) {
+        let message =
+            format!("--{} is not a common setting; 'quorate init' sets it for each node", key.replace('_', "-"));
+        return Err(cluster.common.locate(&message).unwrap_or_else(|| usage(&message)));
     }
+    for member in &cluster.members {
+        let checked = check_config(&config(cluster, member)?, cluster.state.is_linked());
+        checked.map_err(|why| {
+            member.own.locate(&why).or_else(|| cluster.common.locate(&why)).unwrap_or_else(|| usage(&why))
+        })?;
+    }
+    stores::check_saved_credentials(cluster)
+}
 
-    pub(super) fn keep(mut self) -> Vec<PathBuf> {
-        std::mem::take(&mut self.0)
+fn check_config(config: &str, shares_ca: bool) -> Result<(), String> {
+    let mut settings = NodeSettings::from_toml(config, Path::new(CONFIG)).map_err(|error| error.to_string())?;
+    // The nodes have these files and variables, and this machine does not.
+    for block in settings.backup.iter_mut().flatten() {
+        (block.credentials_file, block.credentials_env) = (None, None);
+    }
+    let tls = ResolvedConfig::resolve(settings).map_err(|error| error.to_string())?.tls;
+    let weakenings = [
+        ("--tls-peer-identity", tls.peer_identity != PeerIdentity::Name),
+        ("--tls-peer-plaintext", tls.peer_plaintext),
+        ("--tls-peer-auto", tls.peer_auto),
+        ("--tls-optional", tls.optional),
+    ];
+    match weakenings.into_iter().find(|(_, is_set)| *is_set && shares_ca) {
+        Some((flag, _)) => {
+            Err(format!("{flag} would let the members of a primary and its standby pass as peers; remove it"))
+        }
+        None => Ok(()),
     }
 }
 
-impl Drop for NewFolders {
-    fn drop(&mut self) {
-        for path in self.0.iter().rev() {
-            // The command reports the error that caused the removal.
-            let _ = fs::remove_dir_all(path);
+/// A member's configuration. Its own settings override the common ones. A JSON list of strings is valid TOML.
+fn config(cluster: &Cluster, member: &Member) -> Result<String, Failure> {
+    let peers: Vec<String> = cluster.members.iter().map(|member| member.node.peer.to_string()).collect();
+    let mut common = cluster.common.clone();
+    common.set(&format!("backup_declare_allow = {}", json!(stores::allow_list(cluster)?)))?;
+    common.retain(|key| !member.own.has(key));
+    Ok(format!(
+        "{}{MARKER} from operator/common.toml. Put settings for this node alone above.\npeers = {}\n{}",
+        member.own.text(),
+        json!(peers),
+        common.text()
+    ))
+}
+
+/// Writes the folders of new members, and the changed files of the others.
+pub(super) fn update(cluster: &Cluster, renewal: Renewal, changes: &mut Changes) -> Result<(), Failure> {
+    check(cluster)?;
+    // Prepare all folders first, so that an error changes none.
+    let mut prepared = Vec::new();
+    for member in &cluster.members {
+        let folder = cluster.folder(&member.node);
+        let mut contents = contents(cluster, member, renewal)?;
+        contents.retain(|(name, content)| !files::has(&folder.join(name), content));
+        if !contents.is_empty() {
+            contents.insert(0, (PathBuf::from(VERSION), next_version(&folder)?.into_bytes()));
+            changes.settings.extend(changed_settings(&folder.join(CONFIG), &config(cluster, member)?));
+            prepared.push((member, folder, contents));
         }
     }
-}
-
-/// The operator's folder, from which the nodes' folders are made.
-pub(super) struct Operator {
-    folder: PathBuf,
-    authority: CertificateAuthority,
-}
-
-impl Operator {
-    /// Fills an empty folder. `settings` returns the nodes' common settings for the backup's public key.
-    pub(super) fn create(
-        folder: &Path,
-        cluster: &Name,
-        url: &str,
-        credentials: Option<&Path>,
-        settings: impl FnOnce(&str) -> String,
-    ) -> Result<Self, Failure> {
-        let authority = CertificateAuthority::new(cluster.clone(), CA_DAYS).map_err(usage)?;
-        let recipient = Identities::generate_into(&folder.join(BACKUP_KEY)).map_err(usage)?;
-        let token = NewToken::new("root", None, None, String::new()).map_err(usage)?.text;
-        let ca = authority.files();
-        write(&folder.join(CA), &ca.certificate)?;
-        write(&folder.join(CA_KEY), &ca.key)?;
-        write(&folder.join(TOKEN), token + "\n")?;
-        write(&folder.join(SETUP_SECRET), random_secret()?)?;
-        write(&folder.join(COMMON), settings(&recipient))?;
-        if let Some(file) = credentials {
-            if !file.is_file() {
-                return Err(Failure::usage(format!("--credentials-file {} must be a regular file", file.display())));
+    // A new folder comes first. It is the only record of a new member, whose address the others get.
+    prepared.sort_by_key(|(_, folder, _)| folder.exists());
+    for (member, folder, contents) in prepared {
+        let write = |to: &Path| contents.iter().try_for_each(|(name, content)| files::write(&to.join(name), content));
+        if folder.exists() {
+            if drops_old_keys(cluster, member) {
+                retire_keys(cluster, member)?;
             }
-            let content = credentials::read_file(file).map_err(usage)?;
-            target::check_complete(url, &content.options)
-                .map_err(|why| Failure::usage(format!("--credentials-file {}: {why}", file.display())))?;
-            content.expiry_warning.inspect(|warning| note(&format!("warning: {warning}")));
-            write(&folder.join(CREDENTIALS), read(file)?)?;
+            write(&folder)?;
+        } else {
+            let (staging, mut created) = (files::staging(&cluster.dir)?, NewFolders::default());
+            write(staging.path())?;
+            created.rename(staging.path(), &folder)?;
+            created.keep();
         }
-        Ok(Self { folder: folder.to_owned(), authority })
+        changes.folders.insert(folder);
     }
+    Ok(())
+}
 
-    pub(super) fn open(folder: &Path, cluster: &Name) -> Result<Self, Failure> {
-        let advice = "give the directory that 'quorate init' wrote for this cluster with --dir";
-        let authority = CertificateAuthority::read(&folder.join(CA), &folder.join(CA_KEY));
-        let authority = authority.map_err(|error| usage(error).with(advice))?;
-        if authority.cluster() != cluster {
-            let (folder, other) = (folder.display(), authority.cluster());
-            return Err(Failure::usage(format!("{folder} belongs to the cluster {other}, not {cluster}; {advice}")));
+/// The files that a member's folder must have. A certificate that stays is left out.
+fn contents(cluster: &Cluster, member: &Member, renewal: Renewal) -> Result<Contents, Failure> {
+    let (folder, authority) = (cluster.folder(&member.node), cluster.authority()?);
+    let (ca, keys) = (files::read(&cluster.file(CA))?, data_keys(cluster, member, renewal)?);
+    let (is_linked, for_syncs) = (cluster.state.is_linked(), Path::new(SYNC_FILES));
+    let is_current = renewal == Renewal::Nothing
+        && files::has(&folder.join(CA), &ca)
+        && files::has(&folder.join(DATA_KEY), &keys)
+        && authority.has_issued(&folder.join(CERTIFICATE), &folder.join(KEY));
+    let mut contents = Contents::new();
+    if is_linked && !(is_current && folder.join(SYNC_FILES).join(files::MIRROR_IDENTITY).exists()) {
+        let user = files::MIRROR_USER.parse::<Name>().map_err(usage)?;
+        let issued = authority.client(&user, CERTIFICATE_DAYS).map_err(usage)?;
+        contents.push((for_syncs.join(files::MIRROR_IDENTITY), [issued.certificate, issued.key].concat().into_bytes()));
+    }
+    if !is_current {
+        let hosts = [vec![member.node.host()], tls::hosts_in(&folder.join(CERTIFICATE))].concat();
+        let issued = authority.member_of(&cluster.name, member.node.name.clone(), &hosts, CERTIFICATE_DAYS);
+        let issued = issued.map_err(usage)?;
+        contents.push((KEY.into(), issued.key.into_bytes()));
+        contents.push((CERTIFICATE.into(), issued.certificate.into_bytes()));
+    }
+    if is_linked {
+        contents.push((for_syncs.join(files::MIRROR_CA), ca.clone()));
+    }
+    contents.push((CA.into(), ca));
+    contents.push((DATA_KEY.into(), keys));
+    contents.extend(shared_files(cluster)?);
+    contents.push(("install.sh".into(), include_str!("install.sh").as_bytes().to_vec()));
+    contents.push((CONFIG.into(), config(cluster, member)?.into_bytes()));
+    Ok(contents)
+}
+
+/// The files of the operator's folder that every node gets unchanged.
+fn shared_files(cluster: &Cluster) -> Result<Contents, Failure> {
+    let mut names = vec![PathBuf::from(files::CREDENTIALS), PathBuf::from(files::WITNESS_CREDENTIALS)];
+    if cluster.file(SYNC_FILES).is_dir() {
+        let visible = files::list(&cluster.file(SYNC_FILES))?.into_iter().filter(|name| !name.starts_with('.'));
+        names.extend(visible.map(|name| Path::new(SYNC_FILES).join(name)));
+    }
+    let operator = cluster.dir.join(files::OPERATOR);
+    names.retain(|name| operator.join(name).is_file());
+    names.push(files::SETUP_SECRET.into());
+    names.into_iter().map(|name| files::read(&operator.join(&name)).map(|content| (name, content))).collect()
+}
+
+/// A member keeps its old keys unless it was seen to use the new one.
+fn drops_old_keys(cluster: &Cluster, member: &Member) -> bool {
+    let rotation = cluster.state.rotation.as_ref().filter(|rotation| rotation.kind == KeyKind::DataKey);
+    rotation.is_some_and(|rotation| rotation.confirmed.iter().any(|name| name == member.node.name.as_str()))
+}
+
+/// The content of a member's key file. Its first key is the active one.
+fn data_keys(cluster: &Cluster, member: &Member, renewal: Renewal) -> Result<Vec<u8>, Failure> {
+    let folder = cluster.folder(&member.node);
+    if !folder.exists() {
+        return files::random_secret().map(String::into_bytes);
+    }
+    let file = folder.join(DATA_KEY);
+    let present = files::read_text(&file).map_err(|failure| failure.with("copy it back from the node"))?;
+    MasterKeys::parse(present.as_bytes()).map_err(|why| usage(format!("{}: {why}", file.display())))?;
+    let active = present.split_inclusive('\n').find(|line| MasterKeys::parse(line.as_bytes()).is_ok());
+    match active {
+        _ if renewal == Renewal::DataKeys => Ok(format!("{}{present}", files::random_secret()?).into_bytes()),
+        Some(line) if drops_old_keys(cluster, member) => Ok(line.as_bytes().to_vec()),
+        _ => files::read(&file),
+    }
+}
+
+fn retire_keys(cluster: &Cluster, member: &Member) -> Result<(), Failure> {
+    let file = cluster.file(RETIRED_KEYS);
+    let mut retired = if file.exists() { files::read_text(&file)? } else { String::new() };
+    let keys = files::read_text(&cluster.folder(&member.node).join(DATA_KEY))?;
+    for line in keys.lines().filter(|line| MasterKeys::parse(line.as_bytes()).is_ok()).skip(1) {
+        if !retired.contains(line) {
+            retired.extend([line, " # ", member.node.name.as_str(), "\n"]);
         }
-        Ok(Self { folder: folder.to_owned(), authority })
     }
-
-    /// Writes a node's folder in `dir`. `origin` has the settings with which the node bootstraps or joins.
-    pub(super) fn write_node(
-        &self,
-        dir: &Path,
-        node: &Node,
-        origin: &str,
-        created: &mut NewFolders,
-    ) -> Result<(), Failure> {
-        let folder = dir.join(node.name.as_str());
-        let common = read(&self.folder.join(COMMON))?;
-        let config = format!("{}{origin}{}", node.settings(), String::from_utf8_lossy(&common));
-        // The check reads the credentials, which are not installed on this machine.
-        let credentials = self.folder.join(CREDENTIALS);
-        let local_path = json!(credentials.display().to_string()).to_string();
-        let local = config.replace(&json!(INSTALLED_CREDENTIALS).to_string(), &local_path);
-        ResolvedConfig::resolve(NodeSettings::from_toml(&local, &folder.join(CONFIG))?)?;
-        let issued = self.authority.member(node.name.clone(), &[node.host()], CERTIFICATE_DAYS).map_err(usage)?;
-        created.create(&folder)?;
-        write(&folder.join("node.crt"), &issued.certificate)?;
-        write(&folder.join("node.key"), &issued.key)?;
-        write(&folder.join("data.key"), random_secret()?)?;
-        for name in [CA, SETUP_SECRET].into_iter().chain(credentials.exists().then_some(CREDENTIALS)) {
-            write(&folder.join(name), read(&self.folder.join(name))?)?;
-        }
-        write(&folder.join("install.sh"), include_str!("install.sh"))?;
-        write(&folder.join(CONFIG), config)
-    }
+    files::write(&file, retired)
 }
 
-/// The nodes that have a folder in `dir` and have not been replaced, sorted by name.
-pub(super) fn members(dir: &Path) -> Result<Vec<Node>, Failure> {
-    let entries = fs::read_dir(dir).map_err(|error| failure("read", dir, &error))?;
-    let (mut nodes, mut replaced) = (Vec::<Node>::new(), Vec::<Name>::new());
-    for file in entries.flatten().map(|entry| entry.path().join(CONFIG)).filter(|file| file.is_file()) {
-        let settings = NodeSettings::from_file(&file)?;
-        nodes.push(Node::of(&settings).ok_or_else(|| {
-            Failure::usage(format!("{} must set name, advertise_client_url and advertise_peer_addr", file.display()))
-        })?);
-        replaced.extend(settings.replaces);
-    }
-    nodes.retain(|node| !replaced.contains(&node.name));
-    nodes.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
-    Ok(nodes)
+/// The fingerprint of the active key in a node's folder.
+pub(super) fn key_fingerprint(folder: &Path) -> Result<String, Failure> {
+    let keys = MasterKeys::parse(&files::read(&folder.join(DATA_KEY))?).map_err(usage)?;
+    // The debug form is the list of fingerprints.
+    Ok(format!("{keys:?}").chars().take_while(char::is_ascii_hexdigit).collect())
 }
 
-fn random_secret() -> Result<String, Failure> {
-    let mut bytes = [0_u8; 32];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| Failure::unavailable("the system gives no random numbers"))?;
-    Ok(hex::encode(bytes) + "\n")
+/// Release 0.3.0 wrote no version, which counts as 0.
+fn next_version(folder: &Path) -> Result<String, Failure> {
+    let file = folder.join(VERSION);
+    let text = if file.exists() { files::read_text(&file)? } else { "0".to_owned() };
+    let invalid =
+        |_| usage(format!("{} is not a number; copy /etc/quorate/version back from the node", file.display()));
+    Ok(format!("{}\n", u64::from(text.trim().parse::<u32>().map_err(invalid)?) + 1))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
-    fs::read(path).map_err(|error| failure("read", path, &error))
-}
-
-fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<(), Failure> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    let written = file.and_then(|mut file| file.write_all(content.as_ref()).and_then(|()| file.sync_all()));
-    written.map_err(|error| failure("write", path, &error))
-}
-
-pub(super) fn failure(verb: &str, path: &Path, error: &io::Error) -> Failure {
-    Failure::usage(format!("can't {verb} {}: {error}", path.display()))
-}
-
-fn usage(error: impl std::fmt::Display) -> Failure {
-    Failure::usage(error.to_string())
+fn changed_settings(file: &Path, config: &str) -> Vec<String> {
+    let old = files::read_text(file).ok().and_then(|text| text.parse::<Table>().ok());
+    let (Some(old), Ok(new)) = (old, config.parse::<Table>()) else { return Vec::new() };
+    let differs = |key: &&String| old.get(key.as_str()) != new.get(key.as_str()) && !ORIGINS.contains(&key.as_str());
+    old.keys().chain(new.keys()).filter(differs).cloned().collect()
 }

@@ -1,5 +1,6 @@
 //! A member as `init --node` describes it, and the settings that are its own.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -7,12 +8,12 @@ use crate::cli::Failure;
 use crate::config::{HostPort, InvalidValue, Name, NodeSettings};
 
 /// A member's name, advertised addresses and zone.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) name: Name,
     pub(super) peer: HostPort,
-    client: HostPort,
-    zone: Option<Name>,
+    pub(super) client: HostPort,
+    pub(super) zone: Option<Name>,
 }
 
 impl FromStr for Node {
@@ -76,25 +77,32 @@ impl Node {
     /// The first lines of its configuration.
     pub(super) fn settings(&self) -> String {
         let Self { name, peer, client, zone } = self;
+        let (client_port, peer_port) = (client.port(), peer.port());
+        let addresses =
+            |host: &str| format!("client_addr = \"{host}:{client_port}\"\npeer_addr = \"{host}:{peer_port}\"");
         // Behind NAT, the advertised address is not one of the machine's.
-        let listen = match peer.host() {
-            host if HostPort::names_loopback(&peer.to_string()) => host,
-            host if host.starts_with('[') => "[::]",
-            _ => "0.0.0.0",
+        let listen = match self.host().parse::<IpAddr>() {
+            _ if HostPort::names_loopback(&peer.to_string()) => addresses(peer.host()),
+            Ok(IpAddr::V4(_)) => addresses("0.0.0.0"),
+            Ok(IpAddr::V6(_)) => addresses("[::]"),
+            // A name can have addresses of either family. These URLs mean IPv4, and also IPv6 if the machine has it.
+            Err(_) => {
+                format!(
+                    "client_listen = \"https://0.0.0.0:{client_port}\"\npeer_listen = \"https://0.0.0.0:{peer_port}\""
+                )
+            }
         };
         let zone = zone.as_ref().map(|zone| format!("zone = \"{zone}\"\n")).unwrap_or_default();
         format!(
-            "name = \"{name}\"\n{zone}client_addr = \"{listen}:{}\"\npeer_addr = \"{listen}:{}\"\n\
-             advertise_client_url = \"https://{client}\"\nadvertise_peer_addr = \"{peer}\"\n",
-            client.port(),
-            peer.port()
+            "name = \"{name}\"\n{zone}{listen}\n\
+             advertise_client_url = \"https://{client}\"\nadvertise_peer_addr = \"{peer}\"\n"
         )
     }
 }
 
 /// Fails if a name or an address is used twice.
 pub(super) fn check_distinct(nodes: &[Node]) -> Result<(), Failure> {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for Node { name, peer, client, .. } in nodes {
         for item in [format!("the name {name}"), format!("the address {peer}"), format!("the address {client}")] {
             if let Some(item) = seen.replace(item) {
@@ -105,6 +113,25 @@ pub(super) fn check_distinct(nodes: &[Node]) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Fails unless the nodes are two equal sites, which a witness can decide between.
+pub(super) fn check_two_sites(nodes: &[Node]) -> Result<(), Failure> {
+    let mut zones = BTreeMap::<&str, usize>::new();
+    for Node { name, zone, .. } in nodes {
+        let missing =
+            || Failure::usage(format!("--witness needs each node's site, but {name} has none; add zone=ZONE"));
+        *zones.entry(zone.as_ref().ok_or_else(missing)?.as_str()).or_default() += 1;
+    }
+    if matches!(zones.values().copied().collect::<Vec<usize>>().as_slice(), [1, 1] | [2, 2]) {
+        return Ok(());
+    }
+    let sizes: Vec<String> = zones.iter().map(|(zone, count)| format!("{count} in {zone}")).collect();
+    Err(Failure::usage(format!(
+        "--witness needs two zones with 1+1 or 2+2 nodes, but there are {}; change the nodes, or omit --witness: \
+         see docs/operate/topology.md",
+        sizes.join(", ")
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,14 +139,28 @@ mod tests {
     #[test]
     fn a_node_listens_on_all_interfaces_unless_its_host_is_loopback() {
         for (text, listen, url) in [
-            ("a=DB.example,zone=dc1", "0.0.0.0:7481", "https://db.example:7480"),
+            ("a=DB.example,zone=dc1", "https://0.0.0.0:7481", "https://db.example:7480"),
+            ("a=10.0.0.1", "0.0.0.0:7481", "https://10.0.0.1:7480"),
             ("a=fd00::1,client-port=443", "[::]:7481", "https://[fd00::1]:443"),
             ("a=127.0.0.2,peer-port=9", "127.0.0.2:9", "https://127.0.0.2:7480"),
         ] {
             let settings = text.parse::<Node>().unwrap().settings();
             let settings = NodeSettings::from_toml(&settings, std::path::Path::new("quorate.toml")).unwrap();
             assert_eq!(Node::of(&settings).unwrap().client_url(), url);
-            assert_eq!(settings.peer_addr.unwrap().to_string(), listen);
+            let dual_stack = settings.peer_listen.map(|urls| urls.0[0].to_string());
+            assert_eq!(dual_stack.or(settings.peer_addr.map(|address| address.to_string())).unwrap(), listen);
         }
+    }
+
+    #[test]
+    fn a_witness_needs_two_zones_of_equal_size() {
+        let check = |zones: &str| {
+            let node = |(at, zone): (usize, char)| format!("n{at}=h{at},zone={zone}").parse::<Node>().unwrap();
+            check_two_sites(&zones.chars().enumerate().map(node).collect::<Vec<_>>()).map_err(|error| error.to_string())
+        };
+        assert_eq!([check("ab"), check("abab")], [Ok(()), Ok(())]);
+        assert!(check("aab").unwrap_err().contains("2 in a, 1 in b"));
+        assert!(["aa", "abc", "aaabbb"].into_iter().all(|zones| check(zones).is_err()));
+        assert!(check_two_sites(&["a=h".parse().unwrap()]).unwrap_err().to_string().contains("a has none"));
     }
 }

@@ -237,7 +237,9 @@ async fn through_a_rotation_of_the_ca_clients_work_at_both_clusters_and_only_own
         let issued = open(site, "prod").authority().unwrap().client(&name("ada"), 9).unwrap();
         let identity = site.join("ada.pem");
         fs::write(&identity, [issued.certificate, issued.key].concat()).unwrap();
-        let client = ClientTls::new(Some(&site.join("prod/operator/ca.crt")), Some((&identity, &identity))).unwrap();
+        let client =
+            ClientTls::new(Some(&site.join("prod/operator/ca.crt")), Some((identity.as_path(), identity.as_path())))
+                .unwrap();
         for (at, old) in lagging.iter().enumerate() {
             let (own, other) = (&present[at], &present[1 - at]);
             assert!(are_peers(old, own).await && are_peers(own, old).await, "round {round}");

@@ -56,6 +56,7 @@ pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response,
 
 /// Check readiness for linearizable reads
 #[utoipa::path(get, path = "/readyz", tag = "operations", params(
+    ("redundant" = Option<bool>, Query, description = "also require that the cluster has a quorum without this node"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "the node can serve linearizable requests", body = String, content_type = "text/plain"),
@@ -64,9 +65,12 @@ pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response,
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    call.query(&[])?;
+    let needs_redundancy = call.query(&["redundant"])?.flag("redundant")?.unwrap_or(false);
     let deadline = call.deadline(api)?;
     api.service().monitoring.ready(deadline).await?;
+    if needs_redundancy {
+        Box::pin(api.service().monitoring.check_redundant()).await?;
+    }
     Ok(text(TEXT, "ready\n"))
 }
 

@@ -20,6 +20,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
 
 /// The options that `-h` shows, for the commands that have too many to show all.
 pub(super) const COMMON_OPTIONS: &[(&str, &str)] = &[
+    ("quorate init", "node backup credentials-file witness standby-of add replaces update renew set rotate continue"),
     (
         "quorate serve",
         "config name data-dir client-addr peer-addr zone rtt initial-cluster join tls-cert tls-key tls-ca",

@@ -84,6 +84,7 @@ impl HealthChecks {
             HEALTH => true,
             // HAProxy's default check is `OPTIONS /`.
             "/" | "/version" | "/metrics" | READYZ if request.method() == Method::OPTIONS => true,
+            READYZ if !values(uri, "redundant").is_empty() => false,
             READYZ => self.prefers_etcd || ["verbose", "exclude"].iter().any(|name| !values(uri, name).is_empty()),
             path => checks_at(path).is_some(),
         }

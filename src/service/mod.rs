@@ -33,6 +33,7 @@ mod monitoring;
 mod overload;
 mod point_reads;
 mod quotas;
+mod redundancy;
 mod request;
 mod request_timer;
 mod response_memory;

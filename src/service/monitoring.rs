@@ -182,6 +182,18 @@ impl MonitoringService {
         Ok(self.context.node.ready(deadline).await.map_err(ReadError::NotReady)?)
     }
 
+    /// Fails unless the cluster keeps its quorum if this member stops. The caller may be anonymous, so the error names
+    /// no member.
+    pub(crate) async fn check_redundant(&self) -> Result<(), ServiceError> {
+        let node = &self.context.node;
+        let cluster = node.cluster().await.map_err(ReadError::NotReady)?;
+        let witness = node.witness(&cluster).await;
+        if super::redundancy::has_quorum_without(node.status_without_sizes().id, &cluster, witness.as_ref()) {
+            return Ok(());
+        }
+        Err(ReadError::NotReady("the cluster has no quorum without it; see 'quorate member list'".into()).into())
+    }
+
     /// Why this member serves no reads, not even from its own replica.
     pub(crate) fn unavailable_reason(&self) -> Option<String> {
         self.context.node.unavailable_reason()

@@ -7,9 +7,8 @@ printed runbooks 'quorate init'
 at 4
 printed runbooks 'install.sh && systemctl enable'
 operator
-printed runbooks 'context set'
+printed runbooks 'context endpoints'
+output_has https://10.0.0.4:7480
 MEMBERS=${MEMBERS/ 2/}' 4'
-# The manual's example has three sites.
-[[ $MEMBERS == '1 3 4' ]] || quorate context set prod --endpoint https://n1.example:7480,https://10.0.0.4:7480
 eventually has_all_voters
 check_ledger

@@ -13,7 +13,7 @@
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
 //! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions; smaller parts of a large revocation; comparisons that see deletes |
 //! | 11 | snapshots in etcd's format; transactions that keep the order of their writes |
-//! | 12 | a record of the directories that the cluster has archived to |
+//! | 12 | a record of the directories that the cluster has archived to; users that a mirror copies |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -92,6 +92,8 @@ impl Level {
     pub(crate) const ADDED_ADMIN_ROLE: Self = Self(11);
     /// The first level that records the directories that the cluster has archived to.
     pub(crate) const BACKUP_DIRECTORIES: Self = Self(12);
+    /// The first level at which a mirror can copy the users of its source.
+    pub(crate) const USER_COPIES: Self = Self(12);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(12);
 

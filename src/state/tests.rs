@@ -22,3 +22,4 @@ mod quotas;
 mod replica_fault;
 mod scrub;
 mod totality;
+mod user_copies;

@@ -9,9 +9,15 @@
 //! bounded in number and size.
 //!
 //! A claim mapping is stored as a user with a reserved name (see [`UserName`]), and has only roles.
+//!
+//! A mirror can copy the users of its source: `export` reads them there, `copy_plan` compares, and `copies` applies.
 
 mod apply;
+mod copies;
+mod copy_plan;
+mod copy_state;
 mod edits;
+mod export;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,10 +27,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::apply::{RECORD_KINDS, apply, from_records, load};
-use self::edits::RoleRangesKey;
+pub(super) use self::apply::{RECORD_KINDS, apply, from_records, load, stop_copying_without_mirror};
+pub(crate) use self::copy_plan::{ClashReason, CopyContext, CopyPlan};
+use self::copy_state::Copies;
+#[cfg(test)]
+pub(super) use self::copy_state::{CopyBatch, CopyChange, CopyStep, EntryValue, UserCopy};
+pub(crate) use self::copy_state::{EntryId, EntryKind};
 pub(crate) use self::edits::SESSION_PREFIX;
 pub use self::edits::{UserEdit, swap_root_role};
+pub(crate) use self::export::UserExport;
 use super::caller::{CLAIM_MAPPINGS_MAX, Principal};
 use super::internal_keys::{InternalChanges, InternalKey};
 use super::level::Level;
@@ -138,6 +149,7 @@ impl UserChange {
             }
             Self::Edit(UserEdit::ExtendSessions { .. }) => Level::ETCD_AUTH,
             Self::Edit(UserEdit::PatchRole { .. } | UserEdit::PatchUser { .. }) => Level::USER_PATCHES,
+            Self::Edit(UserEdit::Copy(_)) => Level::USER_COPIES,
             Self::Edit(_) => Level::CHECKED_APPLY,
             _ => Level::USERS,
         }
@@ -205,6 +217,7 @@ struct UserTables {
     /// Shared between copies, so that signing in does not copy every user.
     users: Arc<BTreeMap<String, User>>,
     tokens: BTreeMap<String, Token>,
+    copies: Copies,
 }
 
 impl Users {
@@ -453,6 +466,7 @@ impl Users {
         at: WallTime,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
+        self.0.check_not_copied(change)?;
         let mut new = Self(Arc::clone(&self.0));
         let tables = Arc::make_mut(&mut new.0);
         match change {
@@ -472,6 +486,7 @@ impl Users {
                     user.roles.push(ADMIN_ROLE.to_owned());
                 }
                 changes.put(InternalKey::User(&token.user), user);
+                tables.copies.unmark(EntryKind::User, &token.user, changes);
                 tables.add_token(id, token, at, level, changes)?;
             }
             UserChange::TurnOff => {
@@ -482,16 +497,8 @@ impl Users {
                 tables.set_role(name, &grants.iter().map(ScopedGrant::from).collect::<Vec<_>>(), changes)?;
             }
             UserChange::RemoveRole { name } => {
-                if !tables.roles.remove(name).ok_or_else(|| unknown("role", name))?.ranges.is_empty() {
-                    changes.set(RoleRangesKey(name), None);
-                }
-                changes.set(InternalKey::Role(name), None);
-                for (user, account) in Arc::make_mut(&mut tables.users) {
-                    if account.roles.iter().any(|role| role == name) {
-                        account.roles.retain(|role| role != name);
-                        changes.put(InternalKey::User(user), account);
-                    }
-                }
+                tables.roles.get(name).ok_or_else(|| unknown("role", name))?;
+                tables.remove_roles(&BTreeSet::from([name.as_str()]), changes);
             }
             UserChange::SetUser { name, roles, password } => {
                 // A user from etcd's API may have a name that can't be created here.

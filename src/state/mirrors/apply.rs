@@ -23,6 +23,7 @@ use crate::state::schema::Applied;
 use crate::state::space::RecordSpace;
 use crate::state::store::Store;
 use crate::state::txn::{TxnContext, TxnEffects, commit_effects};
+use crate::state::users;
 use crate::storage::{Error, Order};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{ClusterId, InternalRevision, KeyRange, LeaseId, Revision, WallTime};
@@ -46,7 +47,9 @@ pub(in crate::state) fn apply(
     change: &MirrorChange,
     at: WallTime,
 ) -> Result<Result<(), Rejection>, Error> {
-    TxnAbort::split(execute(store, applied, change, at))
+    let outcome = TxnAbort::split(execute(store, applied, change, at))?;
+    users::stop_copying_without_mirror(&store.internal, applied)?;
+    Ok(outcome)
 }
 
 fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: WallTime) -> Result<(), TxnAbort> {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::copy_state::{UserCopy, encoded_len};
 use super::{ADMIN_ROLE, Token, User, UserTables, Users, unknown, valid_user_name};
 use crate::state::internal_keys::{InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
@@ -145,6 +146,8 @@ pub enum UserEdit {
         /// The hash of the new password; `None` keeps the current one.
         password: Option<String>,
     },
+    /// Starts, stops or advances the copying of users by a mirror. From format level 12 on.
+    Copy(UserCopy),
 }
 
 impl UserEdit {
@@ -172,6 +175,7 @@ impl UserEdit {
             Self::PatchUser { name, grant, revoke, password, .. } => {
                 name.len() + grant.iter().chain(revoke).map(String::len).sum::<usize>() + optional(password)
             }
+            Self::Copy(copy) => encoded_len(copy),
         }
     }
 }
@@ -282,6 +286,7 @@ impl UserTables {
                 self.extend_sessions(expiries, changes);
                 Ok(())
             }
+            UserEdit::Copy(copy) => self.copy(copy, changes),
         }
     }
 

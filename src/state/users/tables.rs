@@ -1,5 +1,6 @@
 //! Changes the tables of users, roles and tokens, within their limits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::edits::{RoleRangesKey, SESSION_PREFIX, normalized_grants};
@@ -13,11 +14,11 @@ use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{UserName, WallTime};
 
 /// The most users, including claim mappings.
-const USERS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
+pub(super) const USERS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 /// The most roles.
 pub(super) const ROLES_MAX: usize = if cfg!(test) { 8 } else { 1_000 };
 /// The most tokens.
-const TOKENS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
+pub(super) const TOKENS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// The most tokens of one user.
 pub(super) const USER_TOKENS_MAX: usize = if cfg!(test) { 4 } else { 100 };
@@ -53,6 +54,20 @@ fn check_limit(kind: &str, number: usize, limit: usize) -> Result<(), Denial> {
     }
 }
 
+/// Checks that a role can have these permissions.
+pub(super) fn check_grants(role: &str, grants: &[ScopedGrant]) -> Result<(), Denial> {
+    if role == ADMIN_ROLE {
+        return Err(Denial::Conflict("the role admin has every permission and can't be changed".into()));
+    }
+    let is_too_long =
+        |grant: &ScopedGrant| matches!(&grant.scope, KeyScope::Prefix(prefix) if prefix.len() > KEY_BYTES_MAX);
+    if grants.len() > GRANTS_MAX || grants.iter().any(is_too_long) {
+        let why = format!("a role has at most {GRANTS_MAX} permissions, on prefixes of at most {KEY_BYTES_MAX} bytes");
+        return Err(Denial::Invalid(why));
+    }
+    Ok(())
+}
+
 impl UserTables {
     pub(super) fn set_role(
         &mut self,
@@ -60,16 +75,7 @@ impl UserTables {
         grants: &[ScopedGrant],
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
-        if name == ADMIN_ROLE {
-            return Err(Denial::Conflict("the role admin has every permission and can't be changed".into()));
-        }
-        let is_too_long =
-            |grant: &ScopedGrant| matches!(&grant.scope, KeyScope::Prefix(prefix) if prefix.len() > KEY_BYTES_MAX);
-        if grants.len() > GRANTS_MAX || grants.iter().any(is_too_long) {
-            let why =
-                format!("a role has at most {GRANTS_MAX} permissions, on prefixes of at most {KEY_BYTES_MAX} bytes");
-            return Err(Denial::Invalid(why));
-        }
+        check_grants(name, grants)?;
         // A role from etcd's API may have a name that can't be created here.
         let name = if self.roles.contains_key(name) { name.to_owned() } else { valid_name("role", name)? };
         self.store_role(name, grants, changes)
@@ -107,6 +113,28 @@ impl UserTables {
         Ok(())
     }
 
+    /// Removes those of the roles that exist, also from their users.
+    pub(super) fn remove_roles(&mut self, names: &BTreeSet<&str>, changes: &mut InternalChanges) {
+        if names.is_empty() {
+            return;
+        }
+        for &name in names {
+            let Some(role) = self.roles.remove(name) else { continue };
+            if !role.ranges.is_empty() {
+                changes.set(RoleRangesKey(name), None);
+            }
+            changes.set(InternalKey::Role(name), None);
+        }
+        for (name, user) in Arc::make_mut(&mut self.users) {
+            let before = user.roles.len();
+            user.roles.retain(|role| !names.contains(role.as_str()));
+            if user.roles.len() < before {
+                changes.put(InternalKey::User(name), user);
+            }
+        }
+    }
+
+    /// Creates or changes a user. A new password ends the user's sessions.
     pub(super) fn set_user(
         &mut self,
         name: String,
@@ -115,7 +143,22 @@ impl UserTables {
         level: Level,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
-        if UserName::is_claim_mapping(&name) {
+        self.store_user(&name, roles, password, changes)?;
+        if password.is_some() {
+            self.drop_tokens(changes, |id, token| token.user == name && is_session(id, level));
+        }
+        Ok(())
+    }
+
+    /// Stores a user whose name has been checked. `None` keeps the current value.
+    pub(super) fn store_user(
+        &mut self,
+        name: &str,
+        roles: Option<&Vec<String>>,
+        password: Option<&String>,
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
+        if UserName::is_claim_mapping(name) {
             if password.is_some() {
                 return Err(mapping_with_credentials());
             }
@@ -123,7 +166,7 @@ impl UserTables {
                 return Err(Denial::Invalid(format!("a claim mapping has at most {MAPPING_ROLES_MAX} roles")));
             }
         }
-        if !self.users.contains_key(&name) {
+        if !self.users.contains_key(name) {
             check_limit("users", self.users.len(), USERS_MAX)?;
         }
         if password.is_some_and(|password| password.len() > PASSWORD_CHARS_MAX) {
@@ -137,7 +180,7 @@ impl UserTables {
         if roles.is_some_and(|roles| roles.len() > GRANTS_MAX) {
             return Err(Denial::Invalid(format!("a user has {GRANTS_MAX} roles at most")));
         }
-        let user = Arc::make_mut(&mut self.users).entry(name.clone()).or_default();
+        let user = Arc::make_mut(&mut self.users).entry(name.to_owned()).or_default();
         if let Some(roles) = roles {
             user.roles.clone_from(roles);
             user.roles.sort_unstable();
@@ -146,10 +189,32 @@ impl UserTables {
         if let Some(password) = password {
             user.password = Some(password.clone());
         }
-        changes.put(InternalKey::User(&name), user);
-        if password.is_some() {
-            self.drop_tokens(changes, |id, token| token.user == name && is_session(id, level));
+        changes.put(InternalKey::User(name), user);
+        Ok(())
+    }
+
+    fn check_token(&self, token: &Token) -> Result<(), Denial> {
+        if !self.users.contains_key(&token.user) {
+            return Err(unknown("user", &token.user));
         }
+        if UserName::is_claim_mapping(&token.user) {
+            return Err(mapping_with_credentials());
+        }
+        if token.note.len() > NOTE_CHARS_MAX {
+            return Err(Denial::Invalid(format!("the note on a token has {NOTE_CHARS_MAX} characters at most")));
+        }
+        Ok(())
+    }
+
+    /// Adds or replaces a copied token. The source has applied the limit per user.
+    pub(super) fn store_token(&mut self, id: &str, token: &Token, changes: &mut InternalChanges) -> Result<(), Denial> {
+        valid_name("token", id)?;
+        self.check_token(token)?;
+        if !self.tokens.contains_key(id) {
+            check_limit("tokens", self.tokens.len(), TOKENS_MAX)?;
+        }
+        changes.put(InternalKey::Token(id), token);
+        self.tokens.insert(id.to_owned(), token.clone());
         Ok(())
     }
 
@@ -168,15 +233,7 @@ impl UserTables {
             !token.is_valid_at(if keeps_sessions && is_session(id, level) { kept_since } else { at })
         });
         let id = valid_name("token", id)?;
-        if !self.users.contains_key(&token.user) {
-            return Err(unknown("user", &token.user));
-        }
-        if UserName::is_claim_mapping(&token.user) {
-            return Err(mapping_with_credentials());
-        }
-        if token.note.len() > NOTE_CHARS_MAX {
-            return Err(Denial::Invalid(format!("the note on a token has {NOTE_CHARS_MAX} characters at most")));
-        }
+        self.check_token(token)?;
         if self.tokens.contains_key(&id) {
             return Err(Denial::Conflict(format!("the token {id} already exists")));
         }

@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::state::command::{Command, Operation};
+use crate::state::users::{CopyBatch, CopyChange, CopyStep, EntryValue, UserCopy};
 use crate::state::*;
 use crate::types::limits::{
     JSON_INTEGER_MAX, KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX,
@@ -151,6 +152,7 @@ impl Generator {
                 Operation::Expire { leases, term, turn }
             }
             5..=7 => Operation::Users(self.user_change()),
+            13 if self.level >= Level::USER_COPIES || self.one_in(8) => self.user_copy(state),
             8..=11 => Operation::Mirror(self.mirror_change(state)),
             12 => Operation::OrderedTxn(self.txn_at_limits()),
             _ => Operation::Txn(self.txn_at_limits()),
@@ -308,6 +310,38 @@ impl Generator {
                 UserEdit::AddSession { id: format!("{SESSION_PREFIX}{name}"), token: self.token(), after }
             }
         }
+    }
+
+    fn copy_change(&mut self) -> CopyChange {
+        let id = EntryId { kind: self.pick(&EntryKind::ALL), name: self.name() };
+        let kind = if self.one_in(10) { self.pick(&EntryKind::ALL) } else { id.kind };
+        let value = self.maybe(|this| match kind {
+            EntryKind::Role => EntryValue::Role(
+                this.several(2, |this| ScopedGrant { right: this.pick(&Permission::ALL), scope: this.scope() }),
+            ),
+            EntryKind::User => {
+                EntryValue::User(User { roles: this.several(1, Self::name), password: this.maybe(Self::name) })
+            }
+            EntryKind::Token => EntryValue::Token(this.token()),
+        });
+        CopyChange { id, value, adopts: !self.one_in(4) }
+    }
+
+    fn user_copy(&mut self, state: &Applied) -> Operation {
+        let sync = state.users.copying_sync().map_or_else(|| self.name(), str::to_owned);
+        let source = state.mirrors.get(&sync).and_then(|mirror| mirror.progress.source);
+        let step = match self.below(10) {
+            0 => CopyStep::Stop,
+            1 | 2 => CopyStep::Start,
+            _ if state.users.copying_sync().is_none() && !self.one_in(4) => CopyStep::Start,
+            _ => CopyStep::Apply(CopyBatch {
+                sequence: if self.one_in(8) { self.number() } else { state.users.copy_sequence() },
+                upstream: source.into_iter().chain(self.maybe(Self::number).map(ClusterId::new)).collect(),
+                changes: self.several(5, Self::copy_change),
+                ends_pass: self.one_in(2),
+            }),
+        };
+        Operation::Users(UserChange::Edit(UserEdit::Copy(UserCopy { sync, step })))
     }
 
     fn user_change(&mut self) -> UserChange {

@@ -5,8 +5,10 @@
 
 mod bundle;
 mod diagnosis;
+mod expiry;
 mod production;
 mod report;
+mod standby;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -16,9 +18,11 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use self::diagnosis::{Diagnosis, MemberReport};
+use self::expiry::CertificateExpiry;
 use super::Failure;
 use super::connect::Global;
-use super::output::{Format, Output};
+use super::fields::time;
+use super::output::{Format, Output, heading};
 use crate::clock;
 use crate::wire::ClusterReply;
 
@@ -26,10 +30,12 @@ use crate::wire::ClusterReply;
 ///
 /// Each member reports its round-trip times to the others, its fsync time, its clock and its Raft timers. COMMIT is the
 /// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
-/// member's clock minus this machine's, with the margin of error. Warnings do not change the exit code.
+/// member's clock minus this machine's, with the margin of error. With TLS, it shows when each member's certificate and
+/// its CA expire. Warnings do not change the exit code.
 ///
 /// With the admin permission, it also checks the backup targets and --local-reads, and COMMIT includes the members
-/// that have that flag.
+/// that have that flag. It then checks for each mirror that the source's applications could use this cluster after a
+/// switchover or a failover.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate doctor --output json\n  quorate doctor --bundle support.tar.gz")]
 pub(super) struct Doctor {
@@ -54,8 +60,12 @@ impl Doctor {
         let is_admin = |report: &MemberReport| {
             report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some()
         };
-        let backups = if reports.values().any(is_admin) { Box::pin(client.backups()).await.ok() } else { None };
-        let diagnosis = report::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
+        let is_admin = reports.values().any(is_admin);
+        let backups = if is_admin { Box::pin(client.backups()).await.ok() } else { None };
+        let mut diagnosis = report::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
+        if is_admin {
+            Box::pin(standby::check(&client, &mut diagnosis)).await;
+        }
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&diagnosis)?,
@@ -93,7 +103,9 @@ async fn fetch_reports(
         let is_admin = client.permissions().await.is_ok_and(|response| response.value.admin);
         let text = if is_admin { client.document("/v1/settings", |_| Ok(())).await.ok() } else { None };
         let settings = text.and_then(|text| serde_json::from_str(&text).ok());
-        Some(((*url).clone(), MemberReport { status, settings, local_time, clock_error: took / 2 }))
+        let metrics = client.document("/metrics", |_| Ok(())).await.unwrap_or_default();
+        let expiry = CertificateExpiry::from_metrics(&metrics);
+        Some(((*url).clone(), MemberReport { status, settings, expiry, local_time, clock_error: took / 2 }))
     });
     Ok(join_all(requests).await.into_iter().flatten().collect())
 }
@@ -123,6 +135,7 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
     }
     out.table(&rows)?;
     out.line("")?;
+    show_expiries(out, diagnosis)?;
     if let Some(timers) = &diagnosis.timers {
         out.line(&format!(
             "timers: heartbeat {} ms, election {} to {} ms; suitable for round trips of up to {} ms",
@@ -135,6 +148,9 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
     if let Some(witness) = &diagnosis.witness {
         out.line(witness)?;
     }
+    for mirror in &diagnosis.mirrors {
+        out.line(&mirror.summary)?;
+    }
     for warning in &diagnosis.warnings {
         out.line(&format!("warning: {}", warning.text))?;
     }
@@ -142,6 +158,19 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
         out.line("no warnings")?;
     }
     Ok(())
+}
+
+/// Shows nothing for a cluster without TLS.
+fn show_expiries(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
+    if diagnosis.members.iter().all(|member| member.expiry == CertificateExpiry::default()) {
+        return Ok(());
+    }
+    let mut rows = vec![heading(&["NAME", "CERTIFICATE EXPIRES", "CA EXPIRES"])];
+    for member in &diagnosis.members {
+        rows.push(vec![member.name.clone(), dash(member.expiry.node.map(time)), dash(member.expiry.ca.map(time))]);
+    }
+    out.table(&rows)?;
+    out.line("")
 }
 
 fn dash(value: Option<String>) -> String {

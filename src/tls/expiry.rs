@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::der::{self, not_after};
@@ -75,6 +78,53 @@ impl Expiry {
     /// Whether the certificate expires soon, or has expired.
     pub(crate) fn is_soon(self, now: WallTime) -> bool {
         self.at.saturating_sub(now.get() / 1_000) < EXPIRES_SOON.as_secs()
+    }
+}
+
+/// When the first of a node's own certificates expires, and the first of the CA certificates that they lead to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct ChainExpiry {
+    node: Option<u64>,
+    ca: Option<u64>,
+}
+
+impl ChainExpiry {
+    pub(super) fn add(&mut self, chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) {
+        let mut own = chain.iter().map(|der| not_after(der));
+        self.node = self.node.into_iter().chain(own.next().flatten()).min();
+        self.ca = self.ca.into_iter().chain(own.flatten()).chain(roots(chain, cas).into_values()).min();
+    }
+}
+
+/// The metric for a [`ChainExpiry`], which `doctor` reads.
+#[derive(Debug, Default)]
+pub(super) struct ChainExpiryMetric(Family<Vec<(&'static str, &'static str)>, Gauge>);
+
+impl ChainExpiryMetric {
+    pub(super) fn new(expiry: ChainExpiry) -> Self {
+        let metric = Self::default();
+        metric.set(expiry);
+        metric
+    }
+
+    pub(super) fn set(&self, expiry: ChainExpiry) {
+        for (link, at) in [("node", expiry.node), ("ca", expiry.ca)] {
+            let labels = vec![("link", link)];
+            if let Some(at) = at {
+                self.0.get_or_create(&labels).set(i64::try_from(at).unwrap_or(i64::MAX));
+            } else {
+                self.0.remove(&labels);
+            }
+        }
+    }
+
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register_with_unit(
+            "certificate_chain_expires_timestamp",
+            "When this node's own certificate (node) and the first of its CA certificates (ca) expire, in Unix time",
+            Unit::Seconds,
+            self.0.clone(),
+        );
     }
 }
 
@@ -148,6 +198,18 @@ mod tests {
         let (unrelated, _) = issue("other", 2002, key(), None);
         let (node, _) = issue("node", 2200, key(), Some(&by_root));
         assert_eq!(Expiry::earliest(&[node], &[old, renewed, unrelated]), expiry(2100, ChainLink::Root));
+    }
+
+    #[test]
+    fn the_expiries_of_the_node_and_of_its_cas_are_kept_apart() {
+        let (root, by_root) = issue("root", 2300, key(), None);
+        let (intermediate, by_intermediate) = issue("intermediate", 2100, key(), Some(&by_root));
+        let (node, _) = issue("node", 2200, key(), Some(&by_intermediate));
+        let (at, mut found) = (|year| Some(expiry(year, ChainLink::Node).at), ChainExpiry::default());
+        found.add(std::slice::from_ref(&node), &[]);
+        assert_eq!(found, ChainExpiry { node: at(2200), ca: None });
+        found.add(&[node, intermediate], &[root]);
+        assert_eq!(found, ChainExpiry { node: at(2200), ca: at(2100) });
     }
 
     #[test]

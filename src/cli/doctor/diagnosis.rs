@@ -3,6 +3,7 @@
 //! It makes no requests. A result that depends on an unknown value is unknown. Commit estimates count only the network
 //! and the disks; the rest is a fraction of a millisecond without load.
 
+mod certificates;
 mod local_reads;
 
 use std::collections::BTreeMap;
@@ -10,11 +11,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::expiry::CertificateExpiry;
 use super::upgrade;
 use crate::cli::etcd_data::quoted;
 use crate::node::{SecuritySettings, advised_rtt};
 use crate::types::redact_url;
-use crate::wire::{ClusterReply, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource};
+use crate::wire::{
+    ClusterReply, CopiedCounts, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource,
+};
 
 /// The minimum election timeout should be at least this many round trips.
 const ELECTION_PER_RTT: u64 = 10;
@@ -28,6 +32,7 @@ pub(super) struct MemberReport {
     pub(super) status: StatusReply,
     /// `None` without the admin permission.
     pub(super) settings: Option<SettingsReport>,
+    pub(super) expiry: CertificateExpiry,
     /// This machine's time since the Unix epoch, halfway between the request and the response.
     pub(super) local_time: Duration,
     /// Half the request's duration, which bounds the error of the clock offset.
@@ -48,7 +53,21 @@ pub(super) struct Diagnosis {
     /// The status of the witness, as a sentence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) witness: Option<String>,
+    /// The mirrors that were checked as standbys.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) mirrors: Vec<MirrorDiagnosis>,
     pub(super) warnings: Vec<Warning>,
+}
+
+/// Whether a mirror copies users.
+#[derive(Debug, Serialize)]
+pub(super) struct MirrorDiagnosis {
+    pub(super) name: String,
+    /// `null` unless it does.
+    pub(super) copied: Option<CopiedCounts>,
+    /// The same as a sentence.
+    #[serde(skip)]
+    pub(super) summary: String,
 }
 
 /// The diagnosis of one member.
@@ -67,6 +86,8 @@ pub(super) struct MemberDiagnosis {
     pub(super) clock_error_ms: Option<f64>,
     /// How long a write takes if this member leads; `null` for learners and where too little is known.
     pub(super) commit_ms: Option<f64>,
+    #[serde(flatten)]
+    pub(super) expiry: CertificateExpiry,
 }
 
 /// The name of the alarm for disabled authentication, and the code of its warning.
@@ -134,6 +155,7 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Di
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
     warn_of_alarms(&mut warnings, reports);
+    warnings.extend(certificates::warnings(reports));
     warnings.extend(security_warning(reports));
     warnings.extend(reports.values().filter_map(etcd_warning));
     Diagnosis {
@@ -144,6 +166,7 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Di
         rtt_ms,
         timers: Some(timers).filter(|timers| timers.len() == 1).and_then(|timers| timers.first().copied()),
         witness: None,
+        mirrors: Vec::new(),
         warnings,
     }
 }
@@ -176,6 +199,7 @@ fn diagnose_member(
         clock_offset_ms: offset,
         clock_error_ms: error.filter(|_| offset.is_some()),
         commit_ms: commit_ms(cluster, reports, member),
+        expiry: report.map(|report| report.expiry).unwrap_or_default(),
     }
 }
 

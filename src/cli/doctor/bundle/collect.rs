@@ -11,6 +11,7 @@ use futures::future::{join, join_all};
 use serde::Serialize;
 
 use super::super::diagnosis::MemberReport;
+use super::super::expiry::CertificateExpiry;
 use super::super::report;
 use crate::cli::Failure;
 use crate::cli::connect::Global;
@@ -122,7 +123,13 @@ impl Budget {
         Ok(Node {
             url: url.to_owned(),
             client,
-            report: MemberReport { status, settings: None, local_time, clock_error: took / 2 },
+            report: MemberReport {
+                status,
+                settings: None,
+                expiry: CertificateExpiry::default(),
+                local_time,
+                clock_error: took / 2,
+            },
             status: text,
             cluster,
             view,
@@ -188,6 +195,7 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
     for ((at, folder, document), result) in requests.iter().zip(results) {
         match (document.target, &result) {
             ("/v1/settings", Ok(text)) => nodes[*at].report.settings = serde_json::from_str(text).ok(),
+            ("/metrics", Ok(text)) => nodes[*at].report.expiry = CertificateExpiry::from_metrics(text),
             ("/v1/backups", Ok(text)) if *at == best => backups = serde_json::from_str(text).ok(),
             _ => {}
         }

@@ -28,7 +28,10 @@ fn cluster_of(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply,
             "peers": peers.collect::<Vec<_>>(), "fsync_ms": row.3, "time_unix_ms": 1_000_000 + row.4});
         let status = serde_json::from_value(status).unwrap();
         let (local_time, clock_error) = (Duration::from_millis(1_000_000), Duration::from_millis(2));
-        (at as u64 + 1, MemberReport { status, settings: None, local_time, clock_error })
+        (
+            at as u64 + 1,
+            MemberReport { status, settings: None, expiry: CertificateExpiry::default(), local_time, clock_error },
+        )
     };
     (serde_json::from_value(cluster).unwrap(), rows.iter().enumerate().map(status).collect())
 }
@@ -250,4 +253,23 @@ fn local_reads_need_format_level_10_and_two_voters() {
 fn the_commit_estimate_includes_the_slowest_reader() {
     assert_eq!(diagnose_readers(true, 10).members[0].commit_ms, Some(71.0));
     assert_eq!(diagnose_readers(false, 10).members[0].commit_ms, Some(1.0));
+}
+
+#[test]
+fn certificate_expiries_are_always_reported_and_cause_a_warning_in_their_last_thirty_days() {
+    let (cluster, mut reports) = three_zones();
+    let in_days = |days: u64| Some(crate::types::WallTime::new(1_000_000 + days * 24 * 60 * 60 * 1_000));
+    let mut diagnose_with = |node, ca| {
+        reports.get_mut(&2).unwrap().expiry = CertificateExpiry { node: in_days(node), ca: in_days(ca) };
+        diagnose(&cluster, &reports)
+    };
+    let far = diagnose_with(30, 3_650);
+    let members = &serde_json::to_value(&far).unwrap()["members"];
+    assert_eq!(members[1]["certificate_expires_unix_ms"], 2_593_000_000_u64);
+    assert!(members[1]["ca_expires_unix_ms"].is_u64() && members[0]["ca_expires_unix_ms"].is_null());
+    assert_eq!(codes(&far), Vec::<&str>::new());
+    let near = text(&diagnose_with(29, 3_650), "certificate_expiring");
+    assert!(near.starts_with("the certificate of a2 expires at 1970-01-30"), "{near}");
+    assert!(near.contains("'quorate init CLUSTER --renew'"), "{near}");
+    assert!(text(&diagnose_with(365, 0), "certificate_expiring").starts_with("the CA of a2 expired at"));
 }

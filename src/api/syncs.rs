@@ -8,13 +8,13 @@ use super::body;
 use super::call::{Call, json};
 use super::context::Api;
 use super::problem::{BodyErrorResponses, Failure};
-use crate::node::SourceStatus;
+use crate::node::{SourceStatus, StandbyWarning};
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
-use crate::state::{Mirror, MirrorChange};
+use crate::state::Mirror;
 use crate::types::Name;
 use crate::wire::{
-    AnySyncsReply, ComparedInfo, Invalid, LeaderSyncsReply, Problem, SyncDeclaration, SyncInfo, SyncState, SyncsReply,
-    ViewSource,
+    AnySyncsReply, ComparedInfo, CopiedCounts, Invalid, LeaderSyncsReply, Problem, StandbyReply, StandbyWarningInfo,
+    SyncDeclaration, SyncInfo, SyncState, SyncsReply, ViewSource,
 };
 
 const SYNCS: &str = "/v1/syncs/";
@@ -111,6 +111,29 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     json(StatusCode::OK, &info(api.service().syncs.get(&call.caller, name(call))?))
 }
 
+/// Check a mirror as a standby
+///
+/// Reports why an application of the source could not use this cluster after a switchover or a failover: its users are
+/// not copied, are stale or clash, or its CA does not verify this cluster. The node contacts the source for that.
+#[utoipa::path(get, path = "/v1/syncs/{name}/standby", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the mirror"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the result of the checks", body = StandbyReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn check_standby(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let status = api.service().syncs.check_standby(call.request(api, name(call))?).await?;
+    let copied = status.copied.map(|counts| {
+        let [roles, users, tokens] = counts.map(|count| count as u64);
+        CopiedCounts { users, roles, tokens }
+    });
+    let warning = |StandbyWarning { code, text }| StandbyWarningInfo { code: code.to_owned(), text };
+    json(StatusCode::OK, &StandbyReply { copied, warnings: status.warnings.into_iter().map(warning).collect() })
+}
+
 /// Create a mirror or a feed
 ///
 /// With a `source`, the sync copies all keys under the prefixes from another cluster, then replicates every change once
@@ -126,6 +149,8 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     ("name" = String, Path, description = "the name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
     ("overwrite" = Option<bool>, Query, description = "proceed even if keys exist; keys that the source lacks are \
         deleted"),
+    ("copy_users" = Option<bool>, Query, description = "also copy the source's users, roles and tokens; requires \
+        format level 12, and an administrator's token for the source"),
     ("dry_run" = Option<bool>, Query, description = "only check that this node has the files, and can read and watch the source"),
     ("paused" = Option<bool>, Query, description = "create the sync paused: it only blocks other writers until it is \
         resumed"),
@@ -140,7 +165,7 @@ pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    let query = call.query(&["overwrite", "paused", "dry_run"])?;
+    let query = call.query(&["overwrite", "paused", "dry_run", "copy_users"])?;
     let (overwrites, is_paused) = (query.flag("overwrite")?.unwrap_or(false), query.flag("paused")?.unwrap_or(false));
     call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
@@ -148,17 +173,15 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     let buffered = body::read_audited(api, call, body, DECLARATION_BYTES_MAX).await?;
     let declaration: SyncDeclaration = body::object(&buffered.bytes, EXAMPLE)?;
     let add = declaration.add(&name, is_paused, overwrites)?;
-    if query.flag("dry_run")?.unwrap_or(false)
-        && let MirrorChange::Add { declaration: operation, .. } = add.clone()
-    {
-        api.service().syncs.check_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
+    let replace = overwrites.then(|| declaration.replace(&name)).transpose()?;
+    let copies_users = query.flag("copy_users")?.unwrap_or(false);
+    let operation = DeclareSync { name: name.to_string(), add, replace, copies_users };
+    let request = Request { caller: call.caller.clone(), deadline, operation };
+    if query.flag("dry_run")?.unwrap_or(false) {
+        api.service().syncs.check_sync(request).await?;
         return json(StatusCode::OK, &declaration.redacted());
     }
-    let replace = overwrites.then(|| declaration.replace(&name)).transpose()?;
-    let operation = DeclareSync { name: name.to_string(), add, replace };
-    let declared =
-        api.service().syncs.declare_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
-    json(StatusCode::CREATED, &info(declared))
+    json(StatusCode::CREATED, &info(api.service().syncs.declare_sync(request).await?))
 }
 
 /// Delete a sync
@@ -195,10 +218,11 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 /// loses no write: the source becomes read-only, the last changes are replicated, the source starts to mirror this
 /// cluster, and clients write here. If it cannot finish it is rolled back: the sync is `following` again, and the
 /// leader's `trouble` has the reason. `promote` ends the sync without the changes that have not arrived: use it when
-/// the source is lost.
+/// the source is lost. `copy-users` makes a mirror keep a read-only copy of the source's users, roles and tokens, and
+/// `stop-copying-users` ends that.
 #[utoipa::path(post, path = "/v1/syncs/{name}/{order}", tag = "operations", params(
     ("name" = String, Path, description = "the name of the sync"),
-    ("order" = String, Path, description = "pause, resume, verify, switch or promote"),
+    ("order" = String, Path, description = "pause, resume, verify, switch, promote, copy-users or stop-copying-users"),
     ("force" = Option<bool>, Query, description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -222,8 +246,11 @@ pub(super) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failu
         "verify" => SyncAction::Verify,
         "switch" => SyncAction::Switch { force },
         "promote" => SyncAction::Promote,
+        "copy-users" => SyncAction::CopyUsers(true),
+        "stop-copying-users" => SyncAction::CopyUsers(false),
         other => {
-            let detail = format!("'{other}' is not a sync action; use pause, resume, verify, switch or promote");
+            let actions = "pause, resume, verify, switch, promote, copy-users or stop-copying-users";
+            let detail = format!("'{other}' is not a sync action; use {actions}");
             return Err(Invalid::request(detail).into());
         }
     };

@@ -14,11 +14,11 @@ use super::counted::counted_json;
 use super::path;
 use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{AccessPatch, CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
-use crate::state::{Token, User};
+use crate::state::{Token, User, UserExport};
 use crate::wire::{
     AuthReply, EnableAuthRequest, Invalid, MirroredPrefix, NewTokenReply, NewTokenRequest, PermissionsReply, Problem,
     RoleDetails, RoleDetailsReply, RolePatch, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply,
-    UserInfo, UserPatch, UsersReply,
+    UserExportPart, UserExportReply, UserExportRequest, UserInfo, UserPatch, UsersReply,
 };
 
 const USERS: &str = "/v1/auth/users/";
@@ -27,6 +27,10 @@ pub(super) const TOKENS: &str = "/v1/auth/tokens/";
 
 /// The largest body of a role. Only a few prefixes of the maximum length fit.
 const ROLE_BYTES_MAX: usize = 256 * 1024;
+
+/// The largest request for an export, and the size at which its response takes no more parts.
+const EXPORT_REQUEST_BYTES_MAX: usize = 16 * 1024;
+const EXPORT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The part of the request path after `folder`: a user name, role name or token id.
 fn name<'a>(call: &'a Call, folder: &str) -> &'a str {
@@ -410,4 +414,53 @@ pub(super) async fn delete_token(api: &Api, call: &Call) -> Result<Response, Fai
     call.query(&[])?;
     let id = name(call, TOKENS);
     json(StatusCode::OK, &token_info(id.to_owned(), api.service().users.revoke_token(call.request(api, id)?).await?))
+}
+
+/// Get the version of all users, roles and tokens
+///
+/// A mirror that copies users polls this. The response has no parts, so it reveals no hash and is not audited.
+#[utoipa::path(get, path = "/v1/auth/export", tag = "users", responses(
+    (status = 200, description = "the version, by a linearizable read", body = UserExportReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled, or the format level is below 12",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn get_export_version(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    export(api, call, None).await
+}
+
+/// Export users, roles and tokens with their hashes
+///
+/// For a mirror that copies users. It needs an administrator, and is audited. A response has about 1 MiB of the parts
+/// that the caller lacks; the caller repeats the request until it has all parts of one version.
+#[utoipa::path(post, path = "/v1/auth/export", tag = "users", request_body(content = UserExportRequest), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the version and some parts, by a linearizable read", body = UserExportReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled, or the format level is below 12",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) async fn export_users(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    // The digests would only fill the audit log.
+    let buffered = body::read(body, EXPORT_REQUEST_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
+    let UserExportRequest { known } = body::object(&buffered.bytes, "{\"known\": []}")?;
+    export(api, call, Some(known)).await
+}
+
+async fn export(api: &Api, call: &Call, known: Option<Vec<String>>) -> Result<Response, Failure> {
+    let exported = api.service().users.export(call.request(api, ())?).await?;
+    let parts = known.map(|known| exported.export.changed_parts(&known, EXPORT_BYTES_MAX)).unwrap_or_default();
+    let reply = UserExportReply {
+        format: UserExport::FORMAT,
+        cluster_id: exported.cluster.get(),
+        copied_from: exported.copied_from.iter().map(|cluster| cluster.get()).collect(),
+        version: exported.export.version(),
+        parts: parts.iter().map(|(index, data)| UserExportPart::new(*index, data)).collect(),
+    };
+    let mut response = counted_json(api, call, &reply)?;
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
 }

@@ -2,11 +2,13 @@
 //!
 //! Lag is read from the leader, because only the leader knows it.
 
+mod copy_users;
 mod switch;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use self::copy_users::CopyUsers;
 use self::switch::Switch;
 use super::Failure;
 use super::connect::Global;
@@ -37,6 +39,7 @@ pub(super) enum SyncCommand {
     Pause(Pause),
     Resume(Resume),
     Verify(Verify),
+    CopyUsers(CopyUsers),
     Switch(Switch),
     Promote(Promote),
     Rejoin(Rejoin),
@@ -68,6 +71,9 @@ pub(super) struct Add {
     /// that writes the same keys
     #[arg(long)]
     overwrite: bool,
+    /// Also copy the source's users, roles and tokens, and keep them current; see 'quorate sync copy-users --help'
+    #[arg(long, conflicts_with = "to")]
+    copy_users: bool,
     #[command(flatten)]
     sink: SinkArgs,
 }
@@ -162,6 +168,9 @@ pub(super) struct Rejoin {
     /// File for the keys that differ, as JSON lines; must not exist yet
     #[arg(long, value_name = "FILE", required = true)]
     save: PathBuf,
+    /// Also copy the source's users, roles and tokens, and keep them current; see 'quorate sync copy-users --help'
+    #[arg(long)]
+    copy_users: bool,
 }
 
 /// Remove a sync. A feed stops delivering; mirrored keys are kept and become writable
@@ -227,6 +236,7 @@ impl SyncCommand {
             Self::Verify(Verify { name }) => {
                 (name, SyncAction::Verify, "is checking all keys; see 'quorate sync list'")
             }
+            Self::CopyUsers(copy_users) => return copy_users.run(global).await,
             Self::Switch(switch) => return switch.run(global).await,
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
@@ -312,7 +322,8 @@ impl Add {
             sasl,
             ..self.what.declaration(&self.from)
         };
-        let sync = global.client()?.put_sync(&self.name, &declaration, self.overwrite, false).await?.value;
+        let client = global.client()?;
+        let sync = client.declare_sync(&self.name, &declaration, self.overwrite, false, self.copy_users).await?.value;
         print(global, &sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
     }
 }
@@ -331,7 +342,7 @@ impl Rejoin {
         let declaration = self.what.declaration(&self.from);
         let client = global.client()?;
         // The paused mirror makes the keys read-only, so the export is complete.
-        client.put_sync(&self.name, &declaration, true, true).await?;
+        client.declare_sync(&self.name, &declaration, true, true, self.copy_users).await?;
         let prefixes = declaration.data.into_iter().map(|part| part.into.into());
         Export::all_of(self.save.clone(), prefixes.collect()).run(global).await?;
         client.control_sync(&self.name, SyncAction::Resume).await?;

@@ -10,7 +10,9 @@ use super::kv::SEGMENT;
 use super::{Client, Error, Response};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Name, Revision};
-use crate::wire::{Code, LeaderSyncsReply, LeaseReply, LeasesReply, SyncDeclaration, SyncInfo, SyncsReply};
+use crate::wire::{
+    Code, LeaderSyncsReply, LeaseReply, LeasesReply, StandbyReply, SyncDeclaration, SyncInfo, SyncsReply,
+};
 
 /// An action on a mirror or feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +39,11 @@ impl SyncAction {
             Self::Promote => "promote",
         }
     }
+}
+
+/// The query parameter that makes a mirror copy users. Earlier releases reject it, so it is sent only if it is set.
+fn copy_users_parameter(copies_users: bool) -> &'static str {
+    if copies_users { "&copy_users=true" } else { "" }
 }
 
 impl Client {
@@ -68,8 +75,21 @@ impl Client {
         overwrites: bool,
         is_paused: bool,
     ) -> Result<Response<SyncInfo>, Error> {
+        self.declare_sync(name, declaration, overwrites, is_paused, false).await
+    }
+
+    /// As [`Self::put_sync`]. With `copies_users`, the mirror also copies the users of its source.
+    pub(crate) async fn declare_sync(
+        &self,
+        name: &Name,
+        declaration: &SyncDeclaration,
+        overwrites: bool,
+        is_paused: bool,
+        copies_users: bool,
+    ) -> Result<Response<SyncInfo>, Error> {
         let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
-        let call = Call::write(Method::PUT, format!("/v1/syncs/{name}?overwrite={overwrites}&paused={is_paused}"));
+        let query = format!("overwrite={overwrites}&paused={is_paused}{}", copy_users_parameter(copies_users));
+        let call = Call::write(Method::PUT, format!("/v1/syncs/{name}?{query}"));
         let json = HeaderValue::from_static("application/json");
         self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await?.json()
     }
@@ -98,10 +118,28 @@ impl Client {
         self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/switch?force=true"))).await?.json()
     }
 
+    /// Makes a mirror copy the users of its source, or stop that.
+    pub(crate) async fn set_copying_users(&self, name: &Name, copies: bool) -> Result<Response<SyncInfo>, Error> {
+        let action = if copies { "copy-users" } else { "stop-copying-users" };
+        self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/{action}"))).await?.json()
+    }
+
+    /// Whether the applications of a mirror's source could use this cluster after a switchover or a failover.
+    pub(crate) async fn standby(&self, name: &str) -> Result<StandbyReply, Error> {
+        let target = format!("/v1/syncs/{}/standby", percent_encode(name.as_bytes(), SEGMENT));
+        Ok(self.call(Call::read(Method::GET, target)).await?.json()?.value)
+    }
+
     /// Checks that the cluster could run a sync, without adding it.
-    pub(crate) async fn check_sync(&self, name: &Name, declaration: &SyncDeclaration) -> Result<(), Error> {
+    pub(crate) async fn check_sync(
+        &self,
+        name: &Name,
+        declaration: &SyncDeclaration,
+        copies_users: bool,
+    ) -> Result<(), Error> {
         let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
-        let call = Call::read(Method::PUT, format!("/v1/syncs/{name}?dry_run=true"));
+        let call =
+            Call::read(Method::PUT, format!("/v1/syncs/{name}?dry_run=true{}", copy_users_parameter(copies_users)));
         let json = HeaderValue::from_static("application/json");
         self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await.map(drop)
     }

@@ -11,8 +11,8 @@ use crate::clock;
 use crate::types::{Name, UserName};
 use crate::wire::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RoleDetails, RoleDetailsReply, RoleInfo, RolePatch,
-    RoleRights, RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UserPatch,
-    UsersReply,
+    RoleRights, RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserExportReply,
+    UserExportRequest, UserInfo, UserPatch, UsersReply,
 };
 
 const AUTH: &str = "/v1/auth";
@@ -77,6 +77,19 @@ impl Client {
             }
             done => done?.json(),
         }
+    }
+
+    /// The version of the cluster's users. With the digests of the `known` parts, also the first parts that differ.
+    pub(crate) async fn export_users(&self, known: Option<&[String]>) -> Result<Response<UserExportReply>, Error> {
+        let target = format!("{AUTH}/export");
+        let call = match known {
+            None => Call::read(Method::GET, target),
+            Some(known) => {
+                let request = UserExportRequest { known: known.to_vec() };
+                Call { effect: Effect::Read, ..json_write(Method::POST, target, &request)? }
+            }
+        };
+        self.call(call.fails_on_conflict()).await?.json()
     }
 
     /// Disables authentication.

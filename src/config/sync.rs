@@ -30,6 +30,9 @@ impl<'de> Deserialize<'de> for SyncSettings {
             .parse()
             .map_err(|error| D::Error::custom(format!("the name of this sync: {error}")))?;
         let wrong = |error: String| D::Error::custom(format!("the sync {name}: {error}"));
+        if block.contains_key("copy_users") {
+            return Err(wrong(format!("copy_users is not a setting; run 'quorate sync copy-users {name}' once")));
+        }
         // As on the command line, a list may be one string.
         if let Some(Value::String(urls)) = block.get("source") {
             let urls = urls.split(',').map(str::trim).collect();
@@ -110,6 +113,7 @@ mod tests {
             ("sink = \"https://a\"\ndata = []", "missing field `name`"),
             ("name = \"a b\"\nsink = \"https://a\"\ndata = []", "a name has"),
             ("name = \"a\"\nsink = \"https://a\"\ndata = []", "the sync a: `data`"),
+            ("name = \"a\"\ncopy_users = true", "run 'quorate sync copy-users a'"),
             ("name = \"a\"\nsnik = \"https://a\"\ndata = []", "unknown field `snik`"),
         ] {
             let error = read(&format!("[[sync]]\n{block}\n")).unwrap_err();

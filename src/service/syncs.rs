@@ -8,8 +8,9 @@ use bytes::Bytes;
 
 use super::context::Context;
 use super::{Caller, Request, ServiceError};
-use crate::node::{SourceStatus, SyncCheck, WriteError};
-use crate::state::{Denial, Level, Mirror, MirrorChange, MirrorRejection, Rejection};
+use crate::clock::Instant;
+use crate::node::{Node, SourceStatus, StandbyWarning, SyncCheck, WriteError};
+use crate::state::{Denial, EntryKind, Level, Mirror, MirrorChange, MirrorRejection, Rejection, UserChange};
 use crate::types::Revision;
 
 /// A sync and its progress, as this node knows it.
@@ -32,6 +33,15 @@ pub(crate) struct DeclareSync {
     pub(crate) add: MirrorChange,
     /// The change to propose instead if a sync with this name exists.
     pub(crate) replace: Option<MirrorChange>,
+    /// Whether the mirror starts to copy users. Otherwise an existing mirror keeps that setting.
+    pub(crate) copies_users: bool,
+}
+
+/// Whether the applications of a mirror's source could use this cluster.
+pub(crate) struct StandbyStatus {
+    /// How many roles, users and tokens are copies, if this mirror copies them.
+    pub(crate) copied: Option<[usize; 3]>,
+    pub(crate) warnings: Vec<StandbyWarning>,
 }
 
 /// What an administrator can do with a declared sync.
@@ -45,6 +55,8 @@ pub(crate) enum SyncAction {
     Switch {
         force: bool,
     },
+    /// Start or stop copying the source's users.
+    CopyUsers(bool),
     /// As `Promote`, but only if the sync is paused.
     RemoveIfPaused,
     /// End the sync and keep its data.
@@ -54,6 +66,23 @@ pub(crate) enum SyncAction {
 /// Whether a feed was declared to send changes only.
 fn sends_changes_only(mirror: &Mirror) -> bool {
     serde_json::from_slice::<serde_json::Value>(&mirror.declaration).is_ok_and(|json| json["changes_only"] == true)
+}
+
+/// Checks that both clusters allow a mirror to copy users, unless it does so already.
+async fn check_copying(
+    node: &Node,
+    name: &str,
+    declaration: &Bytes,
+    allows_loop: bool,
+    deadline: Instant,
+) -> Result<(), ServiceError> {
+    node.require_level(Level::USER_COPIES)?;
+    let users = node.applied_users()?;
+    if users.copying_sync() == Some(name) {
+        return Ok(());
+    }
+    users.check_copying(name)?;
+    Ok(node.check_sync(SyncCheck::Users { declaration: declaration.clone(), allows_loop }, deadline).await?)
 }
 
 /// The operations on mirrors and feeds.
@@ -93,24 +122,52 @@ impl SyncService {
         self.sync_status(name)
     }
 
-    /// Checks that this node could run a sync with this declaration. Changes nothing.
-    pub(crate) async fn check_sync(&self, request: Request<Bytes>) -> Result<(), ServiceError> {
-        let node = self.context.authorize_change(&request.caller, request.deadline).await?;
-        Ok(node.check_sync(SyncCheck::Source(request.operation), request.deadline).await?)
+    /// Checks whether the applications of a mirror's source could use this cluster. Changes nothing.
+    pub(crate) async fn check_standby(&self, request: Request<&str>) -> Result<StandbyStatus, ServiceError> {
+        let (node, Request { caller, deadline, operation: name }) = (&self.context.node, request);
+        self.context.authorize_admin_read(&caller, deadline).await?;
+        if self.sync_status(name)?.mirror.is_feed() {
+            return Err(Denial::Invalid(format!("{name} is a feed; only a mirror makes a standby")).into());
+        }
+        let warnings = node.check_standby(name, deadline).await;
+        self.context.check_admin(&caller)?;
+        let users = node.users();
+        let copied = (users.copying_sync() == Some(name)).then(|| EntryKind::ALL.map(|kind| users.count_copies(kind)));
+        Ok(StandbyStatus { copied, warnings })
+    }
+
+    /// Checks that this node could run a sync. Changes nothing.
+    pub(crate) async fn check_sync(&self, request: Request<DeclareSync>) -> Result<(), ServiceError> {
+        let Request { caller, deadline, operation: DeclareSync { name, add, copies_users, .. } } = request;
+        let node = self.context.authorize_change(&caller, deadline).await?;
+        if let MirrorChange::Add { declaration, .. } = &add {
+            node.check_sync(SyncCheck::Source(declaration.clone()), deadline).await?;
+            if copies_users {
+                check_copying(&node, &name, declaration, true, deadline).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Declares a sync, and returns its status.
     pub(crate) async fn declare_sync(&self, request: Request<DeclareSync>) -> Result<SyncStatus, ServiceError> {
-        let Request { caller, deadline, operation: DeclareSync { name, add, replace } } = request;
+        let Request { caller, deadline, operation: DeclareSync { name, add, replace, copies_users } } = request;
         let node = self.context.authorize_change(&caller, deadline).await?;
-        if let MirrorChange::Add { declaration, .. } = &add {
+        if let MirrorChange::Add { declaration, is_paused, .. } = &add {
             node.check_sync(SyncCheck::Files(declaration.clone()), deadline).await?;
+            if copies_users {
+                check_copying(&node, &name, declaration, *is_paused, deadline).await?;
+            }
         }
         match (node.change_mirrors(add, deadline).await, replace) {
             (Err(WriteError::Rejected(Rejection::Mirror(MirrorRejection::Exists { .. }))), Some(replace)) => {
                 node.change_mirrors(replace, deadline).await?;
             }
             (added, _) => added?,
+        }
+        if copies_users && let Err(error) = node.change_users(UserChange::set_copying(&name, true), deadline).await {
+            let why = format!("the sync {name} is saved, but may not copy users yet; repeat the request ({error})");
+            return Err(WriteError::OutcomeUnknown(why).into());
         }
         self.sync_status(&name)
     }
@@ -136,6 +193,14 @@ impl SyncService {
                 // The checks take time, in which the caller may lose its role.
                 node = self.context.authorize_change(&caller, deadline).await?;
                 MirrorChange::Switch { name: name.to_owned() }
+            }
+            SyncAction::CopyUsers(copies) => {
+                node.require_level(Level::USER_COPIES)?;
+                if copies {
+                    check_copying(&node, name, &before.mirror.declaration, false, deadline).await?;
+                }
+                node.change_users(UserChange::set_copying(name, copies), deadline).await?;
+                return Ok(before);
             }
             SyncAction::RemoveIfPaused => {
                 node.remove_paused_mirror(name, deadline).await?;

@@ -3,6 +3,7 @@
 //! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is
 //! returned once.
 
+mod export;
 mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -148,11 +149,17 @@ pub(crate) struct UserService {
     context: Arc<Context>,
     authenticator: Arc<Authenticator>,
     sessions: sessions::Sessions,
+    exports: export::ExportCache,
 }
 
 impl UserService {
     pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> Self {
-        Self { context, authenticator, sessions: sessions::Sessions::default() }
+        Self {
+            context,
+            authenticator,
+            sessions: sessions::Sessions::default(),
+            exports: export::ExportCache::default(),
+        }
     }
 
     /// The permissions of all roles of the caller. While authentication is disabled, every caller is an administrator.

@@ -10,13 +10,15 @@ use super::files::SyncFiles;
 use super::mirror::check_source_identity;
 use super::runner::{Interrupt, covering_range, local_read_failed, local_view, range};
 use super::source::Source;
+use super::standby;
 use super::switchover::{Phase, ReverseMirror, is_denied};
+use super::user_copier::{export_failure, refuse_loop};
 use crate::client::{Client, ListOptions, ReadOptions, WatchOptions};
 use crate::clock;
 use crate::host;
 use crate::node::{Node, SyncCheck};
 use crate::state::{Level, Mirror, MirrorProgress};
-use crate::types::{Revision, Selector, redact_urls};
+use crate::types::{ClusterId, Revision, Selector, redact_urls};
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
 /// How long a mirror gets to finish its first copy, or to recover from a problem, before its switchover is refused.
@@ -31,6 +33,10 @@ const PAGE_KEYS: u32 = 10_000;
 
 /// Registers the sync checks with the node. They read tokens and certificates from `files`.
 pub(super) fn install(node: &Node, files: SyncFiles) {
+    let for_standby = files.clone();
+    node.set_standby_checker(Box::new(move |node, name, deadline| {
+        standby::check(node, for_standby.clone(), name, deadline).boxed()
+    }));
     node.set_sync_checker(Box::new(move |node, check| {
         let checked = run(node, files.clone(), check);
         checked.map(|checked| checked.map_err(|stop| redact_urls(&stop.into_reason()))).boxed()
@@ -68,6 +74,9 @@ async fn run(node: Node, files: SyncFiles, check: SyncCheck) -> Result<(), Inter
             }
         }
         SyncCheck::Switch { name, force } => Box::pin(check_switch(&node, &files, &name, force)).await,
+        SyncCheck::Users { declaration, allows_loop } => {
+            Box::pin(check_export(&node, &files, &parse(&declaration)?, allows_loop)).await
+        }
     }
 }
 
@@ -110,6 +119,27 @@ async fn check_source(node: &Node, files: &SyncFiles, declaration: &SyncDeclarat
     Ok(())
 }
 
+/// Checks that the source exports its users to this node.
+async fn check_export(
+    node: &Node,
+    files: &SyncFiles,
+    declaration: &SyncDeclaration,
+    allows_loop: bool,
+) -> Result<(), Interrupt> {
+    let failed = |why: String| Interrupt::Failed(format!("users can't be copied: {why}"));
+    if declaration.source.is_empty() {
+        return Err(failed("a feed has no source".to_owned()));
+    }
+    let mut source = Source::connect(Client::builder(), files, declaration, 0).await.map_err(failed)?;
+    if let Some(why) = source.unreachable.take() {
+        return Err(failed(why));
+    }
+    let reply = source.client.export_users(None).await.map_err(|error| failed(export_failure(&error)))?;
+    let (own, cluster) = (node.status_without_sizes().cluster_id, ClusterId::new(reply.value.cluster_id));
+    check_source_identity(&MirrorProgress::default(), own, cluster, reply.revision).map_err(failed)?;
+    if allows_loop { Ok(()) } else { refuse_loop(&reply.value, own).map_err(failed) }
+}
+
 /// Checks before a switchover that this mirror works, and that the source could run the reverse mirror.
 async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -> Result<(), Interrupt> {
     // Skip the checks if the sync is unknown or already switching. The switchover command then fails or is a no-op.
@@ -129,7 +159,7 @@ async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -
             sync = name,
             "the source runs an earlier release; whether it can reach this cluster is not checked"
         );
-    } else if let Err(error) = source.dry_run(&reverse.name, &reverse.declaration).await {
+    } else if let Err(error) = source.dry_run(&reverse.name, &reverse.declaration, reverse.copies_users).await {
         return Err(Interrupt::Failed(format!("the source could not mirror this cluster afterwards: {error}")));
     }
     let level = node.applied_level();
@@ -170,6 +200,7 @@ async fn wait_until_healthy(node: &Node, name: &str) -> Result<Option<Mirror>, I
             None if mirror.compared.is_none() => {
                 "its first copy is not finished; wait until it is following".to_owned()
             }
+            None if awaits_users(node, name) => "its first copy of users is not finished; try again".to_owned(),
             None => return Ok(Some(mirror)),
         };
         if began.elapsed() >= SETTLE_TIME {
@@ -177,6 +208,11 @@ async fn wait_until_healthy(node: &Node, name: &str) -> Result<Option<Mirror>, I
         }
         tokio::time::sleep(SETTLE_POLL).await;
     }
+}
+
+fn awaits_users(node: &Node, name: &str) -> bool {
+    let users = node.users();
+    users.copying_sync() == Some(name) && !users.has_copied()
 }
 
 /// Checks that no sync at the source conflicts with the reverse mirror.

@@ -3,11 +3,12 @@
 //! A declaration comes from a client and names the hosts that receive a token. Files are therefore read only from one
 //! directory, which the node's own settings name. They are read again on each use.
 
-use std::path::{Component, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use super::sinks::Signer;
 use crate::codec::secret;
 use crate::tls::ClientTls;
+use crate::types::InvalidValue;
 use crate::wire::SyncDeclaration;
 
 /// The directory with the tokens, secrets and certificates that syncs use.
@@ -56,16 +57,36 @@ impl SyncFiles {
         Signer::new(&self.read(name)?).map(Some).map_err(|error| format!("{name}: {error}"))
     }
 
-    /// The CA certificates and the client certificate, if the declaration names any.
-    pub(super) fn tls(&self, declaration: &SyncDeclaration) -> Result<Option<ClientTls>, String> {
+    /// Calls `build` with the paths of a declaration's CA file, and of its client certificate and key.
+    fn with_tls_files<T>(
+        &self,
+        declaration: &SyncDeclaration,
+        build: impl FnOnce(Option<&Path>, Option<(&Path, &Path)>) -> Result<T, InvalidValue>,
+    ) -> Result<T, String> {
         let path = |name: &Option<String>| name.as_deref().map(|name| self.path(name)).transpose();
         let SyncDeclaration { cacert_file, cert_file, cert_key_file, .. } = declaration;
         let (authorities, certificate, key) = (path(cacert_file)?, path(cert_file)?, path(cert_key_file)?);
-        let identity = certificate.as_deref().zip(key.as_deref());
-        if authorities.is_none() && identity.is_none() {
-            return Ok(None);
-        }
-        ClientTls::new(authorities.as_deref(), identity).map(Some).map_err(|error| error.to_string())
+        build(authorities.as_deref(), certificate.as_deref().zip(key.as_deref())).map_err(|error| error.to_string())
+    }
+
+    /// The CA certificates and the client certificate, if the declaration names any.
+    pub(super) fn tls(&self, declaration: &SyncDeclaration) -> Result<Option<ClientTls>, String> {
+        self.with_tls_files(declaration, |authorities, identity| {
+            (authorities.is_some() || identity.is_some()).then(|| ClientTls::new(authorities, identity)).transpose()
+        })
+    }
+
+    /// One configuration for each CA of the declaration, or one for all of the system's.
+    pub(super) fn tls_per_ca(&self, declaration: &SyncDeclaration) -> Result<Vec<ClientTls>, String> {
+        self.with_tls_files(declaration, |authorities, identity| match authorities {
+            Some(file) => ClientTls::per_ca(file, identity),
+            None => Ok(vec![ClientTls::new(None, identity)?]),
+        })
+    }
+
+    /// A configuration that accepts every server. Never send a token with it.
+    pub(super) fn tls_without_verification(&self, declaration: &SyncDeclaration) -> Result<ClientTls, String> {
+        self.with_tls_files(declaration, |_, identity| ClientTls::without_verification(identity))
     }
 }
 

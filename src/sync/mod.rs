@@ -3,7 +3,7 @@
 //! The leader runs them. After a failover, the new leader continues from the replicated progress. A mirror applies each
 //! source revision whole and in order. If the source is a different cluster than before, or has lost data, the mirror
 //! stops and deletes nothing. A feed delivers each change at least once. `state::mirrors` applies each change only once
-//! and keeps mirrored keys read-only.
+//! and keeps mirrored keys read-only. A mirror can also copy the source's users (`user_task`).
 
 mod checks;
 mod compare;
@@ -19,7 +19,10 @@ mod runner;
 mod sinks;
 mod source;
 mod source_faults;
+mod standby;
 mod switchover;
+mod user_copier;
+mod user_task;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -94,6 +97,18 @@ pub async fn keep_mirrors(node: Node, send: Arc<SendFn>, stopping: CancellationT
     supervise(Context { node, files, client: Client::builder().simulated(send), sink: None, tasks, stopping }).await;
 }
 
+/// Runs one sync. Never returns.
+async fn run_sync(context: Context, runner: SyncRunner, is_feed: bool) {
+    let (name, copier) = (runner.name.clone(), Arc::clone(&runner.user_copier));
+    // Boxed, because the future contains the clients of all sinks.
+    let keys = Box::pin(runner.run());
+    if is_feed {
+        keys.await;
+    } else {
+        join(keys, Box::pin(user_task::run(context, name, copier))).await;
+    }
+}
+
 async fn supervise(context: Context) {
     let Context { node, tasks, stopping, .. } = &context;
     let Some(mut updates) = node.subscribe_mirrors() else { return };
@@ -109,6 +124,7 @@ async fn supervise(context: Context) {
             if !is_current {
                 sync.stop.cancel();
                 node.set_source_status(name, None);
+                node.set_user_copy_problem(name, None);
             }
             is_current
         });
@@ -120,9 +136,10 @@ async fn supervise(context: Context) {
             if !running.contains_key(name) && wanted(name).is_some() {
                 let (stop, declaration) = (stopping.child_token(), mirror.declaration.clone());
                 let runner = SyncRunner::new(context.clone(), name.to_owned(), updates.clone());
-                let until = stop.clone();
-                // Boxed, because the future contains the clients of all sinks.
-                host::spawn(tasks, async move { until.run_until_cancelled(Box::pin(runner.run())).await });
+                host::spawn(
+                    tasks,
+                    stop.clone().run_until_cancelled_owned(run_sync(context.clone(), runner, mirror.is_feed())),
+                );
                 running.insert(name.to_owned(), RunningSync { declaration, stop });
             }
         }

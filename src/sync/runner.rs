@@ -4,9 +4,11 @@
 //! status and retried.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -14,6 +16,7 @@ use super::files::{SyncFiles, with_sync_options};
 use super::paging::Pager;
 use super::source_faults::SourceFaults;
 use super::switchover::SwitchoverAttempt;
+use super::user_copier::{CopyError, UserCopier};
 use super::{Context, EventSink};
 use crate::client::{Builder, Error};
 use crate::clock::{self, Instant};
@@ -62,6 +65,8 @@ pub(super) struct SyncRunner {
     pub(super) attempt: SwitchoverAttempt,
     /// The faults at the source for which this runner has started a comparison.
     pub(super) source_faults: SourceFaults,
+    /// Shared with `user_task`, so that a switchover's pass and a periodic one take turns.
+    pub(super) user_copier: Arc<Mutex<UserCopier>>,
     /// The source revisions that are not synced yet, with the time at which they were first seen; oldest first.
     unsynced: VecDeque<(Instant, Revision)>,
     /// The revisions and bytes received so far.
@@ -111,10 +116,20 @@ impl From<WriteError> for Interrupt {
     }
 }
 
+impl From<CopyError> for Interrupt {
+    fn from(error: CopyError) -> Self {
+        match error {
+            CopyError::Changed => Self::Changed,
+            CopyError::Failed(why) => Self::Failed(format!("users are not copied: {why}")),
+        }
+    }
+}
+
 impl SyncRunner {
     pub(super) fn new(context: Context, name: String, mirrors: latest_value::Receiver<Mirrors>) -> Self {
         let Context { node, files, client, sink, tasks, stopping } = context;
         let (status, attempt, unsynced) = (SourceStatus::default(), SwitchoverAttempt::inherited(), VecDeque::new());
+        let user_copier = Arc::new(Mutex::new(UserCopier::new(node.clone(), name.clone())));
         Self {
             node,
             name,
@@ -129,6 +144,7 @@ impl SyncRunner {
             pager: Pager::default(),
             attempt,
             source_faults: SourceFaults::new(),
+            user_copier,
             unsynced,
             received: (0, 0),
         }

@@ -103,9 +103,15 @@ impl Source {
     }
 
     /// Has the chosen member check that it could run a sync.
-    pub(super) async fn dry_run(&self, name: &Name, declaration: &SyncDeclaration) -> Result<(), Error> {
+    pub(super) async fn dry_run(
+        &self,
+        name: &Name,
+        declaration: &SyncDeclaration,
+        copies_users: bool,
+    ) -> Result<(), Error> {
         // `self.member` has the probe's short timeout, which a dry run can exceed, so build another client.
-        self.builder.clone().endpoints([self.url.as_str()]).build()?.check_sync(name, declaration).await
+        let member = self.builder.clone().endpoints([self.url.as_str()]).build()?;
+        member.check_sync(name, declaration, copies_users).await
     }
 
     /// The syncs of the source, including every change that was committed before the call.

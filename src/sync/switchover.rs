@@ -1,7 +1,8 @@
 //! The switchover of a mirror, and its rollback.
 //!
 //! 1. The mirror compares all keys and catches up, while the source still accepts writes.
-//! 2. It *fences* the source: it adds the reverse mirror there, paused, which makes the keys read-only.
+//! 2. It *fences* the source: it adds the reverse mirror there, paused, which makes the keys read-only. If the mirror
+//!    copies users, so does the reverse mirror, which makes the source's users read-only too.
 //! 3. It applies the last changes.
 //! 4. It resumes the reverse mirror. This is the commit point.
 //! 5. It removes itself, and clients write here.
@@ -66,6 +67,7 @@ pub(super) enum Phase {
 pub(super) struct ReverseMirror {
     pub(super) name: Name,
     pub(super) declaration: SyncDeclaration,
+    pub(super) copies_users: bool,
     own_cluster: u64,
 }
 
@@ -78,8 +80,9 @@ impl ReverseMirror {
         let back = |part: &SyncPart| SyncPart { from: part.into.clone(), into: part.from.clone() };
         let declaration =
             SyncDeclaration { source, data: declaration.data.iter().map(back).collect(), ..declaration.clone() };
+        let copies_users = node.users().copying_sync() == Some(name);
         let name = name.parse().map_err(|error| format!("the name of the sync is invalid: {error}"))?;
-        Ok(Self { name, declaration, own_cluster: node.status_without_sizes().cluster_id.get() })
+        Ok(Self { name, declaration, copies_users, own_cluster: node.status_without_sizes().cluster_id.get() })
     }
 
     /// The phase that the source's syncs show.
@@ -151,15 +154,16 @@ impl SyncRunner {
             }
             // Catch up before fencing, so that a stuck or lagging mirror does not make the source read-only.
             at = self.replicate(&source, parts, at, Some(newest), true).await?;
+            self.catch_up_users(&source).await?;
         }
         let skipped = last_skipped_revision(&source).await?;
         self.attempt.may_be_fenced = true;
-        if source.client.put_sync(&reverse.name, &reverse.declaration, true, true).await?.value.state
-            == SyncState::Paused
-        {
+        let fence = source.client.declare_sync(&reverse.name, &reverse.declaration, true, true, reverse.copies_users);
+        if Box::pin(fence).await?.value.state == SyncState::Paused {
             // Read the source's revision after fencing, so that it includes the source's last write.
             let last = self.verify_source(&source, parts, &at).await?;
             self.replicate(&source, parts, at, Some(last), true).await?;
+            self.catch_up_users(&source).await?;
             // Check for corruption a last time: once resumed, the reverse mirror would copy wrong keys to the source.
             self.check_faults(&source).await?;
             source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
@@ -179,7 +183,19 @@ impl SyncRunner {
             self.finish_copy(source, parts, &at, last).await?;
             self.replicate(source, parts, at, Some(last), true).await?;
         }
+        if !has_begun {
+            self.catch_up_users(source).await?;
+        }
         self.complete_switch(last_skipped_revision(source).await?).await
+    }
+
+    /// Copies every change of users that the source has acknowledged, if this mirror copies users.
+    async fn catch_up_users(&mut self, source: &Source) -> Result<(), Interrupt> {
+        if self.node.users().copying_sync() == Some(self.name.as_str()) {
+            let mut copier = self.user_copier.lock().await;
+            Box::pin(copier.copy_last_changes(&source.client)).await?;
+        }
+        Ok(())
     }
 
     /// Makes the keys writable, at revisions above the source's newest and above `skipped`.

@@ -194,6 +194,47 @@ pub struct SyncsReply {
     pub syncs: Vec<SyncInfo>,
 }
 
+/// Whether the applications of a mirror's source could use this cluster after a switchover or a failover.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct StandbyReply {
+    /// The copies on this cluster; `null` unless this mirror copies users.
+    pub(crate) copied: Option<CopiedCounts>,
+    /// Why applications would be locked out. Empty if they would not.
+    pub(crate) warnings: Vec<StandbyWarningInfo>,
+}
+
+/// How many users, roles and tokens are copies of the source's.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+pub(crate) struct CopiedCounts {
+    /// Users and claim mappings.
+    pub(crate) users: u64,
+    /// Roles.
+    pub(crate) roles: u64,
+    /// Tokens.
+    pub(crate) tokens: u64,
+}
+
+/// A reason why an application would be locked out.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct StandbyWarningInfo {
+    /// A stable identifier, such as `standby_users_not_copied`.
+    pub(crate) code: String,
+    /// The problem, and how to fix it.
+    pub(crate) text: String,
+}
+
+impl StandbyReply {
+    /// Whether the mirror copies users, as a sentence.
+    pub(crate) fn describe(&self, name: &str) -> String {
+        match self.copied {
+            Some(CopiedCounts { users, roles, tokens }) => {
+                format!("the mirror {name} copies users (users: {users}, roles: {roles}, tokens: {tokens})")
+            }
+            None => format!("the mirror {name} does not copy users"),
+        }
+    }
+}
+
 /// The most events in one webhook request.
 const BATCH_MAX: u32 = 1_000;
 

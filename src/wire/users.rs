@@ -1,5 +1,7 @@
-//! JSON types of `/v1/auth`. A secret appears only in the response that creates it.
+//! JSON types of `/v1/auth`. A secret appears only in the response that creates it, and a hash only in an export.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::ser::{SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,49 @@ pub struct AuthReply {
     pub user: Option<String>,
     /// The caller's roles.
     pub roles: Vec<String>,
+}
+
+/// A request for the parts of the export of users that the caller lacks.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct UserExportRequest {
+    /// The SHA-256 of each part that the caller has, in hexadecimal, by index.
+    #[serde(default)]
+    pub(crate) known: Vec<String>,
+}
+
+/// The version of all users, roles and tokens, and some parts of their export.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct UserExportReply {
+    /// The encoding of the parts, which is internal.
+    pub(crate) format: u32,
+    /// The id of this cluster.
+    pub(crate) cluster_id: u64,
+    /// The ids of the clusters from which this one copies users, directly or indirectly.
+    pub(crate) copied_from: Vec<u64>,
+    /// A digest of all parts.
+    pub(crate) version: String,
+    /// The first parts that the caller lacks.
+    pub(crate) parts: Vec<UserExportPart>,
+}
+
+/// Some users, roles and tokens, with their hashes.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct UserExportPart {
+    /// Its index.
+    pub(crate) index: usize,
+    /// Its content.
+    data_base64: String,
+}
+
+impl UserExportPart {
+    pub(crate) fn new(index: usize, data: &[u8]) -> Self {
+        Self { index, data_base64: STANDARD.encode(data) }
+    }
+
+    pub(crate) fn decode(&self) -> Result<Vec<u8>, base64::DecodeError> {
+        STANDARD.decode(&self.data_base64)
+    }
 }
 
 /// A request to enable authentication.

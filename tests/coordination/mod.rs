@@ -20,6 +20,7 @@ mod preconditions;
 mod proxy;
 mod read_only;
 mod retries;
+mod standby;
 mod switchover;
 mod sync_alarms;
 mod syncs;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::copy_users::warn_of_lockout;
 use super::{POLL_INTERVAL, known_to_leader, print};
 use crate::cli::Failure;
 use crate::cli::connect::Global;
@@ -18,7 +19,8 @@ const WAIT_MAX: Duration = Duration::from_secs(120);
 /// Switch over without losing a write: this cluster accepts writes, and the other one mirrors it
 ///
 /// Both directions are checked first. The command succeeds only when the switchover is complete. A switchover that
-/// cannot finish is rolled back, and the source accepts writes again.
+/// cannot finish is rolled back, and the source accepts writes again. The command first warns if the source's
+/// applications could not sign in here, or could not verify this cluster's certificates.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync switch shop")]
 pub(in crate::cli) struct Switch {
@@ -33,6 +35,7 @@ pub(in crate::cli) struct Switch {
 impl Switch {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let (client, name) = (global.client()?, &self.name);
+        warn_of_lockout(&client, name).await;
         let started = match self.force {
             true => client.force_switch(name).await?,
             false => client.control_sync(name, SyncAction::Switch).await?,

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::clock::Instant;
 use crate::latest_value;
-use crate::node::{Node, SourceStatus, SyncCheck, SyncChecker, WriteError};
+use crate::node::mirrors::StandbyChecker;
+use crate::node::{Node, SourceStatus, StandbyWarning, SyncCheck, SyncChecker, WriteError};
 use crate::state::{Level, Mirror, MirrorChange, Mirrors};
 use crate::types::{Revision, WallTime};
 
@@ -84,6 +85,21 @@ impl Node {
     pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
         let Some(checker) = self.0.sync_checker.get() else { return Ok(()) };
         check.run(|check| checker(self.clone(), check), deadline).await
+    }
+
+    /// Installs the function that checks a mirror for [`Self::check_standby`].
+    pub(crate) fn set_standby_checker(&self, checker: StandbyChecker) {
+        self.0.mirrors.set_standby_checker(checker);
+    }
+
+    /// Why the applications of a mirror's source could not use this cluster after a switchover or a failover.
+    pub(crate) async fn check_standby(&self, name: &str, deadline: Instant) -> Vec<StandbyWarning> {
+        self.0.mirrors.check_standby(self.clone(), name, deadline).await
+    }
+
+    /// Records why a mirror can't copy users; `None` clears the record.
+    pub(crate) fn set_user_copy_problem(&self, name: &str, problem: Option<String>) {
+        self.0.mirrors.set_user_copy_problem(name, problem);
     }
 
     /// Replaces the list of syncs whose files this node cannot use.

@@ -3,6 +3,7 @@
 //! The checks need files and the other cluster, so `sync` installs them in the node, where `service` can reach them.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::MirrorManager;
 use crate::clock::{self, Instant};
+use crate::node::Node;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRejection, Rejection};
@@ -31,7 +33,32 @@ pub(crate) enum SyncCheck {
     /// A switchover of a mirror can finish. With `force`, also if the format level is too low to keep leases and
     /// fencing tokens.
     Switch { name: String, force: bool },
+    /// A declaration's source exports its users to this node. The reverse mirror of a switchover is declared while its
+    /// source still copies users from here, so it `allows_loop`.
+    Users { declaration: Bytes, allows_loop: bool },
 }
+
+/// A reason why an application of a mirror's source could not use this cluster after a switchover or a failover.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StandbyWarning {
+    /// One of [`Self::CODES`].
+    pub(crate) code: &'static str,
+    pub(crate) text: String,
+}
+
+impl StandbyWarning {
+    pub(crate) const USERS_NOT_COPIED: &str = "standby_users_not_copied";
+    pub(crate) const USERS_STALE: &str = "standby_users_stale";
+    pub(crate) const USERS_CLASH: &str = "standby_users_clash";
+    pub(crate) const CERTIFICATE: &str = "standby_certificate";
+    pub(crate) const UNCHECKED: &str = "standby_unchecked";
+    pub(crate) const CODES: [&str; 5] =
+        [Self::USERS_NOT_COPIED, Self::USERS_STALE, Self::USERS_CLASH, Self::CERTIFICATE, Self::UNCHECKED];
+}
+
+/// Finds the warnings for the mirror with this name, by the deadline.
+pub(crate) type StandbyChecker =
+    Box<dyn Fn(Node, String, Instant) -> BoxFuture<'static, Vec<StandbyWarning>> + Send + Sync>;
 
 impl SyncCheck {
     /// Runs the check through `checker` within the deadline, and turns a failure into a rejection.
@@ -48,7 +75,7 @@ impl SyncCheck {
                 Self::Switch { name, .. } => MirrorRejection::CannotSwitch(format!(
                     "the sync {name} cannot switch, and nothing was changed: {why}"
                 )),
-                Self::Files(_) | Self::Source(_) => MirrorRejection::Invalid(why),
+                Self::Files(_) | Self::Source(_) | Self::Users { .. } => MirrorRejection::Invalid(why),
             };
             Rejection::from(refusal).into()
         })
@@ -66,9 +93,43 @@ pub(super) struct Health {
     unconfirmed_repairs: Mutex<BTreeMap<String, Instant>>,
     /// Why this node paused a feed, by name.
     pause_reasons: Mutex<BTreeMap<String, String>>,
+    /// Why a mirror can't copy users, by name.
+    user_copy_problems: Mutex<BTreeMap<String, String>>,
+    standby_checker: OnceLock<StandbyChecker>,
 }
 
 impl MirrorManager {
+    pub(in crate::node) fn set_standby_checker(&self, checker: StandbyChecker) {
+        let _ = self.health.standby_checker.set(checker);
+    }
+
+    pub(in crate::node) async fn check_standby(
+        &self,
+        node: Node,
+        name: &str,
+        deadline: Instant,
+    ) -> Vec<StandbyWarning> {
+        let Some(checker) = self.health.standby_checker.get() else {
+            let text = format!("{name} was not checked, because this node does not run syncs yet");
+            return vec![StandbyWarning { code: StandbyWarning::UNCHECKED, text }];
+        };
+        let now = clock::now();
+        checker(node, name.to_owned(), now + deadline.saturating_duration_since(now).saturating_sub(RESPONSE_MARGIN))
+            .await
+    }
+
+    pub(in crate::node) fn set_user_copy_problem(&self, name: &str, problem: Option<String>) {
+        let mut problems = self.health.user_copy_problems.lock();
+        match problem {
+            Some(problem) => drop(problems.insert(name.to_owned(), problem)),
+            None => drop(problems.remove(name)),
+        }
+    }
+
+    pub(super) fn user_copy_problem(&self, name: &str) -> Option<String> {
+        self.health.user_copy_problems.lock().get(name).cloned()
+    }
+
     pub(in crate::node) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
         *self.health.file_problems.lock() = problems;
     }

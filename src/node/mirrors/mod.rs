@@ -13,7 +13,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-pub(crate) use self::health::SyncCheck;
+pub(crate) use self::health::{StandbyChecker, StandbyWarning, SyncCheck};
 use super::cluster::format_level::FormatLevel;
 use super::context::Context;
 use super::kv::submit::Submitter;
@@ -247,7 +247,9 @@ impl MirrorManager {
     }
 
     pub(in crate::node) fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
-        self.leads().then(|| self.by_name.lock().get(mirror).cloned()).flatten()
+        let mut status = self.leads().then(|| self.by_name.lock().get(mirror).cloned()).flatten()?;
+        status.trouble = status.trouble.or_else(|| self.user_copy_problem(mirror));
+        Some(status)
     }
 
     pub(in crate::node) fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {

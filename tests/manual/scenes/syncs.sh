@@ -42,3 +42,45 @@ output_has 'written: +1$'
 says shop/4 cat before.jsonl
 eventually says third quorate get shop/3
 eventually lacks shop/4 quorate list shop/
+
+# Users: 11 is the source again, and 21 its standby.
+on 11
+quorate sync promote shop
+SOURCE_ROOT=$(quorate auth enable)
+export QUORATE_TOKEN=$SOURCE_ROOT
+printed syncs 'auth user set mirror'
+for machine in 11 12 21; do
+    on "$machine"
+    mkdir -p /var/lib/quorate/sync-files
+    cp mirror.token /var/lib/quorate/sync-files/
+done
+unset QUORATE_TOKEN
+STANDBY_ROOT=$(quorate auth enable)
+export QUORATE_TOKEN=$STANDBY_ROOT
+printed syncs 'sync add orders'
+eventually says mirror quorate auth user list
+printed syncs 'copy-users orders --stop'
+output_has 'orders does not copy users' 'orders copies users \(users: 1,'
+eventually lacks 'locked out|stale' quorate doctor
+unset QUORATE_TOKEN
+
+# Certificates: 22 mirrors 13, first with a CA of its own.
+export SCHEME=https
+quorate tls init --dir source --node n13=127.0.7.13 --node n22=127.0.7.22
+quorate tls init --dir own --node n22=127.0.7.22 --days 20
+cat source/ca.crt own/ca.crt >both.crt
+export QUORATE_CACERT=both.crt
+alone 13 --tls-cert source/n13.crt --tls-key source/n13.key --tls-ca source/ca.crt
+alone 22 --tls-cert own/n22.crt --tls-key own/n22.key --tls-ca own/ca.crt
+export QUORATE_ENDPOINT=https://$HOST:7480
+mkdir -p /var/lib/quorate/sync-files
+cp both.crt /var/lib/quorate/sync-files/
+quorate sync add shop --from https://10.1.0.3:7480 --data shop/ --remote-cacert both.crt
+eventually says "does not verify https://$HOST.*--standby-of SOURCE" quorate doctor
+says "certificate of n22 expires at .*init CLUSTER --renew" quorate doctor
+cp source/n22.crt source/n22.key source/ca.crt own/
+systemctl stop quorate
+systemctl start quorate
+ready
+eventually says 'no warnings' quorate doctor
+says '^n22 +20[0-9-]+T[0-9:.]+Z +20[0-9-]+T' quorate doctor

@@ -212,6 +212,9 @@ endpoints! {
         PUT => syncs::put_sync(api, call, body).await,
         DELETE => syncs::delete_sync(api, call).await,
     }
+    SyncStandby "/v1/syncs/{name}/standby" {
+        GET => syncs::check_standby(api, call).await,
+    }
     SyncOrder "/v1/syncs/{name}/{order}" {
         POST => syncs::order_sync(api, call).await,
     }
@@ -242,6 +245,10 @@ endpoints! {
     }
     AuthDisable "/v1/auth/disable" {
         POST => users::disable_auth(api, call).await,
+    }
+    AuthExport "/v1/auth/export" {
+        GET => users::get_export_version(api, call).await,
+        POST => users::export_users(api, call, body).await,
     }
     SignIn "/v1/auth/sign-in" {
         POST => users::sign_in(api, call, body).await,
@@ -332,11 +339,13 @@ impl Route {
             | Self::BackupWindows
             | Self::Syncs
             | Self::Sync
+            | Self::SyncStandby
             | Self::SyncOrder
             | Self::Verify
             | Self::Settings
             | Self::AuthEnable
             | Self::AuthDisable
+            | Self::AuthExport
             | Self::Users
             | Self::User
             | Self::Roles

@@ -14,7 +14,12 @@ const PARAMETERS: [(&str, &str, &str, &[&str]); 11] = [
     ("LiveLeases", "live_leases", "/v1/undo", &["skip", "reattach", "write"]),
     ("UsageMeasure", "by", "/v1/usage", &["bytes", "writes"]),
     ("SyncsView", "view", "/v1/syncs", &["local", "leader"]),
-    ("SyncAction", "order", "/v1/syncs", &["pause", "resume", "verify", "switch", "promote"]),
+    (
+        "SyncAction",
+        "order",
+        "/v1/syncs",
+        &["pause", "resume", "verify", "switch", "promote", "copy-users", "stop-copying-users"],
+    ),
 ];
 
 fn reference(schema: &str) -> Value {

@@ -22,6 +22,7 @@ const CONDITIONAL: &[&str] = &[
     "quorate_forecast_disk_full_seconds",
     "quorate_backup_exposure_seconds",
     "quorate_certificate_expires_timestamp_seconds",
+    "quorate_certificate_chain_expires_timestamp_seconds",
 ];
 
 /// The metric names in the first column of the manual's metrics table.

@@ -33,7 +33,7 @@ pub(super) const COMMON_OPTIONS: &[(&str, &str)] = &[
     ("quorate node recover", "identity to-time to-revision fence-witness rehearse cluster config yes"),
     ("quorate migrate", "from check retire-etcd follow data-dir name peer-addr client-url config"),
     ("quorate import", "prefix format existing dry-run follow source-prefix"),
-    ("quorate sync add", "from to data period remote-token-file remote-cacert changes-only secret-file"),
+    ("quorate sync add", "from to data copy-users period remote-token-file remote-cacert changes-only secret-file"),
 ];
 
 /// clap has only one heading for subcommands, so the groups take the place of `{before-help}`.

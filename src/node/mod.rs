@@ -83,7 +83,7 @@ pub use membership::{
     NewMember, Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
 };
 pub use mirrors::SourceStatus;
-pub(crate) use mirrors::SyncCheck;
+pub(crate) use mirrors::{StandbyWarning, SyncCheck};
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
 pub(crate) use trends::STEP as SERIES_STEP;

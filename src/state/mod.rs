@@ -139,8 +139,8 @@ pub(crate) use undo::{
     ALL_OR_NOTHING_KEYS_MAX, LiveLeases, Undo, UndoAction, UndoMode, UndoOptions, UndoPage, UndoPageKind,
 };
 pub(crate) use usage::{UsageRead, UsageSum, UsageSums};
-pub(crate) use users::SESSION_PREFIX;
 pub use users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
+pub(crate) use users::{ClashReason, CopyContext, CopyPlan, EntryId, EntryKind, SESSION_PREFIX, UserExport};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
 pub(crate) use view_query::{QueryBudget, QueryError};
 pub(crate) use write_counts::WriteCounts;

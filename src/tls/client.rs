@@ -97,6 +97,12 @@ impl ClientTls {
         Self::build(Some(trust), identity)
     }
 
+    /// One configuration for each CA in `ca_file`, which trusts only that CA.
+    pub(crate) fn per_ca(ca_file: &Path, identity: Option<(&Path, &Path)>) -> Result<Vec<Self>, InvalidValue> {
+        let cas = TrustStore::read(ca_file)?.certificates;
+        cas.into_iter().map(|ca| Self::build(Some(TrustStore::new(vec![ca])), identity)).collect()
+    }
+
     /// Accepts every server certificate, so anyone on the network path can pose as the server.
     pub(crate) fn without_verification(identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
         Self::build(None, identity)

@@ -11,7 +11,7 @@ use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 use sha2::{Digest as _, Sha256};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::expiry::{ChainLink, Expiry, FileExpiry};
+use super::expiry::{ChainExpiry, ChainLink, Expiry, FileExpiry};
 use super::identity::Identity;
 use super::leaf::Purpose;
 use super::pem::{self, file_error};
@@ -37,6 +37,7 @@ pub(super) struct LoadedTls {
     pub(super) from_members: Option<TlsAcceptor>,
     pub(super) to_members: Option<TlsConnector>,
     pub(super) from_clients: Option<TlsAcceptor>,
+    pub(super) chain_expiry: ChainExpiry,
 }
 
 impl std::fmt::Debug for LoadedTls {
@@ -165,6 +166,7 @@ impl LoadedTls {
         let Some((certificate, key)) = files else { return ca::self_signed(node) };
         let identity = Identity::read(certificate, key)?;
         let cas = ca_file.map(pem::certificates).transpose()?.unwrap_or_default();
+        self.chain_expiry.add(&identity.chain, &cas);
         let expiry = Expiry::earliest(&identity.chain, &cas);
         self.add_expiry(expiry, ca_file.filter(|_| expiry.link == ChainLink::Root).unwrap_or(certificate));
         if self.cluster.is_none() {

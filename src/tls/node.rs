@@ -20,6 +20,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use super::address::AddressCheck;
+use super::expiry::ChainExpiryMetric;
 use super::loaded::{LoadedTls, digest};
 use super::{FileExpiry, PeerIdentity, Stream, TlsFiles, TlsSettings, errors, names};
 use crate::host::reload::ReloadTimer;
@@ -55,6 +56,7 @@ struct TlsState {
     reload_error: ArcSwapOption<String>,
     /// When the first certificate of the chain expires, in seconds of Unix time.
     expires: Gauge,
+    chain_expires: ChainExpiryMetric,
 }
 
 /// Logs the failed handshakes of one port. Each port has its own rate limit, so that clients can't hide a member.
@@ -107,6 +109,7 @@ impl NodeTls {
             addresses: Arc::new(AddressCheck::new()),
             client_log: RejectionLog::new("client"),
             peer_log: RejectionLog::new("peer"),
+            chain_expires: ChainExpiryMetric::new(loaded.chain_expiry),
             loaded: ArcSwap::from_pointee(loaded),
             reload_error: ArcSwapOption::empty(),
             expires,
@@ -121,6 +124,7 @@ impl NodeTls {
             Unit::Seconds,
             self.0.expires.clone(),
         );
+        self.0.chain_expires.register(registry);
     }
 
     /// The first certificate to expire in each chain, and the CA of clients.
@@ -294,6 +298,7 @@ impl NodeTls {
         }
         let new = LoadedTls::read(settings, node)?;
         expires.set(new.expires_at());
+        self.0.chain_expires.set(new.chain_expiry);
         loaded.store(Arc::new(new));
         Ok(true)
     }

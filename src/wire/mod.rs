@@ -86,6 +86,7 @@ pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues
 pub use settings::SettingsReply;
 pub(crate) use settings::SettingsReport;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
+pub(crate) use syncs::{CopiedCounts, StandbyReply, StandbyWarningInfo};
 pub(crate) use syntax::{SyntaxErrorInfo, SyntaxReply};
 pub use txn::TxnRequest;
 pub use txn_reply::{
@@ -97,6 +98,7 @@ pub use users::{
     AuthReply, EnableAuthRequest, NewTokenReply, NewTokenRequest, RightFields, RightInfo, RightName, RoleInfo,
     RolesReply, SetRoleRequest, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserInfo, UsersReply,
 };
+pub(crate) use users::{UserExportPart, UserExportReply, UserExportRequest};
 pub use verify::{
     DifferenceInfo, DifferingRangeInfo, ReplicaInfo, ReplicaState, ScrubInfo, ScrubResult, VerifyProgressInfo,
     VerifyReply,

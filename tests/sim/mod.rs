@@ -32,6 +32,7 @@ mod survivor;
 mod syncs;
 mod trace;
 mod unmounted;
+mod user_copies;
 mod users;
 mod watchdog;
 mod watchers;

@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The standby equals its source within this many steps after the faults: it reads the source's alarms every 10 s.
 const EQUAL_WITHIN: u64 = 30_000;
 
-type Requests = Arc<Mutex<Vec<(reqwest::Request, oneshot::Sender<reqwest::Response>)>>>;
+pub(crate) type Requests = Arc<Mutex<Vec<(reqwest::Request, oneshot::Sender<reqwest::Response>)>>>;
 
 pub(crate) struct Standby {
     machine: Machine,
@@ -116,7 +116,7 @@ async fn mirror(node: Node, add: MirrorChange, requests: Requests) {
 }
 
 /// Serves one request of the standby. Runs on the source machine, so a crash there aborts the response.
-async fn exchange(router: Router, mut request: reqwest::Request, reply: oneshot::Sender<reqwest::Response>) {
+pub(crate) async fn exchange(router: Router, mut request: reqwest::Request, reply: oneshot::Sender<reqwest::Response>) {
     let host = request.url().authority().parse().expect("a header value");
     request.headers_mut().insert(http::header::HOST, host);
     let Ok(response) = router.oneshot(http::Request::try_from(request).expect("a valid request").map(Body::new)).await;

@@ -75,6 +75,7 @@ mod setup;
 mod slow_requests;
 #[cfg(target_os = "linux")]
 mod snapshot_order;
+mod start_table;
 mod syncs;
 mod systemd;
 mod targets;

@@ -5,6 +5,7 @@
 //! and no other thread runs. The monotonic clock is in `clock`.
 
 pub(crate) mod background;
+pub(crate) mod data_files;
 pub mod files;
 pub(crate) mod io_fault;
 pub(crate) mod memory;

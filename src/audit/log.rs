@@ -25,7 +25,7 @@ use crate::host;
 use crate::types::WallTime;
 
 /// The folder of the log in the directory of a node.
-pub const FOLDER: &str = "audit";
+pub const FOLDER: &str = host::data_files::AUDIT.name;
 
 /// The capacity of the writer's queue, in records.
 const WAITING_MAX: usize = 4_096;

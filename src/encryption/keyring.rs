@@ -21,7 +21,7 @@ use crate::codec::framed::{self, FrameError};
 use crate::host;
 
 /// The name of the keyring file.
-pub const KEYRING: &str = "keyring";
+pub const KEYRING: &str = host::data_files::KEYRING.name;
 
 /// The bytes that encryption adds to each message.
 pub const OVERHEAD_BYTES: usize = size_of::<u32>() + MESSAGE_OVERHEAD_BYTES;

@@ -35,7 +35,7 @@ use crate::replica::space::data_dir_of;
 use crate::types::{LogPosition, NodeId};
 
 /// An empty file in `log/` that records [`Policy::reserves_catch_up`].
-const CATCH_UP_MARKER: &str = "reserves-catch-up";
+const CATCH_UP_MARKER: &str = host::data_files::RESERVES_CATCH_UP.name;
 
 /// The interval between measurements of the storage.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::types::LogIndex;
 
-const FILE: &str = "copy.unconfirmed";
+const FILE: &str = crate::host::data_files::UNCONFIRMED_COPY.name;
 
 /// Marks this replica as an unconfirmed copy, across restarts.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use crate::state::LostValues;
 use crate::storage::{CorruptValue, ValueOwner};
 use crate::types::Key;
 
-const FILE: &str = "lost-values";
+const FILE: &str = crate::host::data_files::LOST_VALUES.name;
 
 /// A store with more corrupt values than this, repaired ones included, is replaced as a whole.
 const REPORTS_MAX: usize = 16_384;

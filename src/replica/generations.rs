@@ -38,7 +38,7 @@ const WRITTEN_PERCENT: usize = 25;
 const WRITTEN_MIN: usize = 16 * 1024 * 1024;
 
 /// The suffix, after a generation's number, of the file that says why it must not be opened again.
-const CORRUPTION_MARKER: &str = ".condemned";
+const CORRUPTION_MARKER: &str = host::data_files::CONDEMNED.name;
 
 /// In that file, it keeps a rebuild from linking the same corrupt value again.
 pub(crate) const UNREPAIRABLE: &str = "a value was not repaired";

@@ -44,7 +44,7 @@ use crate::wire::SyncDeclaration;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The default directory for the secrets and certificates of syncs, inside the data directory.
-pub(crate) const FILES: &str = "sync-files";
+pub(crate) const FILES: &str = host::data_files::SYNC_FILES.name;
 
 /// How many bytes of undelivered history a feed protects from compaction.
 pub(crate) fn held_bytes(mirror: &Mirror) -> Option<u64> {

@@ -131,7 +131,7 @@ impl<S: LogSource> Archiver<S> {
 
     /// Records a detected rollback in this folder, so that a restart does not forget it.
     pub(crate) fn recording_rollback_in(mut self, folder: Option<&Path>) -> Self {
-        let name = format!("{}.rolled-back", self.context.settings.name);
+        let name = format!("{}{}", self.context.settings.name, host::data_files::ROLLED_BACK.name);
         self.rollback.file = folder.map(|folder| (folder.to_owned(), name));
         self
     }

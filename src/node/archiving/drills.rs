@@ -46,7 +46,7 @@ const WAIT_EVERY: Duration = Duration::from_millis(250);
 const STDERR_BYTES_MAX: u64 = 2_048;
 
 /// The scratch directory of drills, next to that of verifications.
-const FOLDER: &str = "drill";
+const FOLDER: &str = crate::host::data_files::DRILL.name;
 
 /// The exit code of a drill whose restored state failed the integrity check. It is not a failure of this node.
 const EXIT_INTEGRITY: i32 = 4;

@@ -16,7 +16,7 @@ use crate::node::datadir::files::write_file;
 use crate::types::redact_urls;
 
 const FOLDER: &str = "log";
-const FILE: &str = "backup-targets.json";
+const FILE: &str = crate::host::data_files::BACKUP_TARGETS.name;
 
 /// Name suffixes of the store options that locate a store. All other options may be secret.
 const ADDRESS_OPTIONS: [&str; 12] = [

@@ -32,7 +32,7 @@ use crate::node::request::WriteError;
 use crate::state::{ADMIN_ROLE, Token, UserChange};
 use crate::types::WallTime;
 
-const PREFIX: &str = "admin-recovery-";
+const PREFIX: &str = host::data_files::ADMIN_RECOVERY.name;
 
 /// How often the node looks for requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -4,7 +4,6 @@
 //! is published only if it differs from the last start, which the file `whereabouts` records. If that file is missing
 //! or unreadable, nothing counts as changed. `membership::address_change` publishes the changes.
 
-use std::fs;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -13,13 +12,12 @@ use serde::{Deserialize, Serialize};
 use super::error::DirectoryError;
 use super::files::write_file;
 use crate::codec::framed;
+use crate::host::data_files::WHEREABOUTS;
 use crate::node::membership::MemberPatch;
 use crate::types::Member;
 
 const MAGIC: [u8; 4] = *b"QPLC";
 const VERSION: u8 = 1;
-
-const FILE: &str = "whereabouts";
 
 /// The addresses and zone that a node was started with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,15 +86,14 @@ impl AdvertisedLocation {
         if read_file(dir) == Some(content) {
             return Ok(());
         }
-        write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))
+        write_file(dir, WHEREABOUTS.name, &framed::seal(MAGIC, VERSION, &body))
     }
 }
 
 /// Ignores the bytes after a `T`.
 fn read_file<T: DeserializeOwned>(dir: &Path) -> Option<T> {
-    let bytes = fs::read(dir.join(FILE)).ok()?;
-    let (_, body) = framed::open(MAGIC, VERSION, &bytes).ok()?;
-    postcard::from_bytes(body).ok()
+    let body = WHEREABOUTS.read(dir, |bytes| Some(framed::open(MAGIC, VERSION, bytes).ok()?.1.to_vec())).ok()??;
+    postcard::from_bytes(&body).ok()
 }
 
 /// Whether a node with another name than its directory's is the same member. With another peer address too, the
@@ -120,6 +117,8 @@ fn changed_address(now: Option<&AdvertisedAddress>, last: Option<&AdvertisedAddr
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn advertised(address: &str, named: bool, listener: &str) -> Option<AdvertisedAddress> {
@@ -169,7 +168,7 @@ mod tests {
             zone: Some("dc1".into()),
         };
         here.write(dir.path(), "h2:1").unwrap();
-        let path = dir.path().join(FILE);
+        let path = WHEREABOUTS.at(dir.path());
         let written = fs::read(&path).unwrap();
         assert_eq!(written, framed::seal(MAGIC, 1, b"\x01\x04h2:1\x01\x03h:1\x00\x01\x03dc1\x04h2:1"));
         assert_eq!(AdvertisedLocation::read(dir.path()).as_ref(), Some(&here));

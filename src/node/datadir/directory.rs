@@ -1,16 +1,7 @@
 //! The lock and the identity file of a data directory.
 //!
-//! ```text
-//! identity                         cluster, member id, name and `lineage`: framed (magic "QIDN"), checksummed, fsynced
-//! keyring                          only if encrypted; see `unlocking`
-//! members                          see `last_members`
-//! whereabouts                      see `advertised`
-//! LOCK                             held by the running process
-//! log/ state/ snapshots/           see `raft`; each may be on another disk, see `parts`
-//! recovery-*/ before-recovery-*/   see `swap`
-//! restore-stage/                   see `lifecycle::restore`
-//! damaged-*/                       see `quarantine`
-//! ```
+//! The identity file has the cluster, the member id, the name and the `lineage`. It is framed (magic "QIDN"),
+//! checksummed and fsynced. `host::data_files` lists the other files.
 //!
 //! Two processes never share a directory. A directory that belongs to another node name, or has lost its log, is
 //! refused.
@@ -30,6 +21,7 @@ use super::lineage::Lineage;
 use super::{parts, quarantine, swap};
 use crate::codec::framed::{self, FrameError};
 use crate::encryption::{self, KEYRING};
+use crate::host::data_files::{self, IDENTITY, LOCK, LOG};
 use crate::raft::LOG_CHUNK_EXTENSION;
 use crate::state::Level;
 use crate::types::{ClusterId, NodeId};
@@ -43,7 +35,7 @@ const MAGIC: [u8; 4] = *b"QIDN";
 const ENCRYPTED: u8 = 0x80;
 
 /// The staging folder for the downloads of a restore. It is removed once the new member's data is complete.
-pub(in crate::node) const RESTORE_STAGE: &str = "restore-stage";
+pub(in crate::node) const RESTORE_STAGE: &str = data_files::RESTORE_STAGE.name;
 
 /// The pause between attempts to take a held lock, and the number of retries: one second in total.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
@@ -100,7 +92,7 @@ impl Directory {
         for folder in missing {
             sync_parent(folder).map_err(io("sync the parent directory of"))?;
         }
-        let lock_path = path.join("LOCK");
+        let lock_path = LOCK.at(path);
         let lock = File::options().create(true).write(true).truncate(false).open(lock_path).map_err(io("lock"))?;
         // Retry, because a killed process holds the lock until the kernel has cleaned it up, and a forked child holds
         // it until its `exec`.
@@ -120,7 +112,7 @@ impl Directory {
     }
 
     /// Opens an existing directory without locking it, only to read its identity.
-    pub(super) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
+    pub(in crate::node) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
         let handle = File::open(path).map_err(files::failed("read", path))?;
         Ok(Self {
             path: path.to_owned(),
@@ -178,7 +170,7 @@ impl Directory {
     }
 
     fn read_identity_file(&self) -> Result<Option<(Identity, Level, Lineage)>, DirectoryError> {
-        let path = self.path.join("identity");
+        let path = IDENTITY.at(&self.path);
         let bytes = match crate::host::io_fault::with_retry(|| fs::read(&path)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -205,7 +197,7 @@ impl Directory {
 
     /// Returns the identity, unless its log is gone.
     pub(in crate::node) fn with_log(&self, identity: Identity) -> Result<Identity, DirectoryError> {
-        let log = self.path.join("log");
+        let log = LOG.at(&self.path);
         // The log exists only if it has a chunk file, because no other file in `log/` holds a vote.
         let is_chunk = |entry: &fs::DirEntry| {
             let chunk = entry.path().extension().is_some_and(|extension| extension == LOG_CHUNK_EXTENSION);
@@ -227,7 +219,7 @@ impl Directory {
         let _writing = self.writing.lock();
         write_identity(&self.path, identity, self.level(), self.lineage())?;
         // Sync the parent again: an earlier process may have been killed right after creating the directory.
-        let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
+        let failed = |source| DirectoryError::Io { action: "write", path: IDENTITY.at(&self.path), source };
         sync_parent(&self.path).map_err(failed)
     }
 
@@ -301,7 +293,7 @@ pub(in crate::node) fn write_identity(
     };
     let body = body.expect("plain data into a growing vector can't fail");
     let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
-    files::write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
+    files::write_file(folder, IDENTITY.name, &framed::seal(MAGIC, version, &body))
 }
 
 /// Fsyncs the parent of a directory, so that a crash can't lose the directory's entry. An unreadable parent is skipped:

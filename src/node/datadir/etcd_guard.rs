@@ -8,7 +8,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{self, Path, PathBuf};
 
-const NAMES: [&str; 2] = ["proxy", "member"];
+use crate::host::data_files::{ETCD_MEMBER, ETCD_PROXY};
+
+const NAMES: [&str; 2] = [ETCD_PROXY.name, ETCD_MEMBER.name];
 
 const TEXT: &str = "This directory belongs to Quorate. The files 'member' and 'proxy' keep etcd from starting here.\n\
                     If 'member.retired' exists, it has etcd's data, without the writes since the migration.\n\
@@ -31,13 +33,18 @@ pub(crate) fn guard_against_etcd(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-pub(super) fn is_guard(dir: &Path, name: &str) -> bool {
+fn is_guard(dir: &Path, name: &str) -> bool {
     NAMES.contains(&name) && dir.join(name).is_file()
+}
+
+/// Whether an entry has the name of a guard, but belongs to etcd.
+pub(super) fn is_etcds(dir: &Path, name: &str) -> bool {
+    NAMES.contains(&name) && !is_guard(dir, name)
 }
 
 /// etcd's data directory, if a node's data was migrated in place from it, and it lacks the guard. Blocks on the disk.
 pub(crate) fn unretired_etcd_directory(data_dir: &Path) -> Option<PathBuf> {
     let parent =
         data_dir.parent().filter(|parent| data_dir.ends_with("quorate") && parent.join("quorate.done").exists());
-    path::absolute(parent.filter(|parent| !is_guard(parent, "member"))?).ok()
+    path::absolute(parent.filter(|parent| !is_guard(parent, ETCD_MEMBER.name))?).ok()
 }

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-pub(crate) const FORCED_MARKER: &str = "forced-new-cluster";
+pub(crate) const FORCED_MARKER: &str = crate::host::data_files::FORCED_NEW_CLUSTER.name;
 
 /// Durably creates or removes the marker.
 pub(crate) fn record_forced_start(dir: &Path, is_forced: bool) -> io::Result<()> {

@@ -3,7 +3,6 @@
 //! A node whose data is corrupt or missing uses the addresses to rejoin. The id shows that it really became a member.
 //! An unreadable file counts as missing, and no quorum decision depends on it.
 
-use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -11,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use super::error::DirectoryError;
 use super::files::write_file;
 use crate::codec::framed;
+use crate::host::data_files::MEMBERS;
 use crate::raft::Roster;
 use crate::types::{ClusterId, NodeId};
 
 const MAGIC: [u8; 4] = *b"QMEM";
 const VERSION: u8 = 1;
 
-const FILE: &str = "members";
-
 /// A node's cluster and member id, and the peer addresses of the other members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct LastMembers {
     pub(in crate::node) cluster: ClusterId,
+    /// Zero from the moment when a requested join has assigned an id, until the node is known to be a member.
     pub(in crate::node) me: NodeId,
     pub(in crate::node) peer_addrs: Vec<String>,
 }
@@ -36,23 +35,21 @@ impl LastMembers {
 
     /// Reads the file in a data directory; `None` if it is missing or unreadable.
     pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
-        let bytes = fs::read(dir.join(FILE)).ok()?;
-        let decoded = framed::open(MAGIC, VERSION, &bytes).ok().and_then(|(_, body)| postcard::from_bytes(body).ok());
-        if decoded.is_none() {
-            tracing::warn!(file = FILE, "can't read the saved addresses of the other members");
-        }
-        decoded
+        let read = MEMBERS.read(dir, |bytes| postcard::from_bytes(framed::open(MAGIC, VERSION, bytes).ok()?.1).ok());
+        read.ok().flatten()
     }
 
     /// Writes the file in a data directory.
     pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
         let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
-        write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))
+        write_file(dir, MEMBERS.name, &framed::seal(MAGIC, VERSION, &body))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

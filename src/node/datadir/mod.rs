@@ -13,41 +13,34 @@ pub(super) mod forced_start;
 pub(super) mod free_space;
 pub(super) mod last_members;
 pub(super) mod lineage;
+pub(super) mod markers;
 pub(super) mod open_files;
 mod parts;
 pub(super) mod preflight;
 pub(super) mod quarantine;
+pub(super) mod requests;
 pub(super) mod swap;
 pub(super) mod unlocking;
 
 use parking_lot::Mutex;
 
-use self::error::DirectoryError;
 use self::free_space::FreeSpace;
 use self::open_files::OpenFiles;
 use crate::raft::RaftNode;
 
 /// What a running node tracks about its data directory.
 pub(super) struct DataDir {
-    /// The corruption found when the directory was opened, until the start has handled it.
-    open_error: Mutex<Option<DirectoryError>>,
     open_files: Mutex<OpenFiles>,
     free_space: FreeSpace,
 }
 
+impl Default for DataDir {
+    fn default() -> Self {
+        Self { open_files: Mutex::new(OpenFiles::at_startup()), free_space: FreeSpace::default() }
+    }
+}
+
 impl DataDir {
-    pub(super) fn new(open_error: Option<DirectoryError>) -> Self {
-        Self {
-            open_error: Mutex::new(open_error),
-            open_files: Mutex::new(OpenFiles::at_startup()),
-            free_space: FreeSpace::default(),
-        }
-    }
-
-    pub(super) fn take_open_error(&self) -> Option<DirectoryError> {
-        self.open_error.lock().take()
-    }
-
     pub(super) fn free_space(&self) -> &FreeSpace {
         &self.free_space
     }

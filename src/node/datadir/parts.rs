@@ -10,21 +10,14 @@ use std::path::Path;
 
 use super::error::DirectoryError;
 use super::files::{exists, failed, names, sync};
+use crate::host::data_files::{self, IDENTITY, LOG, LOG_LOCK, SNAPSHOTS, STATE};
 use crate::host::io_fault;
-use crate::raft::LOG_CHUNK_EXTENSION;
 
 /// The entries that hold a member's data. `identity` is moved last, so that a part missing after a crash is detected.
-pub(super) const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
+pub(super) const PARTS: [&str; 4] = [SNAPSHOTS.name, STATE.name, LOG.name, IDENTITY.name];
 
 /// The folder that a file system keeps at its root. Usually only root can read it.
-pub(super) const LOST_AND_FOUND: &str = "lost+found";
-
-/// The file in `log/` that a running node has locked.
-const LOG_LOCK: &str = "LOCK";
-
-/// The files in `log/` that have a fixed name.
-const LOG_FILES: [&str; 6] =
-    [LOG_LOCK, "end", "reserves-catch-up", "fork.json", "backup-targets.json", "former-members.json"];
+const LOST_AND_FOUND: &str = data_files::LOST_AND_FOUND.name;
 
 /// Whether a part exists, and is not just an empty folder that was prepared for it.
 pub(super) fn holds_data(part: &Path) -> Result<bool, DirectoryError> {
@@ -83,7 +76,7 @@ pub(super) fn check_unclaimed(dir: &Path) -> Result<(), DirectoryError> {
         let is_locked = |lock: File| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
         let reason = if let Some(name) = contents(part)?.iter().find(|name| !belongs_to(part, name)) {
             format!("it contains '{name}', which does not belong there")
-        } else if File::open(part.join(LOG_LOCK)).is_ok_and(is_locked) {
+        } else if File::open(part.join(LOG_LOCK.name)).is_ok_and(is_locked) {
             "another node is using it".to_owned()
         } else {
             continue;
@@ -96,16 +89,7 @@ pub(super) fn check_unclaimed(dir: &Path) -> Result<(), DirectoryError> {
 /// Whether a node creates an entry of this name in a part. Other entries of an external part are never copied or
 /// removed.
 fn belongs_to(part: &Path, name: &str) -> bool {
-    let name = name.strip_suffix(".tmp").unwrap_or(name);
-    let has_extension = |wanted: &[&str]| name.rsplit_once('.').is_some_and(|(_, found)| wanted.contains(&found));
-    match part.file_name().and_then(|part| part.to_str()) {
-        Some("log") => LOG_FILES.contains(&name) || has_extension(&[LOG_CHUNK_EXTENSION, "lost-end"]),
-        Some("state") => name.trim_end_matches(".condemned").parse::<u64>().is_ok(),
-        Some("snapshots") => {
-            has_extension(&["snapshot", "values", "part", "damaged", "unconfirmed", "waiting", "witness"])
-        }
-        _ => false,
-    }
+    part.file_name().and_then(|part| part.to_str()).is_some_and(|part| data_files::find(part, name).is_some())
 }
 
 /// Copies the node's files in a part to the new folder `copy`, which appears only once it is complete and durable.

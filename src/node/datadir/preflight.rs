@@ -8,46 +8,31 @@ use std::path::Path;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use super::advertised::is_renamed;
 use super::directory::Directory;
 use super::error::DirectoryError;
 use super::files;
-use super::last_members::LastMembers;
 use super::{parts, unlocking};
 use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
-use crate::node::{NodeConfig, Origin, StartError};
+use crate::host::data_files::LOCK;
 
 /// Whether a process holds the lock of the directory.
 pub(crate) fn is_directory_in_use(dir: &Path) -> bool {
     // A node that starts at this moment retries its lock.
-    File::open(dir.join("LOCK")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    File::open(LOCK.at(dir)).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-/// Fails as opening the node would. Returns the corruption that the node would repair by rejoining, if there is any.
-pub(crate) fn check_directory(
-    config: &NodeConfig,
-    may_rename: bool,
+/// Fails as locking and unlocking the directory would. Returns it for reading, if it exists.
+pub(in crate::node) fn open_unlocked(
+    dir: &Path,
     masters: Option<&MasterKeys>,
-) -> Result<Option<DirectoryError>, StartError> {
-    let dir = &config.data_dir;
+) -> Result<Option<Directory>, DirectoryError> {
     check_writable(dir)?;
-    let mut identity = None;
-    if dir.exists() {
-        parts::check_links(dir)?;
-        check_key(dir, masters)?;
-        identity = match Directory::unlocked(dir)?.identity(&config.member.name) {
-            Ok(identity) => identity,
-            Err(DirectoryError::OtherName { .. }) if may_rename && is_renamed(dir, &config.member) => return Ok(None),
-            Err(error) if error.is_damage() && config.rejoins => return Ok(Some(error)),
-            Err(error) if error.is_damage() => return Err(StartError::rejoin_disabled(error.into())),
-            Err(error) => return Err(error.into()),
-        };
+    if !dir.exists() {
+        return Ok(None);
     }
-    let was_member = config.rejoins && LastMembers::read(dir).is_some();
-    if identity.is_none() && config.origin == Origin::Directory && !was_member {
-        return Err(StartError::NoIdentity(dir.clone()));
-    }
-    Ok(None)
+    parts::check_links(dir)?;
+    check_key(dir, masters)?;
+    Directory::unlocked(dir).map(Some)
 }
 
 /// The directory, or the nearest parent that exists, must be a directory in which this user can create files.

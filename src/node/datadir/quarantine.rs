@@ -1,12 +1,13 @@
-//! Moves corrupt data into a quarantine folder, where an operator can inspect it.
+//! Moves a member's data into a folder when the node joins under a new id.
 //!
 //! ```text
-//! damaged-<n>.tmp/   while parts are being moved; the next attempt continues after a crash
-//! damaged-<n>/       identity, log and snapshots as they were found; briefly also the state
+//! damaged-<n>/           corrupt data: identity, log and snapshots as they were found; briefly also the state
+//! before-recovery-<n>/   the data from before a join that the operator has requested; never removed
+//! <either>.tmp/          while parts are being moved; the next attempt continues after a crash
 //! ```
 //!
-//! After a crash, the data directory is either empty or still refused as corrupt. Only the state, which can be rebuilt,
-//! is removed before the node is a member again. The newest folder is never removed.
+//! After a crash, the data directory is either empty or still refused. Of corrupt data, only the state, which can be
+//! rebuilt, is removed before the node is a member again. The newest quarantine folder is never removed.
 //!
 //! A part on another disk stays in place: its contents are copied into the folder, and then removed.
 
@@ -15,38 +16,52 @@ use std::path::{Path, PathBuf};
 
 use super::error::DirectoryError;
 use super::files::{exists, failed, names, sync};
+use super::markers;
 use super::parts::{self, PARTS};
+use crate::host::data_files::{BEFORE_RECOVERY, DAMAGED, LOG, Replacement, STATE};
 
-/// The prefix of the folders; a number follows.
-pub(in crate::node) const PREFIX: &str = "damaged-";
+/// The prefix of the quarantine folders; a number follows.
+pub(in crate::node) const PREFIX: &str = DAMAGED.name;
 
 /// The suffix of an incomplete folder.
 const UNFINISHED: &str = ".tmp";
 
 /// The state store's folder. It can be rebuilt, so it is not kept in quarantine.
-const REBUILT: &str = "state";
+const REBUILT: &str = STATE.name;
 
-/// Completes an interrupted quarantine that has nothing left to move, so that the next one gets a new folder.
-pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
-    let names = names(dir)?;
-    let unfinished = |name: &String| {
-        let complete = name.strip_suffix(UNFINISHED).filter(|complete| complete.starts_with(PREFIX))?;
-        Some((name.clone(), complete.to_owned()))
-    };
-    match names.iter().find_map(unfinished) {
-        Some((moving, complete)) if !parts::any_holds_data(dir)? => {
-            fs::rename(dir.join(&moving), dir.join(complete)).map_err(failed("rename", &dir.join(&moving)))?;
-            sync(dir)
-        }
-        _ => Ok(()),
-    }
+/// The incomplete folders of both kinds, by the names that they will have.
+fn unfinished_folders(dir: &Path) -> Result<Vec<String>, DirectoryError> {
+    let is_folder = |name: &&str| name.starts_with(PREFIX) || name.starts_with(BEFORE_RECOVERY.name);
+    Ok(names(dir)?
+        .iter()
+        .filter_map(|name| name.strip_suffix(UNFINISHED))
+        .filter(is_folder)
+        .map(String::from)
+        .collect())
 }
 
-/// Whether an unfinished quarantine folder contains the log. If `log/` is on another disk, the original may then be
-/// partly deleted and lack votes.
+/// Completes the interrupted moves once nothing is left to move, so that the next one gets a new folder.
+pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
+    if unfinished_folders(dir)?.is_empty() || parts::any_holds_data(dir)? {
+        return Ok(());
+    }
+    close_folders(dir)
+}
+
+/// Gives the incomplete folders their final names. The data that they were meant for must be gone from the directory.
+pub(super) fn close_folders(dir: &Path) -> Result<(), DirectoryError> {
+    for name in unfinished_folders(dir)? {
+        let moving = dir.join(format!("{name}{UNFINISHED}"));
+        fs::rename(&moving, dir.join(name)).map_err(failed("rename", &moving))?;
+        sync(dir)?;
+    }
+    Ok(())
+}
+
+/// Whether an incomplete folder contains the log. If `log/` is on another disk, the original may then be partly
+/// deleted and lack votes.
 pub(super) fn has_taken_log(dir: &Path) -> Result<bool, DirectoryError> {
-    let is_unfinished = |name: &&String| name.starts_with(PREFIX) && name.ends_with(UNFINISHED);
-    Ok(names(dir)?.iter().filter(is_unfinished).any(|name| dir.join(name).join("log").is_dir()))
+    Ok(unfinished_folders(dir)?.iter().any(|name| LOG.at(&dir.join(format!("{name}{UNFINISHED}"))).is_dir()))
 }
 
 /// The folders in a node's directory that are complete, oldest first.
@@ -58,24 +73,34 @@ pub(in crate::node) fn folders(dir: &Path) -> Result<Vec<PathBuf>, DirectoryErro
 
 /// Moves a member's data into a new quarantine folder. Returns that folder, or `None` if there was no data.
 pub(in crate::node) fn quarantine_data(dir: &Path) -> Result<Option<PathBuf>, DirectoryError> {
+    move_data(dir, PREFIX, &[REBUILT])
+}
+
+/// As [`quarantine_data`], into a folder that keeps all parts and is never removed.
+pub(in crate::node) fn preserve_data(dir: &Path) -> Result<Option<PathBuf>, DirectoryError> {
+    move_data(dir, BEFORE_RECOVERY.name, &[])
+}
+
+/// The parts in `dispensable` are removed instead of being copied from another disk.
+fn move_data(dir: &Path, prefix: &str, dispensable: &[&str]) -> Result<Option<PathBuf>, DirectoryError> {
     let names = names(dir)?;
     let numbered = |name: &String| {
-        let number = name.strip_prefix(PREFIX)?.trim_end_matches(UNFINISHED).parse().ok();
+        let number = name.strip_prefix(prefix)?.trim_end_matches(UNFINISHED).parse().ok();
         number.filter(|number| *number < u64::MAX)
     };
-    let unfinished = names.iter().find(|name| name.starts_with(PREFIX) && name.ends_with(UNFINISHED));
+    let unfinished = names.iter().find(|name| name.starts_with(prefix) && name.ends_with(UNFINISHED));
     let number = unfinished.and_then(numbered).unwrap_or(names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1);
-    let (complete, moving) = (dir.join(format!("{PREFIX}{number}")), dir.join(format!("{PREFIX}{number}{UNFINISHED}")));
+    let (complete, moving) = (dir.join(format!("{prefix}{number}")), dir.join(format!("{prefix}{number}{UNFINISHED}")));
     if unfinished.is_none() {
         if !parts::any_holds_data(dir)? {
-            return Ok(None);
+            return finish(dir).map(|()| None);
         }
         fs::create_dir(&moving).map_err(failed("create", &moving))?;
     }
     let (external, local): (Vec<&str>, Vec<&str>) = PARTS.iter().partition(|part| parts::is_external(&dir.join(part)));
     for part in &external {
         let (from, to) = (dir.join(part), moving.join(part));
-        if *part != REBUILT && !exists(&to)? {
+        if !dispensable.contains(part) && !exists(&to)? {
             sync(dir)?;
             parts::save_copy(&from, &to)?;
         }
@@ -94,9 +119,12 @@ pub(in crate::node) fn quarantine_data(dir: &Path) -> Result<Option<PathBuf>, Di
             return Err(failed("move", &from)(error));
         }
     }
+    markers::move_to(dir, &moving, Replacement::Rejoin)?;
     sync(&moving)?;
     fs::rename(&moving, &complete).map_err(failed("rename", &moving))?;
     sync(dir)?;
+    // An incomplete folder of the other kind would make the new member's log count as lost.
+    close_folders(dir)?;
     Ok(Some(complete))
 }
 
@@ -204,6 +232,59 @@ mod tests {
             dir.path().join("damaged-4"),
             "numbers are not reused"
         );
+    }
+
+    #[test]
+    fn preserved_data_is_complete_wherever_its_move_was_interrupted_and_is_never_pruned() {
+        for moved in 0..=PARTS.len() {
+            let dir = tempfile::tempdir().unwrap();
+            fill(dir.path(), "old");
+            fs::write(dir.path().join("quarantined.json"), "").unwrap();
+            fs::create_dir(dir.path().join("before-recovery-1")).unwrap();
+            let moving = dir.path().join("before-recovery-2.tmp");
+            fs::create_dir(&moving).unwrap();
+            for part in &PARTS[..moved] {
+                fs::rename(dir.path().join(part), moving.join(part)).unwrap();
+            }
+            assert_eq!(has_taken_log(dir.path()).unwrap(), moved >= 3);
+            let folder = preserve_data(dir.path()).unwrap().unwrap();
+            remove_states(dir.path()).unwrap();
+            remove_all_but_newest(dir.path()).unwrap();
+            assert_eq!(folder, dir.path().join("before-recovery-2"));
+            for file in ["identity", "log/file", "snapshots/file", "state/file", "quarantined.json"] {
+                assert!(folder.join(file).exists(), "{file} after {moved} parts");
+            }
+            assert_eq!(names(dir.path()).unwrap().len(), 2, "after {moved} parts");
+        }
+    }
+
+    #[test]
+    fn preserved_data_includes_a_state_on_another_disk_even_if_that_was_half_cleared() {
+        for is_resumed in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let disk = parts::link_to_new_disk(dir.path(), "state");
+            for file in ["identity", "state/1", "state/2"] {
+                fs::write(dir.path().join(file), file).unwrap();
+            }
+            if is_resumed {
+                parts::save_copy(&dir.path().join("state"), &dir.path().join("before-recovery-1.tmp/state")).unwrap();
+                fs::remove_file(dir.path().join("state/1")).unwrap();
+            }
+            let folder = preserve_data(dir.path()).unwrap().unwrap();
+            for file in ["identity", "state/1", "state/2"] {
+                assert_eq!(fs::read_to_string(folder.join(file)).unwrap(), file);
+            }
+            assert_eq!(names(disk.path()).unwrap(), ["lost+found"]);
+        }
+    }
+
+    #[test]
+    fn a_move_completes_an_interrupted_one_of_the_other_kind() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), "old");
+        fs::create_dir_all(dir.path().join("damaged-1.tmp/log")).unwrap();
+        preserve_data(dir.path()).unwrap().unwrap();
+        assert!(!has_taken_log(dir.path()).unwrap() && dir.path().join("damaged-1/log").exists());
     }
 
     #[test]

@@ -19,16 +19,16 @@ use std::path::{Path, PathBuf};
 
 use super::error::DirectoryError;
 use super::files::{exists, failed, names, sync};
-use super::forced_start::FORCED_MARKER;
-use super::parts::{self, LOST_AND_FOUND, PARTS};
-use crate::audit;
-use crate::encryption::{DataFile, KEYRING};
+use super::parts::{self, PARTS};
+use super::{etcd_guard, markers, quarantine};
+use crate::encryption::DataFile;
+use crate::host::data_files::{self, Replacement};
 
 /// The prefix of the folder with the new contents; a number follows.
-pub(super) const NEW_PREFIX: &str = "recovery-";
+pub(super) const NEW_PREFIX: &str = data_files::RECOVERY.name;
 
 /// The prefix of the folder with the old contents; the same number follows.
-pub(super) const OLD_PREFIX: &str = "before-recovery-";
+pub(super) const OLD_PREFIX: &str = data_files::BEFORE_RECOVERY.name;
 
 /// A file in the new folder that describes the operation, so that it can be resumed. It is not swapped in.
 const NOTE: &str = "note.json";
@@ -65,14 +65,22 @@ pub(super) fn is_leftover(name: &str) -> bool {
     number.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-/// Whether an entry of a data directory is no data of a member: the lock, the keyring, the audit log, files for syncs,
-/// leftovers of a crash, and empty folders that were prepared for the data.
+/// Whether an entry of a data directory is no data of a member: `host::data_files` says so, a crash has left it, or it
+/// is an empty folder that was prepared for the data.
 pub(in crate::node) fn is_not_data(dir: &Path, name: &str) -> bool {
-    ["LOCK", audit::FOLDER, "sync-files", FORCED_MARKER, LOST_AND_FOUND].contains(&name)
-        || name.trim_end_matches(UNFINISHED) == KEYRING
+    (data_files::find("", name).is_some_and(|entry| !entry.is_data) && !etcd_guard::is_etcds(dir, name))
         || is_leftover(name)
-        || super::etcd_guard::is_guard(dir, name)
         || parts::is_empty_part(dir, name)
+}
+
+/// Whether a recovery or restore was interrupted while it swapped the contents. No node starts until it is finished.
+pub(crate) fn has_unfinished_swap(data_dir: &Path) -> bool {
+    unfinished(data_dir).is_ok_and(|swap| swap.is_some())
+}
+
+/// Whether the directory keeps the data of an earlier member.
+pub(in crate::node) fn has_old_contents(dir: &Path) -> bool {
+    names(dir).is_ok_and(|names| names.iter().any(|name| name.starts_with(OLD_PREFIX)))
 }
 
 /// Whether hard links between the new state and its snapshot survive the swap. An external part gets copies.
@@ -93,8 +101,11 @@ pub(in crate::node) fn remove_leftovers(dir: &Path) -> Result<(), DirectoryError
 pub(in crate::node) fn begin(dir: &Path) -> Result<Preparation, DirectoryError> {
     remove_leftovers(dir)?;
     let names = names(dir)?;
-    let numbered =
-        |name: &String| [NEW_PREFIX, OLD_PREFIX].iter().find_map(|prefix| name.strip_prefix(prefix)?.parse().ok());
+    // An interrupted join can have left an incomplete folder for old contents.
+    let numbered = |name: &String| {
+        let number = [NEW_PREFIX, OLD_PREFIX].iter().find_map(|prefix| name.strip_prefix(prefix))?;
+        number.trim_end_matches(UNFINISHED).parse::<u64>().ok()
+    };
     let number = names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1;
     let preparation = Preparation { dir: dir.to_owned(), number };
     fs::create_dir(preparation.path()).map_err(failed("create", &preparation.path()))?;
@@ -201,6 +212,12 @@ impl Swap {
                 self.move_part(&here, &old, &old_folder)?;
             }
             return Ok(true);
+        }
+        if exists(&new_folder)? {
+            markers::move_to(&self.dir, &old_folder, Replacement::Recovery)?;
+            markers::remove_outdated(&self.dir, Replacement::Recovery)?;
+            // What an interrupted rejoin has moved would make the new log count as lost.
+            quarantine::close_folders(&self.dir)?;
         }
         self.remove_new_folder(&new_folder)
     }

@@ -25,9 +25,9 @@ use crate::encryption::DataFile;
 use crate::node::datadir::error::DirectoryError;
 use crate::types::{ClusterId, NodeId};
 
-const MARKER: &str = "quarantined.json";
-const DISPUTE: &str = "disputed.json";
-const FOLDERS: &str = "diverged";
+const MARKER: &str = crate::host::data_files::QUARANTINED.name;
+const DISPUTE: &str = crate::host::data_files::DISPUTED.name;
+const FOLDERS: &str = crate::host::data_files::DIVERGED.name;
 const REPORT: &str = "report.json";
 
 /// How many earlier reports are kept.

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::codec::framed::{self, FrameError};
 
 /// The file name in the log's directory.
-const NAME: &str = "end";
+const NAME: &str = crate::host::data_files::LOG_END.name;
 
 const MAGIC: [u8; 4] = *b"QEND";
 const VERSION: u8 = 1;

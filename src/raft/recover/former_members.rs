@@ -15,7 +15,7 @@ use crate::clock;
 use crate::raft::store::membership::decode_membership;
 use crate::raft::witness::record::WitnessLocation;
 
-const FILE: &str = "log/former-members.json";
+const FILE: &str = crate::host::data_files::FORMER_MEMBERS.path;
 
 /// For how long after a recovery the old nodes are expected to return: a week.
 const RETURN_PERIOD_MS: u64 = 7 * 24 * 3_600 * 1_000;

@@ -11,7 +11,7 @@ use crate::host;
 use crate::raft::types::LeaderId;
 use crate::types::{LogPosition, NodeId};
 
-pub(super) const FILE: &str = "fork.json";
+pub(super) const FILE: &str = host::data_files::FORK.name;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Fork {

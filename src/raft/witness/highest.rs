@@ -19,7 +19,7 @@ use crate::raft::replication::peers::PeerError;
 use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 
-const FILE: &str = "highest.witness";
+const FILE: &str = host::data_files::WITNESS_HIGHEST.name;
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(30);
 

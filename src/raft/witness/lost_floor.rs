@@ -9,7 +9,7 @@ use crate::host;
 use crate::raft::election::failover::Failover;
 use crate::types::LogPosition;
 
-const FILE: &str = "lost.witness";
+const FILE: &str = host::data_files::WITNESS_LOST.name;
 
 pub(super) fn load(node: &Failover) {
     match fs::read(node.state.snapshots.dir().join(FILE)).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {

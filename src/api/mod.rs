@@ -8,6 +8,7 @@ mod audit;
 mod audit_search;
 mod backups;
 mod body;
+mod bootstrap;
 mod browse;
 mod call;
 mod changes;

@@ -69,6 +69,8 @@ use crate::wire;
         cluster::get_cluster,
         series::get_series,
         super::events::list_events,
+        super::bootstrap::get_bootstrap,
+        super::bootstrap::post_bootstrap,
         cluster::post_leader,
         cluster::post_level,
         members::post_member,

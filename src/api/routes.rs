@@ -170,6 +170,10 @@ endpoints! {
     Events "/v1/cluster/events" {
         GET | HEAD => super::events::list_events(api, call).await,
     }
+    Bootstrap "/v1/cluster/bootstrap" {
+        GET | HEAD => super::bootstrap::get_bootstrap(api, call),
+        POST => super::bootstrap::post_bootstrap(api, call, body).await,
+    }
     Leader "/v1/cluster/leader" {
         POST => cluster::post_leader(api, call, body).await,
     }
@@ -293,9 +297,14 @@ impl Route {
         match self {
             Self::Healthz | Self::Readyz | Self::OpenApi => RequestKind::Probe,
             Self::SignIn => RequestKind::SignIn,
-            Self::Status | Self::Cluster | Self::Series | Self::Events | Self::Alarms | Self::Metrics => {
-                RequestKind::Monitoring
-            }
+            Self::Bootstrap if changes => RequestKind::Bootstrap,
+            Self::Status
+            | Self::Cluster
+            | Self::Bootstrap
+            | Self::Series
+            | Self::Events
+            | Self::Alarms
+            | Self::Metrics => RequestKind::Monitoring,
             Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
             Self::Auth | Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key

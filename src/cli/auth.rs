@@ -3,6 +3,7 @@
 //! A command that creates a token prints only the token, so that a shell variable can capture it. Passwords are never
 //! arguments.
 
+mod bootstrap;
 mod setup;
 
 use std::path::PathBuf;
@@ -61,6 +62,10 @@ pub(super) struct Permissions {}
 /// Enable authentication, and print the first administrator's token
 ///
 /// The token is shown only once. If the nodes have a --setup-secret-file, send that secret as your token.
+///
+/// With --setup-secret-file, the command first bootstraps the cluster if the endpoints are new nodes that have --peers.
+/// These nodes become the members, so it waits for all of them, up to --timeout. It refuses if a cluster responds at an
+/// address that they know, or has an archive at one of their backup targets. It is safe to interrupt and to repeat.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(super) struct Enable {
@@ -70,6 +75,9 @@ pub(super) struct Enable {
     /// After 'quorate init': send this setup secret, and make the context's token the administrator's; no token is printed
     #[arg(long, value_name = "FILE")]
     setup_secret_file: Option<PathBuf>,
+    /// Bootstrap a new, empty cluster even if a backup target of the nodes holds an archive, or can't be read
+    #[arg(long, requires = "setup_secret_file")]
+    ignore_archive: bool,
 }
 
 /// Disable authentication; users, roles and tokens are kept
@@ -362,10 +370,10 @@ impl AuthCommand {
                 }
                 print_result(global, &reply, &text)
             }
-            Self::Enable(Enable { user, setup_secret_file: Some(file) }) => {
-                Box::pin(setup::enable(global, &user, &file)).await
+            Self::Enable(Enable { user, setup_secret_file: Some(file), ignore_archive }) => {
+                Box::pin(setup::enable(global, &user, &file, ignore_archive)).await
             }
-            Self::Enable(Enable { user, setup_secret_file: None }) => {
+            Self::Enable(Enable { user, setup_secret_file: None, .. }) => {
                 let own = NewToken::new(user.as_str(), None, None, String::new());
                 let own = own.map_err(|error| Failure::unavailable(error.to_string()))?.text;
                 let new = global.client()?.enable_auth_as(&user, Some(own.clone())).await;

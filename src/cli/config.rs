@@ -141,9 +141,8 @@ fn check_machine(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Fai
 fn check_data(config: &ResolvedConfig, server: &MemberConfig, warnings: &mut Vec<String>) -> Result<(), Failure> {
     let masters = config.encryption_key.as_ref().map(|source| source.read_for(&config.data_dir)).transpose();
     let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
-    let corruption = node::check_directory(&server.node, server.etcd.member_updates, masters.as_ref());
-    let corruption = corruption.map_err(|error| Failure::usage(error.to_string()))?;
-    warnings.extend(corruption.map(|error| format!("{error}; the node will try to rejoin as a new member")));
+    let warning = node::check_directory(&server.node, &server.search, server.etcd.member_updates, masters.as_ref());
+    warnings.extend(warning.map_err(|error| Failure::usage(error.to_string()))?);
     Ok(())
 }
 

@@ -1,11 +1,15 @@
 //! `etcd`: runs one node with etcd's flags, variables or YAML file.
 
+mod plan;
+mod survey;
+
 use std::ffi::{OsStr, OsString};
-use std::ops::ControlFlow;
 use std::path::Path;
 
 use clap::{Args as _, FromArgMatches as _};
 
+use self::plan::{Flags, Refusal, Step, equivalent_settings, plan};
+use self::survey::{Data, Facts};
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
 use super::environment::{self, Variables};
@@ -67,43 +71,38 @@ impl Etcd {
         let mut translation = Translation::new(arguments, variables)?;
         let own = settings_in(variables)?.or(translation.own_settings()?);
         let has_own_peer_addr = own.advertise_peer_addr.is_some();
-        let mut settings = own.or(translation.settings()?);
-        let given_dir = settings.data_dir.clone();
+        let given = own.or(translation.settings()?);
+        let dir = given.data_dir.clone().unwrap_or_default();
         let (wal_dir, mut restored) = (translation.wal_dir.as_deref(), None);
-        let mut adjust = || {
-            if let Some(dir) = &given_dir {
-                restored = open_restored(EtcdDirectory(dir), wal_dir, &settings)?;
-            }
-            translation
-                .warnings
-                .extend(restored.as_ref().and_then(|member| missing_members(&member.origin, &settings)));
-            etcd_data::adjust_settings(&mut settings, wal_dir, restored.as_ref().map(|member| &member.origin))
+        let mut survey = || {
+            restored = open_restored(EtcdDirectory(&dir), wal_dir, &given)?;
+            let origin = restored.as_ref().map(|member| &member.origin);
+            translation.warnings.extend(origin.and_then(|origin| missing_members(origin, &given)));
+            Facts::survey(&dir, wal_dir, origin)
         };
-        match adjust() {
-            Err(error) if prints_config => failure::note(&format!("warning: {error}")),
-            result => result?,
+        let facts = tolerate(survey(), prints_config)?.unwrap_or_else(|| Facts::of_node(&dir));
+        let may_have_moved = !has_own_peer_addr && etcd_data::has_node(&facts.data_dir);
+        let flags = Flags { moved_to: if may_have_moved { translation.moved_to() } else { None }, ..Flags::default() };
+        // This first plan leaves out the discovery and the root password, for which `serve` has no settings.
+        let step = plan(&facts, &given, &flags);
+        if step == Step::Refuse(Refusal::LostMigrated) {
+            tolerate::<()>(Err(Failure::usage(etcd_data::lost_node(EtcdDirectory(&dir)))), prints_config)?;
         }
-        if settings.data_dir.as_deref().is_some_and(etcd_data::has_node) {
-            let moved_to = if has_own_peer_addr { None } else { translation.moved_to() };
-            etcd_data::ignore_outdated_list(&mut settings, moved_to)?;
-        }
+        let settings = settings_of(&step, &facts, &given, &flags)?;
         let config = ResolvedConfig::resolve(settings.clone())?;
         if prints_config {
             translation.warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));
             return print(&(variable_comments(variables) + &translation.into_toml(&settings)));
         }
-        let encryption = EncryptionArg::of_node(&settings);
-        let is_migrated = settings.data_dir != given_dir;
-        let has_data = is_migrated || config.data_dir.join("identity").exists();
-        if !has_data && !has_own_peer_addr {
+        if facts.data == Data::Empty && !facts.has_join_request && !has_own_peer_addr {
             translation.check_first_start()?;
         }
         serve::require_secret_files(&config)?;
         run_server::init_node_logs(&config, Some(&translation.log_outputs))?;
-        if !is_migrated && find_members(&mut settings, &config.data_dir, translation.discovery.as_ref())?.is_break() {
-            return Ok(());
-        }
-        translation.warnings.extend(check_root_password(variables, &mut settings, has_data)?);
+        let start =
+            Start { facts: &facts, discovery: translation.discovery.as_ref(), password: root_password(variables) };
+        let Some(settings) = start.find_members(given, flags, &mut translation.warnings)? else { return Ok(()) };
+        let encryption = EncryptionArg::of_node(&settings);
         let mut config = ResolvedConfig::resolve(settings)?;
         config.peers_use_socket_files = translation.peers_use_socket_files;
         // etcd reads its peer URL from the flags only once, so they may be stale after `etcdctl member update`.
@@ -114,7 +113,7 @@ impl Etcd {
         let mode = EtcdMode {
             ignored_flags: &translation.ignored,
             log_outputs: &translation.log_outputs,
-            is_migrated,
+            is_migrated: facts.is_migrated(),
             forces_new_cluster,
         };
         let preparation = Preparation { restored, forces_new_cluster, data_dir, encryption, global };
@@ -122,62 +121,84 @@ impl Etcd {
     }
 }
 
-/// Makes sure that a node without data knows other members, if necessary by discovery. Breaks after SIGTERM or Ctrl-C.
-fn find_members(
-    settings: &mut NodeSettings,
-    data_dir: &Path,
-    discovery: Option<&Discovery>,
-) -> Result<ControlFlow<()>, Failure> {
-    if settings.initial_cluster.is_some() || settings.join.is_some() {
-        return Ok(ControlFlow::Continue(()));
-    }
-    settings.initial_cluster = match (discovery, etcd_data::has_node(data_dir)) {
-        (Some(discovery), false) => match etcd_discovery::discover(discovery)? {
-            None => return Ok(ControlFlow::Break(())),
-            members => members,
-        },
-        // A node writes that file once it is a member.
-        (Some(discovery), true) if !data_dir.join("members").exists() => etcd_discovery::recall(discovery),
-        (_, true) => None,
-        (None, false) => {
-            return Err(Failure::usage(format!(
-                "{} has no data, and no other member is known; list all members in --initial-cluster. A new cluster can \
-                 also use --discovery-token, but not --discovery or --discovery-srv",
-                data_dir.display()
-            )));
+/// `--print-config` also works for a directory in which no node could start. It only warns of that.
+fn tolerate<T>(result: Result<T, Failure>, prints_config: bool) -> Result<Option<T>, Failure> {
+    match result {
+        Err(error) if prints_config => {
+            failure::note(&format!("warning: {error}"));
+            Ok(None)
         }
-    };
-    Ok(ControlFlow::Continue(()))
+        result => result.map(Some),
+    }
 }
 
-/// Bitnami's scripts enable authentication in a new cluster if one of these variables is set. So a node with one never
-/// bootstraps a cluster, which would be open. It may still rejoin one. Returns a warning.
-fn check_root_password(
-    variables: &Variables,
-    settings: &mut NodeSettings,
-    has_data: bool,
-) -> Result<Option<String>, Failure> {
+fn settings_of(step: &Step, facts: &Facts, given: &NodeSettings, flags: &Flags) -> Result<NodeSettings, Failure> {
+    equivalent_settings(step, facts, given, flags).map_err(|error| {
+        Failure::usage(match given.data_dir.as_ref().filter(|_| facts.is_migrated()) {
+            Some(dir) => format!("the members in {}: {error}", dir.display()),
+            None => format!("--initial-cluster: {error}"),
+        })
+    })
+}
+
+/// The variable with which Bitnami's scripts set a root password, if one is set.
+fn root_password(variables: &Variables) -> Option<&'static str> {
     let is_set = |name: &&str| variables.get(OsStr::new(name)).is_some_and(|value| !value.is_empty());
-    let Some(name) = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"].into_iter().find(is_set) else {
-        return Ok(None);
-    };
-    let Some(listed) = settings.initial_cluster.take_if(|_| !has_data) else {
-        return Ok(Some(format!("{name} does not enable authentication; check 'etcdctl auth status'")));
-    };
-    let message = format!(
-        "{name} does not enable authentication, so this node bootstraps no cluster; for a new cluster, start without it, \
-         then run 'etcdctl user add root' and 'etcdctl auth enable'"
-    );
-    if settings.join.is_some() || settings.data_dir.as_ref().is_some_and(|dir| dir.join("members").exists()) {
-        return Ok(Some(message));
+    ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"].into_iter().find(is_set)
+}
+
+/// A node that is about to start.
+struct Start<'a> {
+    facts: &'a Facts,
+    discovery: Option<&'a Discovery>,
+    /// The result of [`root_password`].
+    password: Option<&'static str>,
+}
+
+impl Start<'_> {
+    /// Takes the steps of the plan until the node can run. Returns its settings, or `None` after SIGTERM or Ctrl-C.
+    fn find_members(
+        mut self,
+        mut given: NodeSettings,
+        mut flags: Flags,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<NodeSettings>, Failure> {
+        flags.has_root_password = self.password.is_some();
+        loop {
+            flags.can_discover = self.discovery.is_some();
+            let step = plan(self.facts, &given, &flags);
+            match (&step, self.discovery.take()) {
+                (Step::Discover, Some(discovery)) => {
+                    let Some(members) = etcd_discovery::discover(discovery)? else { return Ok(None) };
+                    given.initial_cluster = Some(members);
+                }
+                (Step::Recall, Some(discovery)) => given.initial_cluster = etcd_discovery::recall(discovery),
+                (Step::Refuse(refusal), _) => return Err(Failure::usage(self.explain(*refusal))),
+                _ => {
+                    warnings.extend(self.password.map(|name| match self.facts.data {
+                        Data::Empty if step != Step::AsGiven => self.explain(Refusal::RootPassword),
+                        _ => format!("{name} does not enable authentication; check 'etcdctl auth status'"),
+                    }));
+                    return settings_of(&step, self.facts, &given, &flags).map(Some);
+                }
+            }
+        }
     }
-    let others = listed.members().iter().filter(|member| Some(&member.name) != settings.name.as_ref());
-    let others: Vec<String> = others.map(|member| member.peer_addr.to_string()).collect();
-    if others.is_empty() || settings.rejoin == Some(false) {
-        return Err(Failure::usage(message));
+
+    fn explain(&self, refusal: Refusal) -> String {
+        match refusal {
+            Refusal::RootPassword => format!(
+                "{} does not enable authentication, so this node bootstraps no cluster; for a new cluster, start without \
+                 it, then run 'etcdctl user add root' and 'etcdctl auth enable'",
+                self.password.unwrap_or_default()
+            ),
+            Refusal::NoMembers | Refusal::LostMigrated => format!(
+                "{} has no data, and no other member is known; list all members in --initial-cluster. A new cluster can \
+                 also use --discovery-token, but not --discovery or --discovery-srv",
+                self.facts.data_dir.display()
+            ),
+        }
     }
-    (settings.join, settings.replaces) = (others.join(",").parse().ok(), settings.name.clone());
-    Ok(Some(message))
 }
 
 /// The settings in `QUORATE_*` variables.

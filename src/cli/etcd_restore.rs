@@ -10,7 +10,7 @@ use super::etcd_data::{has_node, quoted};
 use super::recover::Recover;
 use crate::config::NodeSettings;
 use crate::migrate::cluster::{EtcdDirectory, StoppedMember};
-use crate::node::{EtcdOrigin, FORCED_MARKER, Restorable, RestoreDirectory};
+use crate::node::{EtcdOrigin, FORCED_MARKER, Restorable, RestoreDirectory, requested_join};
 
 /// The work to do on the data directory, once the settings have been checked.
 pub(super) struct Preparation<'a> {
@@ -96,6 +96,10 @@ impl Preparation<'_> {
             Box::pin(adopt(restored, &self.encryption)).await?;
         }
         if !self.forces_new_cluster {
+            return Ok(());
+        }
+        if let Some(cluster) = requested_join(&self.data_dir) {
+            tracing::warn!(%cluster, "ignoring --force-new-cluster, because this node was told to join a cluster");
             return Ok(());
         }
         if self.data_dir.join(FORCED_MARKER).exists() {

@@ -17,11 +17,12 @@ use super::etcd_restore::Preparation;
 use super::systemd::{Event, Notifier};
 use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
-use crate::config::{LogFormat, LogLevel, ResolvedConfig};
+use crate::config::{Addresses, LogFormat, LogLevel, ResolvedConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
 use crate::node::{
-    FORCED_MARKER, Join, MemberPolicy, NodeConfig, OpenFiles, Origin, guard_against_etcd, record_forced_start,
+    FORCED_MARKER, Join, MemberPolicy, NodeConfig, OpenFiles, Origin, SearchSettings, guard_against_etcd,
+    record_forced_start,
 };
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use crate::server::{MemberConfig, ProbeListener, Server, ServerError};
@@ -467,6 +468,11 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
     let tuning = config.tuning;
     MemberConfig {
         settings: config.effective_settings(),
+        search: SearchSettings {
+            peers: config.peers.iter().flat_map(Addresses::all).map(ToString::to_string).collect(),
+            is_learner: config.learner,
+            replaces: config.replaces.as_ref().map(ToString::to_string),
+        },
         watch_cache_bytes: Some(config.memory.watch_cache_bytes()),
         backup_buffer_bytes: Some(config.memory.backup_buffer_bytes()),
         api: ApiConfig {

@@ -13,6 +13,8 @@ use crate::config::{NodeSettings, ResolvedConfig};
 /// options with '_' for '-'. Options override the environment, and the environment overrides the file.
 ///
 /// To bootstrap a cluster, start each initial member with the same --initial-cluster. To add a node later, use --join.
+/// Or give every node --peers, and bootstrap with 'quorate auth enable --setup-secret-file'.
+///
 /// For a rolling restart or upgrade, restart one node at a time. On SIGTERM a leader transfers leadership before it
 /// exits.
 #[derive(Debug, clap::Args)]

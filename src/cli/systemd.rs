@@ -153,7 +153,10 @@ impl Notifier {
             let is_waiting = node.waits_for_peers_since().is_some_and(|since| since.elapsed() >= PEER_WAIT_GRACE);
             let status = node.status_without_sizes();
             let text = match status.readiness {
-                _ if is_waiting => "Waiting for other members to bootstrap or join the cluster".to_owned(),
+                _ if is_waiting => node.search_status().map_or_else(
+                    || "Waiting for other members to bootstrap or join the cluster".to_owned(),
+                    |reason| format!("Waiting: {reason}"),
+                ),
                 Ok(()) => format!("Serving as {}", NodeRole::from(status.role).as_str()),
                 Err(reason) => format!("Not serving: {reason}"),
             };

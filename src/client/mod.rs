@@ -6,6 +6,7 @@
 
 mod audit;
 mod backups;
+mod bootstrap;
 mod browse;
 mod call;
 mod changes;

@@ -1,14 +1,15 @@
 //! Derives a node's advertised addresses and zone from its settings, and checks the settings for bootstrap and joining.
 //!
 //! An advertised address is never a wildcard. `--initial-cluster` constrains a node only while it bootstraps, that is,
-//! while its directory has no identity and `--join` is not given.
+//! while its directory has no identity, and neither `--join` nor the operator has told it to join.
 
 use std::path::Path;
 
 use super::error::{ConfigError, invalid};
 use super::settings::NodeSettings;
 use super::values::{BaseUrl, HostPort, InvalidValue, Name};
-use crate::node::{AdvertisedAddress, AdvertisedLocation};
+use crate::host::data_files::IDENTITY;
+use crate::node::{AdvertisedAddress, AdvertisedLocation, requested_join};
 use crate::types::ListenUrl;
 
 /// A node's advertised addresses, and its role when it joins.
@@ -29,8 +30,11 @@ impl Advertised {
         (scheme, client_listener): (&str, &HostPort),
         peer_listener: &HostPort,
     ) -> Result<Self, ConfigError> {
-        let bootstraps =
-            settings.initial_cluster.is_some() && settings.join.is_none() && !data_dir.join("identity").exists();
+        check_peers(settings)?;
+        let bootstraps = settings.initial_cluster.is_some()
+            && settings.join.is_none()
+            && !IDENTITY.at(data_dir).exists()
+            && requested_join(data_dir).is_none();
         let client_url = client_url(settings.advertise_client_url.clone(), scheme, client_listener)?;
         let (peer_addr, peer_named) = advertised_peer(settings, name, peer_listener, bootstraps)?;
         let client_named = settings.advertise_client_url.is_some();
@@ -65,6 +69,20 @@ impl NodeSettings {
         let listener = from_url.or(self.peer_addr.as_ref()).filter(|address| !address.is_unspecified());
         self.advertise_peer_addr.as_ref().or(listed.map(|member| &member.peer_addr)).or(listener)
     }
+}
+
+fn check_peers(settings: &NodeSettings) -> Result<(), ConfigError> {
+    let other = match (&settings.initial_cluster, &settings.join) {
+        (Some(_), _) => "--initial-cluster",
+        (None, Some(_)) => "--join",
+        (None, None) => return Ok(()),
+    };
+    if settings.peers.is_some() {
+        return invalid(format!(
+            "--peers can't be used with {other}; a node with --peers needs no {other}, so remove it"
+        ));
+    }
+    Ok(())
 }
 
 fn client_url(given: Option<BaseUrl>, scheme: &str, listener: &HostPort) -> Result<BaseUrl, ConfigError> {

@@ -41,6 +41,7 @@ impl ResolvedConfig {
             ("advertise_client_url", text(&self.advertise_client_url)),
             ("advertise_peer_addr", text(&self.advertise_peer_addr)),
             ("zone", Some(&self.zone).filter(|zone| !zone.is_empty()).map(text).into()),
+            ("peers", self.peers.as_ref().map(|peers| peers.all().iter().map(text).collect::<Value>()).into()),
             ("initial_cluster", self.initial_cluster.as_ref().map(text).into()),
             ("initial_cluster_token", self.initial_cluster_token.as_ref().map(|_| MASK).into()),
             ("join", self.join.as_ref().map(|join| join.all().iter().map(text).collect::<Value>()).into()),

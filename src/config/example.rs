@@ -15,7 +15,7 @@ const HEADER: &str = "\
 # The configuration of a Quorate node, for 'quorate serve --config FILE'.
 #
 # Every setting is commented out, and shows its default or a <PLACEHOLDER>. Set name and data_dir,
-# and for a new node initial_cluster or join. Then run 'quorate config check FILE'.
+# and for a new node peers, initial_cluster or join. Then run 'quorate config check FILE'.
 #
 # A key is a flag of 'quorate serve' with '_' for '-'. Flags and QUORATE_* environment variables
 # override this file. A change takes effect when the node is restarted.

@@ -21,6 +21,7 @@ mod tls;
 mod values;
 mod verify;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -187,6 +188,8 @@ pub(crate) struct ResolvedConfig {
     pub advertised: AdvertisedLocation,
     /// Its data centre; empty if none was named.
     pub zone: String,
+    /// Where a node without an identity looks for its cluster. Excludes `initial_cluster` and `join`.
+    pub peers: Option<Addresses>,
     /// The initial members; this node is one of them if it bootstraps the cluster.
     pub initial_cluster: Option<InitialCluster>,
     /// The text that distinguishes this cluster from others with the same member list.
@@ -310,11 +313,7 @@ impl ResolvedConfig {
                 .client_rate_max
                 .map(|rate| between("client_rate_max", rate, 1, RATE_MAX))
                 .transpose()?,
-            audit: AuditConfig {
-                rules: settings.audit.clone().unwrap_or_default().0,
-                bytes_max: checked!(settings.audit_bytes, AUDIT_BYTES_DEFAULT, AUDIT_BYTES_MIN, Size(u64::MAX), size)?
-                    .0,
-            },
+            audit: audit(&settings)?,
             log_format: settings.log_format.unwrap_or_default(),
             log_level: settings.log_level.unwrap_or_default(),
             bootstrap_delay: bootstrap_delay(&settings)?,
@@ -331,10 +330,18 @@ impl ResolvedConfig {
             remove_silent_floor: checked!(settings.remove_silent_floor, VOTERS_MIN_DEFAULT, 1, MEMBERS_MAX, between)?,
             rejoins: settings.rejoin.unwrap_or(true),
             replaces: settings.replaces,
+            peers: settings.peers,
             join: settings.join,
             initial_cluster: settings.initial_cluster,
             initial_cluster_token: settings.initial_cluster_token,
         })
+    }
+
+    /// The peer addresses in `peers`, `initial_cluster` and `join`, sorted. They may include this node's own.
+    pub(crate) fn known_peer_addrs(&self) -> Vec<String> {
+        let listed = self.initial_cluster.iter().flat_map(|list| list.members()).map(|member| &member.peer_addr);
+        let all = self.peers.iter().chain(&self.join).flat_map(Addresses::all).chain(listed);
+        all.map(ToString::to_string).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// The size of a log file, in bytes. The newest one stays in memory, so it must fit the log cache's share.
@@ -394,6 +401,11 @@ impl ResolvedConfig {
             })
             .collect()
     }
+}
+
+fn audit(settings: &NodeSettings) -> Result<AuditConfig, ConfigError> {
+    let bytes_max = checked!(settings.audit_bytes, AUDIT_BYTES_DEFAULT, AUDIT_BYTES_MIN, Size(u64::MAX), size)?.0;
+    Ok(AuditConfig { rules: settings.audit.clone().unwrap_or_default().0, bytes_max })
 }
 
 fn requires_auth(settings: &NodeSettings) -> Result<bool, ConfigError> {

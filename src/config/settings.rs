@@ -101,6 +101,14 @@ pub(crate) struct NodeSettings {
     /// Messages above 4KiB between zones are compressed
     #[arg(long, env = "QUORATE_ZONE", hide_env_values = true, value_name = "ZONE")]
     pub zone: Option<Name>,
+    /// Peer addresses at which a node without data looks for its cluster; instead of --initial-cluster and --join
+    ///
+    /// The list may include this node, and machines that are gone. The node joins the cluster that it finds, and never
+    /// bootstraps by itself. 'quorate auth enable --setup-secret-file' bootstraps a new cluster, for which the nodes need
+    /// --setup-secret-file
+    #[arg(long, env = "QUORATE_PEERS", hide_env_values = true, value_name = "HOST:PORT,...")]
+    #[arg(help_heading = "Bootstrap and membership")]
+    pub peers: Option<Addresses>,
     /// Initial members that bootstrap a new cluster; the same list on each. Not needed once the node is a member
     ///
     /// A node with an empty data directory also asks these addresses whether the cluster already exists
@@ -123,7 +131,9 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_LEARNER", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub learner: Option<bool>,
-    /// Name of the member that this node replaces once it has caught up; needs --join
+    /// Name of the member that this node replaces once it has caught up; needs --join or --peers
+    ///
+    /// With --peers it is ignored if there is no such member, and once this node has been a member
     #[arg(long, env = "QUORATE_REPLACES", hide_env_values = true, value_name = "NAME")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub replaces: Option<Name>,

@@ -317,6 +317,18 @@ fn initial_cluster_constrains_only_a_bootstrapping_node() {
 }
 
 #[test]
+fn peers_exclude_the_other_ways_to_find_members_and_allow_a_role() {
+    let peers = "peers = ['h2:7481', '127.0.0.1:7481']";
+    let config = resolve(&format!("{peers}\nreplaces = 'n2'")).unwrap();
+    assert_eq!(config.known_peer_addrs(), ["127.0.0.1:7481", "h2:7481"]);
+    assert!(resolve(&format!("{peers}\nlearner = true")).unwrap().learner);
+    assert!(refusal(&format!("{peers}\njoin = 'h2:7481'")).contains("--peers can't be used with --join"));
+    assert!(refusal(&format!("{peers}\ninitial_cluster = 'n1=h1:7481'")).contains("with --initial-cluster"));
+    let shared = resolve("initial_cluster = 'n1=h1:7481,n2=h2:7481'\njoin = 'h2:7481,h3:7481'").unwrap();
+    assert_eq!(shared.known_peer_addrs(), ["h1:7481", "h2:7481", "h3:7481"]);
+}
+
+#[test]
 fn explicit_advertised_addresses_are_distinguished_from_defaults() {
     assert_eq!(resolve("").unwrap().advertised, AdvertisedLocation::default());
     let said = resolve("client_addr = 'h1:80'\npeer_addr = 'h1:7481'\ninitial_cluster = 'n1=n1.example:7481'")

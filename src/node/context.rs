@@ -14,6 +14,7 @@ use super::datadir::lineage::Phase;
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::Peers;
 use super::request::{QUARANTINED, UNLOADED};
+use super::startup::search_state::{SearchSettings, SearchState};
 use super::tasks::Tasks;
 use crate::clock::Instant;
 use crate::raft::{Fatal, Leader, RaftNode, Timers};
@@ -65,6 +66,7 @@ pub(super) struct Context {
     pub(super) unreached: Unreached,
     pub(super) no_space: NoSpaceAlarm,
     pub(super) split_guard: SplitGuard,
+    pub(super) search: SearchState,
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     /// What the disk lacks, while the start waits for that.
@@ -78,6 +80,7 @@ impl Context {
     pub(super) fn new(
         member: Member,
         follows_settings: bool,
+        search: SearchSettings,
         timers: Timers,
         local: Arc<LocalIdentity>,
         transport: Arc<dyn Transport>,
@@ -87,6 +90,7 @@ impl Context {
             follows_settings,
             timers,
             split_guard: SplitGuard::new(local.clone()),
+            search: SearchState::new(search),
             local,
             transport,
             is_log_missing: AtomicBool::new(false),
@@ -155,7 +159,12 @@ impl Context {
         if let Some(why) = self.removal.get() {
             return Err(why.clone());
         }
-        self.started().ok_or_else(|| match self.local.identity() {
+        self.started().ok_or_else(|| self.why_not_started())
+    }
+
+    fn why_not_started(&self) -> String {
+        let search_status = self.search.status.lock().clone();
+        search_status.unwrap_or_else(|| match self.local.identity() {
             Some(_) => match &*self.start_obstacle.lock() {
                 Some(lack) => format!("its start waits for disk space: {lack}"),
                 None => "it is starting".into(),

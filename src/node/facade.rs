@@ -2,6 +2,7 @@
 
 mod backups;
 mod space;
+mod startup;
 mod syncs;
 mod trends;
 mod verify;
@@ -353,7 +354,11 @@ impl Node {
     /// Publishes this node's advertised addresses and zone in the background. Call it once, after [`Self::start`].
     pub fn advertise(&self, config: &NodeConfig, here: AdvertisedLocation) {
         if let Some(membership) = self.0.membership.get() {
-            membership.advertise(&self.0.context, here, config.addresses_of_others());
+            membership.advertise(
+                &self.0.context,
+                here,
+                config.addresses_of_others(&self.0.context.search.settings.peers),
+            );
         }
     }
 

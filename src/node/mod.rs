@@ -25,6 +25,7 @@ mod peer_query;
 mod peer_rpc;
 mod raft_thread;
 mod request;
+mod startup;
 mod status;
 mod tasks;
 mod trends;
@@ -60,7 +61,9 @@ pub use datadir::error::DirectoryError;
 pub(crate) use datadir::etcd_guard::{guard_against_etcd, unretired_etcd_directory};
 pub(crate) use datadir::forced_start::{FORCED_MARKER, record_forced_start};
 pub use datadir::open_files::OpenFiles;
-pub(crate) use datadir::preflight::{check_directory, is_directory_in_use};
+pub(crate) use datadir::preflight::is_directory_in_use;
+pub(crate) use datadir::requests::{request_join, requested_join};
+pub(crate) use datadir::swap::has_unfinished_swap;
 pub use datadir::unlocking::unlock;
 pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
 pub(crate) use events::log::ClusterEvent;
@@ -85,6 +88,10 @@ pub use membership::{
 pub use mirrors::SourceStatus;
 pub(crate) use mirrors::SyncCheck;
 pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
+pub(crate) use startup::open::check_directory;
+pub(crate) use startup::operator_bootstrap::{BootstrapStatus, NewBootstrap};
+pub(crate) use startup::search_state::SearchSettings;
+pub(crate) use startup::survey::{StoredMember, peek_member};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
 pub(crate) use trends::STEP as SERIES_STEP;
 pub(crate) use trends::exchange::{ClusterSeries, MemberResponse};
@@ -113,6 +120,8 @@ use self::kv::write::Writer;
 use self::lifecycle::bootstrap::LocalIdentity;
 pub(crate) use self::options::{NodeFeatures, NodeOptions};
 use self::peer_rpc::PeerRouter;
+use self::startup::open::PendingStart;
+use self::startup::operator_bootstrap::OperatorBootstrap;
 use self::trends::Trends;
 use self::trends::exchange::SeriesExchange;
 use crate::audit::AuditLog;
@@ -140,6 +149,8 @@ struct Inner {
     counts_keys: bool,
     watch_cache_bytes: usize,
     backup_buffer_bytes: Option<usize>,
+    pending_start: PendingStart,
+    operator_bootstrap: OperatorBootstrap,
     datadir: Arc<DataDir>,
     peer_router: Arc<PeerRouter>,
     prober: Arc<Prober>,
@@ -166,18 +177,20 @@ struct Inner {
 }
 
 impl Node {
-    /// Creates the parts of a node whose directory is open. `open_error` is the corruption found there, if any.
+    /// Creates the parts of a node whose directory is open.
     fn assemble(
         config: &NodeConfig,
         transport: Arc<dyn Transport>,
         local: Arc<LocalIdentity>,
-        open_error: Option<DirectoryError>,
+        pending_start: PendingStart,
         audit: Option<AuditLog>,
         options: NodeOptions,
     ) -> Self {
         let (member, peer_scheme) = (config.member.clone(), options.peer_scheme());
-        let context = Arc::new(Context::new(member, options.follows_settings, config.raft.timers, local, transport));
-        let datadir = Arc::new(DataDir::new(open_error));
+        let timers = config.raft.timers;
+        let context =
+            Arc::new(Context::new(member, options.follows_settings, options.search, timers, local, transport));
+        let datadir = Arc::new(DataDir::default());
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
         let compactions = Arc::new(ManualCompaction::default());
@@ -208,6 +221,8 @@ impl Node {
             leases: OnceLock::new(),
             changes: OnceLock::new(),
             verifier: OnceLock::new(),
+            operator_bootstrap: OperatorBootstrap::new(context.clone(), config.archive.clone()),
+            pending_start,
             context,
             raft_runtime: options.raft_runtime,
             watch_cache_bytes: options.watch_cache_bytes.unwrap_or(changes::CACHE_BYTES_DEFAULT),

@@ -2,6 +2,7 @@
 
 use tokio::runtime::Handle;
 
+use super::startup::search_state::SearchSettings;
 use super::{Node, SecuritySettings, VerifyConfig};
 use crate::audit::AuditLog;
 use crate::raft::RaftNode;
@@ -31,6 +32,7 @@ pub(crate) struct NodeOptions {
     pub(crate) counts_keys: bool,
     pub(crate) ignore_witness_floor: Option<LogPosition>,
     pub(crate) cluster_token: Option<String>,
+    pub(crate) search: SearchSettings,
     pub(crate) security: SecuritySettings,
     /// The size of the cache of changes for watches; `None` for the default.
     pub(crate) watch_cache_bytes: Option<usize>,

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use super::archiving::Archiving;
 use super::cluster::leader_transfer::Transfers;
 use super::cluster::probes;
+use super::cluster::profile::Introduction;
 use super::cluster::view::ViewHandler;
 use super::context::Context;
 use super::datadir::free_space::FreeSpace;
@@ -25,6 +26,7 @@ use super::peer_call::MessageType;
 use super::peer_query::PeerQueries;
 use super::trends::exchange::SeriesExchange;
 use super::verify::Verifier;
+use crate::host;
 use crate::raft::RaftNode;
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 use crate::types::ClusterId;
@@ -110,6 +112,23 @@ impl PeerHandler for PeerRouter {
 }
 
 impl PeerRouter {
+    fn answer_bootstrap(&self, is_caller_verified: bool, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        if let Ok(((Request::Probe, caller), _)) = MessageType::Bootstrap.decode::<(Request, Introduction)>(&request) {
+            // Without a certificate, anyone could lead an empty node to a cluster of theirs.
+            if is_caller_verified {
+                self.context.search.note_caller(&caller.peer_addr);
+            }
+            self.context.split_guard.note_introduction(caller);
+        }
+        let local = self.context.local.clone();
+        if local.has_join_request() {
+            // Adopting an identity may copy all old data from another disk.
+            return Box::pin(async move { host::blocking(move || local.handle(&request)).await.ok().flatten() });
+        }
+        // Adopting an identity writes and syncs a small file, once in the life of a node.
+        Box::pin(std::future::ready(local.handle(&request)))
+    }
+
     /// Passes a request to its handler. `caller` is the name in the caller's certificate, if it has one.
     fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let (kind, running) = (MessageType::of(&request), self.raft.get());
@@ -117,14 +136,7 @@ impl PeerRouter {
             self.was_called_as_member.store(true, Ordering::Relaxed);
         }
         match (kind, running) {
-            (Some(MessageType::Bootstrap), _) => {
-                if let Ok(((Request::Probe, caller), _)) = MessageType::Bootstrap.decode(&request) {
-                    self.context.split_guard.note_introduction(caller);
-                }
-                // Adopting an identity writes and syncs a small file, once in the life of a node.
-                let answer = self.context.local.handle(&request);
-                Box::pin(std::future::ready(answer))
-            }
+            (Some(MessageType::Bootstrap), _) => self.answer_bootstrap(caller.is_some(), request),
             (Some(MessageType::Probe), running) => {
                 let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
                 let profile = self.context.local.profile();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::api::{ApiConfig, JwtKeys, ProbeFrontEnd, SetupSecret};
 use crate::encryption::KeySource;
 use crate::listener::ProbeListener;
-use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, SecuritySettings, VerifyConfig};
+use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, SearchSettings, SecuritySettings, VerifyConfig};
 use crate::raft::RaftConfig;
 use crate::service::{EtcdConfig, SettingValues};
 use crate::state::Grant;
@@ -76,6 +76,8 @@ pub struct MemberConfig {
     pub(crate) backup_buffer_bytes: Option<usize>,
     /// `--initial-cluster-token`.
     pub(crate) cluster_token: Option<String>,
+    /// `--peers`, and the role with which a node joins through them.
+    pub(crate) search: SearchSettings,
     pub(crate) ignore_witness_floor: Option<crate::types::LogPosition>,
     /// The local address of connections to other members.
     pub(crate) peer_source_ip: Option<std::net::IpAddr>,
@@ -142,6 +144,7 @@ impl MemberConfig {
             watch_cache_bytes: None,
             backup_buffer_bytes: None,
             cluster_token: None,
+            search: SearchSettings::default(),
             ignore_witness_floor: None,
             peer_source_ip: None,
             peers_use_socket_files: false,

@@ -189,6 +189,7 @@ fn node_options(config: &MemberConfig) -> NodeOptions {
         local_reads: config.local_reads,
         ignore_witness_floor: config.ignore_witness_floor,
         cluster_token: config.cluster_token.clone(),
+        search: config.search.clone(),
         counts_keys: config.etcd.metrics,
         follows_settings: config.etcd.member_updates,
         security: config.security(),

@@ -3,7 +3,7 @@
 //!
 //! This refuses early, before a body is read. It grants nothing: the body may take long, so each operation authorizes
 //! its caller again. While the node does not know whether authentication is enabled, only probes and monitoring
-//! requests are admitted.
+//! requests are admitted, and a bootstrap with the setup secret.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -41,6 +41,8 @@ pub(crate) enum RequestKind {
     AdminRead,
     /// Changes the cluster.
     AdminChange,
+    /// Bootstraps a new cluster. A node that does not wait for that admits it like an admin change.
+    Bootstrap,
     /// Downloads all data.
     Snapshot,
     /// Downloads the audit log.
@@ -59,11 +61,11 @@ impl RequestKind {
     }
 
     const fn requires_setup_secret(self) -> bool {
-        matches!(self, Self::TokenChange | Self::AdminChange | Self::Snapshot | Self::AuditLog)
+        matches!(self, Self::TokenChange | Self::AdminChange | Self::Bootstrap | Self::Snapshot | Self::AuditLog)
     }
 
     const fn requires_admin(self) -> bool {
-        matches!(self, Self::AdminRead | Self::AdminChange | Self::Snapshot | Self::AuditLog)
+        matches!(self, Self::AdminRead | Self::AdminChange | Self::Bootstrap | Self::Snapshot | Self::AuditLog)
     }
 }
 
@@ -110,6 +112,12 @@ impl Admitter {
             RequestKind::Probe | RequestKind::SignIn => {}
             // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
             RequestKind::Monitoring if self.context.node.is_starting_or_removed() => {}
+            RequestKind::Bootstrap if self.context.node.bootstrap_status().is_waiting => {
+                if self.context.is_setup_secret(&credentials) {
+                    caller.principal = Principal::setup();
+                }
+                self.context.check_may_bootstrap(caller)?;
+            }
             _ => self.identify(kind, caller, credentials, deadline).await?,
         }
         if kind.is_limited() {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::{Consistency, Node, ReadView};
+use crate::node::{Consistency, MemberError, Node, ReadView};
 use crate::state::{Credential, KeySpan, Permission};
 use crate::telemetry::stages::{self, Stage};
 
@@ -178,6 +178,19 @@ impl Context {
     /// Whether the credentials are the setup secret.
     pub(super) fn is_setup_secret(&self, credentials: &Credentials) -> bool {
         self.setup.get().is_some_and(|secret| matches!(credentials, Credentials::Token(text) if secret.matches(text)))
+    }
+
+    /// Refuses a bootstrap without the setup secret. A node that has none refuses everyone.
+    pub(super) fn check_may_bootstrap(&self, caller: &Caller) -> Result<(), ServiceError> {
+        if self.setup.get().is_none() {
+            let why = "this node has no setup secret, so it only joins an existing cluster; nothing was changed. For a \
+                       new cluster, start all nodes with --setup-secret-file";
+            return Err(MemberError::Conflict(why.to_owned()).into());
+        }
+        match caller.principal.credential() {
+            Some(Credential::SetupSecret) => Ok(()),
+            _ => Err(ServiceError::SetupSecretRequired),
+        }
     }
 
     /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.

@@ -17,6 +17,7 @@ mod admit;
 mod audit;
 mod audit_trail;
 mod backups;
+mod bootstrap;
 mod caller;
 mod context;
 mod credentials;
@@ -85,6 +86,7 @@ use self::access::Authenticator;
 use self::admit::Admitter;
 use self::audit::AuditService;
 use self::backups::BackupService;
+use self::bootstrap::BootstrapService;
 use self::context::Context;
 use self::keys::KeyService;
 use self::leases::LeaseService;
@@ -131,6 +133,7 @@ pub(crate) struct Service {
     pub(crate) locks: LockService,
     pub(crate) users: UserService,
     pub(crate) monitoring: Arc<MonitoringService>,
+    pub(crate) bootstrap: BootstrapService,
     pub(crate) members: MemberService,
     pub(crate) maintenance: MaintenanceService,
     pub(crate) quotas: QuotaService,
@@ -156,6 +159,7 @@ impl Service {
             leases: LeaseService::new(context.clone(), keys.clone()),
             locks: LockService::new(context.clone(), keys.clone(), watches.clone()),
             users: UserService::new(context.clone(), authenticator.clone()),
+            bootstrap: BootstrapService::new(context.clone()),
             members: MemberService::new(context.clone(), monitoring.clone()),
             maintenance: MaintenanceService::new(context.clone()),
             quotas: QuotaService::new(context.clone()),

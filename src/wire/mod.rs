@@ -8,6 +8,7 @@
 //! the configurable limits.
 
 mod backups;
+mod bootstrap;
 mod browse;
 mod byte_fields;
 mod bytestring;
@@ -48,6 +49,7 @@ pub use backups::{
     AlarmInfo, AlarmsReply, ArchivingFailureInfo, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin,
     BackupRunReply, BackupsReply, FailedCheckInfo, FullSnapshotInfo, StoreInfo, VerificationInfo,
 };
+pub(crate) use bootstrap::{BootstrapReply, BootstrapRequest};
 pub(crate) use browse::{AnyLeasesPage, AnyListing};
 pub use browse::{
     HistoryPage, KeyVersion, LeaseDetails, LeaseDetailsPage, LockClaim, LockDetails, LocksPage, OlderVersions,

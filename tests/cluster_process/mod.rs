@@ -20,6 +20,7 @@ mod crashes;
 mod cut_off;
 #[cfg(target_os = "linux")]
 mod cuts;
+mod data_files;
 mod disk;
 mod disk_failures;
 #[cfg(target_os = "linux")]
@@ -56,6 +57,7 @@ mod open_files;
 mod operator;
 #[cfg(target_os = "linux")]
 mod partitions;
+mod peers;
 mod probes;
 mod process;
 mod rebuilding;

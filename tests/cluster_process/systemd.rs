@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster_process::disk::{Disk, Fault};
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 use crate::cluster_process::setup::alone;
 
 const READY: &str = "READY=1";
@@ -110,6 +110,18 @@ async fn nodes_started_one_by_one_report_ready_to_systemd_without_a_quorum() {
     cluster.nodes[0].start();
     first.next(READY).await;
     assert_eq!(readyz(&cluster.nodes[0]).await, 503);
+}
+
+#[apply(concurrent_test!)]
+async fn a_node_that_looks_for_its_cluster_reports_ready_to_systemd_and_says_what_to_do() {
+    let mut cluster = alone(&["--peers", &address()]).await;
+    let node = &mut cluster.nodes[0];
+    node.initial_cluster = None;
+    let mut manager = Manager::start(node);
+    assert!(manager.next("STATUS=Waiting: it has no data").await.contains("quorate auth enable"));
+    manager.next(READY).await;
+    manager.pings(5).await;
+    assert!(node.terminate().await.success());
 }
 
 #[cfg(target_os = "linux")]

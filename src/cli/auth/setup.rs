@@ -1,4 +1,5 @@
 //! `auth enable --setup-secret-file`: enables authentication with the token that `quorate init` has generated.
+//! Nodes that wait for a bootstrap get it first (`bootstrap`).
 //!
 //! The token is on the operator's disk before the request is sent, so a lost response can't lock the operator out.
 
@@ -6,6 +7,7 @@ use std::path::Path;
 
 use serde_json::json;
 
+use super::bootstrap;
 use crate::cli::connect::Global;
 use crate::cli::connection::Connection;
 use crate::cli::failure::note;
@@ -14,7 +16,12 @@ use crate::cli::{Failure, secret_file};
 use crate::service::NewToken;
 use crate::types::UserName;
 
-pub(super) async fn enable(global: &Global, user: &UserName, secret: &Path) -> Result<(), Failure> {
+pub(super) async fn enable(
+    global: &Global,
+    user: &UserName,
+    secret: &Path,
+    ignore_archive: bool,
+) -> Result<(), Failure> {
     secret_file::require("--setup-secret-file", Some(secret))?;
     let token = global.access()?.token.and_then(|text| NewToken::given(user.as_str(), text, String::new()));
     let Some(token) = token else {
@@ -23,11 +30,13 @@ pub(super) async fn enable(global: &Global, user: &UserName, secret: &Path) -> R
              For a cluster that was set up by hand, give the secret with --token-file instead",
         ));
     };
-    let status = global.client()?.auth().await?.value;
+    let (client, connection) = (global.client()?, global.connection()?);
+    let setup = Connection { token: None, token_file: Some(secret.to_owned()), ..connection.clone() };
+    Box::pin(bootstrap::run(connection, &setup, ignore_archive)).await?;
+    let status = client.auth().await?.value;
     let user = if status.enabled {
         status.user.ok_or_else(|| Failure::refused("authentication is already enabled, with another token"))?
     } else {
-        let setup = Connection { token: None, token_file: Some(secret.to_owned()), ..global.connection()?.clone() };
         let reply = setup.client_of(&setup.endpoints)?.enable_auth_as(user, Some(token.text)).await?.value;
         warn(global, &reply.other_administrators)?;
         user.to_string()

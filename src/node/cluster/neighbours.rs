@@ -26,7 +26,7 @@ const ROUNDS_PER_SURVEY: u64 = 5;
 pub(in crate::node) struct Neighbours {
     pub(in crate::node) context: Arc<Context>,
     pub(in crate::node) prober: Arc<Prober>,
-    /// The peer addresses in `--initial-cluster` or `--join`.
+    /// The peer addresses in `--peers`, `--initial-cluster` or `--join`.
     pub(in crate::node) configured: Vec<String>,
 }
 

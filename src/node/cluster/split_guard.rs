@@ -164,8 +164,11 @@ impl SplitGuard {
     /// The other clusters that were found, by peer address.
     pub(in crate::node) fn others(&self) -> BTreeMap<String, OtherCluster> {
         let mut others = self.others.lock().clone();
+        // This node may have joined the sibling since its call.
+        let mine = self.local.identity_cluster();
         if let Some((caller, at)) = &*self.calling_sibling.lock()
             && at.elapsed() < INTRODUCTION_AGE_MAX
+            && Some(caller.cluster) != mine
         {
             others.insert(caller.peer_addr.clone(), OtherCluster { id: caller.cluster, lineage: caller.lineage });
         }

@@ -5,7 +5,8 @@
 //! membership.
 //!
 //! If a member reports that the cluster already exists, the attempt ends: this node's directory was emptied, and it
-//! must rejoin under a new id (`rejoin`). So one list can produce a second cluster only if every directory was emptied.
+//! must rejoin under a new id (`startup::rejoin`). So one list can produce a second cluster only if every directory was
+//! emptied. Nodes with `peers` get the list from the operator instead (`startup::operator_bootstrap`).
 //!
 //! ```text
 //! 0xF0 | version (1) | postcard of Request or Response | after a response, the node's `Profile`
@@ -15,36 +16,30 @@
 //! messages to nodes that join later.
 
 mod initial_level;
+mod local;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+pub(in crate::node) use self::local::LocalIdentity;
 use super::etcd_origin::EtcdOrigin;
 use super::token;
 use crate::clock;
 use crate::host;
-use crate::latest_value;
-use crate::node::cluster::profile::{ComparedSettings, Introduction, Profile};
-use crate::node::datadir::directory::{Directory, Identity};
+use crate::node::cluster::profile::{Introduction, Profile};
+use crate::node::datadir::directory::Identity;
 use crate::node::datadir::error::DirectoryError;
-use crate::node::datadir::last_members::LastMembers;
-use crate::node::datadir::lineage::{Lineage, Phase};
-use crate::node::datadir::{files, quarantine};
 use crate::node::peer_call::{DecodeError, MessageType, PeerRequest};
-use crate::raft::FormerMembers;
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
-use crate::types::limits::FIRST_IDS;
 use crate::types::{ClusterId, Member, NodeId};
 
 /// The timeout of one request.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(in crate::node) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of [`Request::Adopt`], which waits for three fsyncs.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,257 +134,6 @@ pub enum BootstrapError {
     Directory(#[from] DirectoryError),
 }
 
-/// This node's identity, during and after bootstrap. Answers bootstrap messages for as long as the node runs.
-pub(in crate::node) struct LocalIdentity {
-    member: Member,
-    first_members: Option<FirstMembers>,
-    settings: ComparedSettings,
-    former_members: FormerMembers,
-    directory: Arc<Directory>,
-    identity: Mutex<Option<Identity>>,
-    /// Set while the node rejoins, to its former cluster if that is known. Its directory then counts as empty, and its
-    /// data is quarantined when a new identity arrives.
-    rejoining: Mutex<Option<Option<ClusterId>>>,
-    identified: latest_value::Sender<bool>,
-    /// Whether Raft has ever had an entry or a vote; `None` until the log is open.
-    initialized: latest_value::Sender<Option<bool>>,
-}
-
-impl LocalIdentity {
-    pub(in crate::node) fn new(
-        member: Member,
-        first_members: Option<FirstMembers>,
-        directory: Arc<Directory>,
-        identity: Option<Identity>,
-    ) -> Self {
-        let identified = latest_value::Sender::new(identity.is_some());
-        let has_log = identity.as_ref().is_some_and(|identity| identity.has_log);
-        let initialized = latest_value::Sender::new(if has_log { None } else { Some(false) });
-        let (identity, rejoining) = (Mutex::new(identity), Mutex::default());
-        let settings = ComparedSettings::default();
-        let former_members = FormerMembers::read(directory.path());
-        Self {
-            member,
-            first_members,
-            settings,
-            former_members,
-            directory,
-            identity,
-            rejoining,
-            identified,
-            initialized,
-        }
-    }
-
-    pub(super) fn with_settings(self, settings: ComparedSettings) -> Self {
-        Self { settings, ..self }
-    }
-
-    /// What this node reports about itself.
-    pub(in crate::node) fn profile(&self) -> Profile {
-        Profile {
-            cluster: self.identity_cluster(),
-            lineage: self.directory.lineage(),
-            settings: self.settings.clone(),
-            former_members: self.former_members.applies().then(|| self.former_members.clone()),
-        }
-    }
-
-    /// The name and addresses that this node was started with.
-    pub(in crate::node) fn member(&self) -> &Member {
-        &self.member
-    }
-
-    pub(in crate::node) fn identity(&self) -> Option<Identity> {
-        self.identity.lock().clone()
-    }
-
-    /// The cluster of [`Self::identity`], without a copy of the name.
-    pub(in crate::node) fn identity_cluster(&self) -> Option<ClusterId> {
-        self.identity.lock().as_ref().map(|identity| identity.cluster)
-    }
-
-    /// From now on this node waits for a new identity from its former cluster. Nothing in its directory changes until
-    /// that arrives.
-    pub(in crate::node) fn begin_rejoin(&self, cluster: Option<ClusterId>) {
-        *self.rejoining.lock() = Some(cluster);
-        *self.identity.lock() = None;
-        self.identified.send_replace(false);
-        self.set_initialized(false);
-    }
-
-    /// Records that this node is a member, after the leader has reported that the change is committed.
-    pub(in crate::node) fn record_membership(&self, others: &[String]) {
-        let Some(Identity { cluster, id, .. }) = self.identity() else { return };
-        let members = LastMembers { cluster, me: id, peer_addrs: others.to_vec() };
-        if let Err(error) = members.write(self.directory.path()) {
-            tracing::warn!(%error, "can't record that this node is a member");
-        }
-        self.set_initialized(true);
-    }
-
-    /// Whether this node is known to have become a member under the id that it has.
-    pub(super) fn was_member(&self) -> bool {
-        let saved = LastMembers::read(self.directory.path());
-        let is_it = |mine: Identity| saved.is_some_and(|saved| (saved.cluster, saved.me) == (mine.cluster, mine.id));
-        self.identity().is_some_and(is_it)
-    }
-
-    /// Whether the next start bootstraps a cluster without asking any other node. The first member of a cluster that
-    /// has grown may still list only itself, so saved addresses of other members count too.
-    pub(super) fn bootstraps_alone(&self) -> bool {
-        self.first_members.as_ref().is_some_and(|first| first.len() == 1)
-            && self.identity().is_none()
-            && !self.is_rejoining()
-            && LastMembers::read(self.directory.path()).is_none_or(|last| last.peer_addrs.is_empty())
-    }
-
-    /// Whether this node waits for a new identity to replace its old one.
-    pub(in crate::node) fn is_rejoining(&self) -> bool {
-        self.rejoining.lock().is_some()
-    }
-
-    /// The cluster that this node is or was in, where known.
-    pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
-        self.identity().map(|identity| identity.cluster).or_else(|| self.rejoining.lock().flatten())
-    }
-
-    pub(in crate::node) fn directory(&self) -> &Directory {
-        &self.directory
-    }
-
-    /// Records whether this node's Raft has ever had an entry or a vote.
-    pub(super) fn set_initialized(&self, initialized: bool) {
-        self.initialized.send_replace(Some(initialized));
-    }
-
-    /// Stores an identity if the node has none yet. Idempotent.
-    pub(in crate::node) fn adopt(&self, offered: Identity) -> Result<(), String> {
-        self.adopt_at(offered, Level::FIRST)
-    }
-
-    /// As [`Self::adopt`], with the [`initial_level`]. A repeated bootstrap can lower that level, because a member may
-    /// have been replaced by an older version.
-    fn adopt_at(&self, offered: Identity, level: Level) -> Result<(), String> {
-        let level = level.clamp(Level::FIRST, Level::NEWEST);
-        if offered.name != self.member.name {
-            return Err(format!("this is {}, not {}", self.member.name, offered.name));
-        }
-        if let Some(cluster) = self.rejoining.lock().flatten().filter(|cluster| *cluster != offered.cluster) {
-            return Err(format!(
-                "the data of {} belongs to cluster {cluster}, not {}",
-                self.member.name, offered.cluster
-            ));
-        }
-        let mut identity = self.identity.lock();
-        match &*identity {
-            Some(mine) if (mine.cluster, mine.id) == (offered.cluster, offered.id) => {
-                if mine.id.get() <= FIRST_IDS && *self.initialized.borrow() == Some(false) {
-                    self.directory.lower_level(mine, level).map_err(|error| error.to_string())?;
-                }
-                return Ok(());
-            }
-            Some(mine) => return Err(format!("{} already belongs to cluster {}", mine.name, mine.cluster)),
-            None => {}
-        }
-        if self.is_rejoining()
-            && let Some(folder) =
-                quarantine::quarantine_data(self.directory.path()).map_err(|error| error.to_string())?
-        {
-            tracing::warn!(folder = %folder.display(), "the previous data of this node was quarantined");
-        }
-        let lineage = if self.first_members.is_some() && offered.id.get() <= FIRST_IDS {
-            Lineage { token: self.settings.token, phase: Phase::New, ..Lineage::default() }
-        } else {
-            Lineage::default()
-        };
-        self.directory.write_new_identity(&offered, level, lineage).map_err(|error| error.to_string())?;
-        *self.rejoining.lock() = None;
-        *identity = Some(offered);
-        self.identified.send_replace(true);
-        Ok(())
-    }
-
-    /// Deletes the data and the identity of a migrated copy that has never served.
-    pub(super) fn discard_data(&self) -> Result<(), DirectoryError> {
-        // A quarantine first, because it can be continued after a crash.
-        quarantine::quarantine_data(self.directory.path())?;
-        for folder in quarantine::folders(self.directory.path())? {
-            std::fs::remove_dir_all(&folder).map_err(files::failed("remove", &folder))?;
-        }
-        *self.rejoining.lock() = None;
-        *self.identity.lock() = None;
-        self.identified.send_replace(false);
-        self.set_initialized(false);
-        Ok(())
-    }
-
-    /// Changes the name in the identity file. Returns `false` if there was nothing to change.
-    pub(in crate::node) fn rename(&self, name: &str) -> Result<bool, DirectoryError> {
-        let mut identity = self.identity.lock();
-        let Some(mine) = identity.as_mut().filter(|mine| mine.name != name) else { return Ok(false) };
-        let renamed = Identity { name: name.to_owned(), ..mine.clone() };
-        self.directory.write_identity(&renamed)?;
-        *mine = renamed;
-        Ok(true)
-    }
-
-    /// Records a format level in the identity file, so that releases without it refuse the directory.
-    pub(in crate::node) fn mark_level(&self, level: Level) -> Result<(), DirectoryError> {
-        match &*self.identity.lock() {
-            Some(mine) => self.directory.mark_level(mine, level),
-            None => Ok(()),
-        }
-    }
-
-    /// Records that the log was created and may hold a vote from now on.
-    pub(super) fn mark_log(&self) -> Result<Option<Identity>, DirectoryError> {
-        let mut identity = self.identity.lock();
-        if let Some(mine) = identity.as_mut()
-            && !mine.has_log
-        {
-            let marked = Identity { has_log: true, ..mine.clone() };
-            self.directory.write_identity(&marked)?;
-            *mine = marked;
-        }
-        Ok(identity.clone())
-    }
-
-    /// Answers a bootstrap message.
-    pub(in crate::node) fn handle(&self, request: &[u8]) -> Option<Bytes> {
-        let response = match Request::decode(request).map_err(describe_decode_error) {
-            Ok(((), Request::Probe)) => self.probe_response(),
-            Ok(((), Request::EtcdOrigin)) => match EtcdOrigin::read(self.directory.path()) {
-                Ok(Some(origin)) => Response::EtcdOrigin(Box::new(origin)),
-                Ok(None) => Response::Refused(
-                    "its data was not migrated from an etcd data directory; if it serves the cluster already, remove \
-                     this member, and add it with an empty directory"
-                        .into(),
-                ),
-                Err(error) => Response::Refused(error.to_string()),
-            },
-            Ok(((), Request::Adopt(identity))) => match self.adopt_at(identity, initial_level::read(request)) {
-                Ok(()) => self.probe_response(),
-                Err(reason) => Response::Refused(reason),
-            },
-            Err(reason) => Response::Refused(reason),
-        };
-        Some(self.profile().append_to(&Request::encode_response(&response)))
-    }
-
-    fn probe_response(&self) -> Response {
-        let member = self.member.clone();
-        match &*self.identity.lock() {
-            Some(identity) => match *self.initialized.borrow() {
-                Some(initialized) => Response::Identified { member, identity: identity.clone(), initialized },
-                None => Response::Refused("it is starting".into()),
-            },
-            None if self.is_rejoining() => Response::Pristine { member, first_members: FirstMembers::new() },
-            None => Response::Pristine { member, first_members: self.first_members.clone().unwrap_or_default() },
-        }
-    }
-}
-
 /// The result of a bootstrap: this node's identity, and on the coordinator the initial members.
 pub(in crate::node) struct BootstrapOutcome {
     pub(in crate::node) identity: Identity,
@@ -436,6 +180,23 @@ pub(in crate::node) async fn run_bootstrap(
         }
     }
     unreachable!("the range of attempts has no end")
+}
+
+/// One attempt of the coordinator. The error is what it waits for, or what the operator must correct.
+pub(in crate::node) async fn try_bootstrap(
+    local: &LocalIdentity,
+    transport: &Arc<dyn Transport>,
+    first_members: &FirstMembers,
+) -> Result<BootstrapOutcome, String> {
+    match attempt_once(local, transport, first_members, true).await {
+        Ok(Attempt::BootstrapOutcome(outcome)) => Ok(outcome),
+        Ok(Attempt::Waiting(reason)) => Err(reason),
+        Err(BootstrapError::OtherList { peer, theirs, .. }) => Err(format!("{peer}, which has the members {theirs}")),
+        Err(BootstrapError::OtherNode { address, found, expected }) => {
+            Err(format!("{expected} at {address}, where {found} responds"))
+        }
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 async fn attempt_once(
@@ -575,10 +336,11 @@ fn check_list(peer: &str, theirs: &FirstMembers, ours: &FirstMembers) -> Result<
     if theirs == ours {
         return Ok(());
     }
-    let show = |list: &FirstMembers| {
-        list.iter().map(|(name, address)| format!("{name}={address}")).collect::<Vec<_>>().join(",")
-    };
-    Err(BootstrapError::OtherList { peer: peer.to_owned(), theirs: show(theirs), ours: show(ours) })
+    Err(BootstrapError::OtherList { peer: peer.to_owned(), theirs: show_list(theirs), ours: show_list(ours) })
+}
+
+fn show_list(list: &FirstMembers) -> String {
+    list.iter().map(|(name, address)| format!("{name}={address}")).collect::<Vec<_>>().join(",")
 }
 
 pub(in crate::node) async fn ask(

@@ -39,16 +39,16 @@ pub enum Origin {
 }
 
 impl Origin {
-    pub(super) fn first_members(&self) -> Option<&FirstMembers> {
+    pub(in crate::node) fn first_members(&self) -> Option<&FirstMembers> {
         if let Self::FirstMembers(first) = self { Some(first) } else { None }
     }
 }
 
 impl NodeConfig {
-    /// The peer addresses of the other members in this configuration.
-    pub(in crate::node) fn addresses_of_others(&self) -> Vec<String> {
+    /// The peer addresses of the other members in this configuration, or else in the setting `peers`.
+    pub(in crate::node) fn addresses_of_others(&self, peers: &[String]) -> Vec<String> {
         let mut given: Vec<String> = match &self.origin {
-            Origin::Directory => Vec::new(),
+            Origin::Directory => peers.to_vec(),
             Origin::FirstMembers(members) => members.values().cloned().collect(),
             Origin::Join(join) => join.addresses.clone(),
         };

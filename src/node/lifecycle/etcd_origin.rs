@@ -16,7 +16,7 @@ use crate::types::{ClusterId, Member, NodeId};
 
 const MAGIC: [u8; 4] = *b"QETC";
 const VERSION: u8 = 1;
-const FILE: &str = "etcd-origin";
+const FILE: &str = host::data_files::ETCD_ORIGIN.name;
 
 /// A member of etcd, and of the cluster that replaces it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

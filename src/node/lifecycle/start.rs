@@ -1,19 +1,15 @@
-//! Starts a node: opens the data directory, obtains an identity, opens Raft, and spawns the background tasks.
-//!
-//! Nothing is served before the node has an identity (`identity`). A node with corrupt or missing data rejoins as a new
-//! member if the cluster has a quorum without it (`rejoin`), and otherwise does not start.
+//! Starts a node: opens the data directory, lets `startup` obtain an identity and open Raft, and spawns the background
+//! tasks. Nothing is served before the node has an identity.
 //!
 //! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::bootstrap::LocalIdentity;
 use super::config::{NodeConfig, Origin};
-use super::identity::Startup;
-use super::rejoin::{QuarantineCollector, rejoin};
 use super::start_error::StartError;
 use crate::audit::AuditLog;
+use crate::host::data_files::VERIFY;
 use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
@@ -23,13 +19,9 @@ use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
 use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::neighbours::Neighbours;
-use crate::node::cluster::profile::ComparedSettings;
 use crate::node::cluster::view::ViewHandler;
-use crate::node::datadir::advertised::is_renamed;
-use crate::node::datadir::directory::{Directory, Identity};
-use crate::node::datadir::last_members::LastMembers;
-use crate::node::datadir::lineage::TokenDigest;
-use crate::node::datadir::{cleanup, quarantine, swap};
+use crate::node::datadir::cleanup;
+use crate::node::datadir::directory::Identity;
 use crate::node::events::observer;
 use crate::node::kv::key_count::KeyCountCollector;
 use crate::node::kv::leases::LeaseManager;
@@ -39,32 +31,16 @@ use crate::node::mirrors::MirrorCollector;
 use crate::node::options::NodeOptions;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::peer_rpc::RunningHandlers;
+use crate::node::startup::Startup;
+use crate::node::startup::open::open_directory;
+use crate::node::startup::rejoin::QuarantineCollector;
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::node::witness_stores::StoreOpener;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
-use crate::types::Member;
 use crate::types::limits::FIRST_IDS;
-
-/// Reads the identity. With `may_rename`, it first gets the member's new name.
-fn read_identity(directory: &Directory, member: &Member, may_rename: bool) -> Result<Option<Identity>, DirectoryError> {
-    match directory.identity(&member.name) {
-        Err(DirectoryError::OtherName { found, .. }) if may_rename && is_renamed(directory.path(), member) => {
-            let renamed =
-                directory.identity(&found)?.map(|identity| Identity { name: member.name.clone(), ..identity });
-            renamed.iter().try_for_each(|identity| directory.write_identity(identity))?;
-            tracing::info!(from = found, to = member.name, "renaming this member");
-            Ok(renamed)
-        }
-        Err(error @ DirectoryError::OtherName { .. }) if may_rename => {
-            tracing::warn!("to rename this member, first start it once with its old name and its present peer URL");
-            Err(error)
-        }
-        result => result,
-    }
-}
 
 impl Node {
     /// Opens the data directory. The node responds from now on, mostly with "not ready", until [`Node::start`] returns.
@@ -81,37 +57,16 @@ impl Node {
         config: &NodeConfig,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, StartError> {
-        let directory = Arc::new(Directory::open(&config.data_dir)?);
-        quarantine::finish(&config.data_dir)?;
-        let last = LastMembers::read(&config.data_dir);
-        let (identity, lost) = match read_identity(&directory, &config.member, options.follows_settings) {
-            Ok(identity) => (identity, None),
-            Err(error) if error.is_damage() && config.rejoins => (None, Some(error)),
-            Err(error) if error.is_damage() => return Err(StartError::rejoin_disabled(error.into())),
-            Err(error) => return Err(error.into()),
-        };
-        swap::remove_leftovers(&config.data_dir)?;
-        let was_member = config.rejoins && last.is_some();
-        if identity.is_none() && lost.is_none() && config.origin == Origin::Directory && !was_member {
-            return Err(StartError::NoIdentity(config.data_dir.clone()));
-        }
-        let first_members = config.origin.first_members().cloned();
-        let token = options.cluster_token.as_deref().map(TokenDigest::of);
-        let local = LocalIdentity::new(config.member.clone(), first_members, directory, identity);
-        let local = Arc::new(local.with_settings(ComparedSettings { token, security: options.security.clone() }));
-        if lost.is_some() {
-            // Set before the first probe arrives, so that the node is not mistaken for a new initial member.
-            local.begin_rejoin(last.map(|last| last.cluster));
-        }
+        let (local, pending_start) = open_directory(config, &options)?;
         let audit = options.audit_bytes_max.map(|limit| AuditLog::open(&config.data_dir, &config.member.name, limit));
         let audit = audit.transpose().map_err(|(path, source)| DirectoryError::Io { action: "write", path, source })?;
-        Ok(Self::assemble(config, transport, local, lost, audit, options))
+        Ok(Self::assemble(config, transport, Arc::new(local), pending_start, audit, options))
     }
 
     /// Whether [`Self::start`] would bootstrap a cluster of one at the address of a running cluster's member. Such a
     /// node knows no other member, so it waits `delay` for that cluster's calls.
     pub(crate) async fn would_split_cluster(&self, delay: Duration) -> bool {
-        if delay.is_zero() || !self.0.context.local.bootstraps_alone() {
+        if delay.is_zero() || !self.0.pending_start.bootstraps_alone {
             return false;
         }
         tracing::info!(?delay, "waiting for calls from a running cluster before bootstrapping a new one");
@@ -121,28 +76,23 @@ impl Node {
 
     /// Bootstraps or joins the cluster if necessary, then starts Raft and the background tasks.
     ///
-    /// A bootstrap waits without a time limit for the other initial members.
+    /// A bootstrap waits without a time limit for the other initial members, and so does the search for a cluster.
     ///
     /// # Errors
     /// [`StartError`].
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
-        let context = &*self.0.context;
+        let context = &self.0.context;
         let startup = Startup { context, config, raft_runtime: self.0.raft_runtime.as_ref() };
         cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
-        let first = startup.obtain_identity(self.0.datadir.take_open_error()).await?;
+        let peers = &context.search.settings.peers;
         let neighbours = Neighbours {
             context: self.0.context.clone(),
             prober: self.0.prober.clone(),
-            configured: config.addresses_of_others(),
+            configured: config.addresses_of_others(peers),
         };
-        Box::pin(neighbours.check_before_serving()).await;
-        let (identity, raft) = match startup.open_raft(metrics).await {
-            Err(StartError::Raft(error)) if error.is_loss() => {
-                rejoin(context, config, error.into()).await?;
-                startup.open_raft(metrics).await?
-            }
-            opened => opened?,
-        };
+        let survey = self.0.pending_start.take_survey();
+        let started = Box::pin(startup.execute(survey, &neighbours, metrics)).await?;
+        let (identity, raft) = (started.identity, started.raft);
         self.open_verifier(config, &raft, metrics);
         raft.set_witness_stores(Arc::new(StoreOpener::new(&config.archive)));
         // Set before anything can fail, so that stopping the node stops Raft.
@@ -154,13 +104,16 @@ impl Node {
         let is_member = raft.committed_roster().members.contains_key(&identity.id);
         let belongs = if has_joined_later { is_member || context.local.was_member() } else { initialized };
         context.local.set_initialized(belongs);
+        if initialized || has_joined_later {
+            context.local.end_bootstrap();
+        }
         let running = self.open_parts(config, raft, metrics);
         if has_joined_later && !is_member {
             startup.continue_joining(&identity, raft);
         } else if !has_joined_later && !initialized {
-            startup.initialize(first, &identity, raft).await?;
+            startup.initialize(started.first_membership, &identity, raft).await?;
         }
-        if config.origin == Origin::Directory && !belongs && !has_joined_later {
+        if config.origin == Origin::Directory && peers.is_empty() && !belongs && !has_joined_later {
             tracing::warn!(
                 "this node has an identity but no log entry yet; if no cluster adds it, start it with --join"
             );
@@ -296,7 +249,7 @@ impl Node {
         });
         running.archiving.spawn(
             (&identity.name, audit),
-            &data_dir.join("verify"),
+            &VERIFY.at(data_dir),
             verifier.clone(),
             tasks,
             parts.backup_buffer_bytes,

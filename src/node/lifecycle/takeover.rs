@@ -17,17 +17,20 @@ use super::etcd_origin::{CopyChoice, EtcdMember, EtcdOrigin, choose};
 use crate::host;
 use crate::node::datadir::directory::Identity;
 use crate::transport::Transport;
+use crate::types::limits::FIRST_IDS;
 
 /// Agrees with the other members on one copy. A node that is left without an identity must then join.
-pub(super) async fn take_over(
+pub(in crate::node) async fn take_over(
     local: &Arc<LocalIdentity>,
     transport: &dyn Transport,
     mine: EtcdOrigin,
 ) -> Result<(), BootstrapError> {
     let refused = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
-    let own_cluster = local.identity().filter(|identity| identity.has_log).map(|identity| identity.cluster);
+    // A node that has joined on request has no log yet.
+    let is_settled = |identity: &Identity| identity.has_log || identity.id.get() > FIRST_IDS;
+    let own_cluster = local.identity().filter(is_settled).map(|identity| identity.cluster);
     let choice = match own_cluster {
-        // The operator has chosen this copy with `quorate recover`.
+        // The operator has chosen this copy with `quorate recover`, or another cluster.
         Some(cluster) if cluster != mine.copy => CopyChoice { cluster, applied: mine.applied, replaced: Vec::new() },
         _ => await_choice(transport, &mine).await.map_err(refused)?,
     };

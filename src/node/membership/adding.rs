@@ -2,7 +2,7 @@
 //!
 //! The node must have an empty directory and the expected name. A node that got an id in an interrupted attempt keeps
 //! it. Ids derive from log indexes ([`id_of`]), so none is assigned twice. An empty node with the name and address of a
-//! member is that member without its data: it gets a new id and replaces the old one (`lifecycle::rejoin`).
+//! member is that member without its data: it gets a new id and replaces the old one (`startup::rejoin`).
 //!
 //! Nothing is proposed for a node that is unreachable or belongs to another cluster. An id is assigned only after an
 //! entry was committed, which proves a quorum without the new node.

@@ -4,8 +4,8 @@
 //! them. The leader changes an address only after this node has responded there, unless an operator forces it.
 //!
 //! If all members moved at once, there is no leader to make the change. Each node then probes the addresses that it was
-//! started with (`--initial-cluster`, `--join`). It calls a member where it found it, until the membership has a new
-//! address for that member, or the member responds at its old one.
+//! started with (`--peers`, `--initial-cluster`, `--join`). It calls a member where it found it, until the membership
+//! has a new address for that member, or the member responds at its old one.
 //!
 //! No change is requested while another process runs as this member, for example from a copy of its directory. Two
 //! members can swap addresses.

@@ -64,16 +64,12 @@ pub(in crate::node) async fn join(
     for attempt in 1_u32.. {
         let mut reasons = Vec::new();
         for address in &join.addresses {
-            match ask(local, &**transport, address, join).await {
+            match ask(local, &**transport, local.cluster(), address, join).await {
                 Ok(Ok(_)) if local.identity().is_some() => {
                     local.record_membership(&join.addresses);
                     return Ok(());
                 }
-                // The leader called this node's address, and reached another process that is a member.
-                Ok(Ok(_)) => {
-                    let address = &local.member().peer_addr;
-                    return Err(not_joined(format!("another process answers at {address} in its name; stop that one")));
-                }
+                Ok(Ok(_)) => return Err(not_joined(another_process(local))),
                 Ok(Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. }))) => {
                     if others.is_empty() {
                         return Err(not_joined(error.to_string()));
@@ -106,9 +102,41 @@ pub(in crate::node) async fn join(
     unreachable!("the range of attempts has no end")
 }
 
+/// Asks the member of `cluster` at `address` once. If a request is refused, the next one in `requests` is tried.
+pub(in crate::node) async fn join_once(
+    local: &LocalIdentity,
+    transport: &dyn Transport,
+    cluster: ClusterId,
+    address: &str,
+    requests: &[Join],
+) -> Result<(), String> {
+    let mut refusal = String::new();
+    for join in requests {
+        match ask(local, transport, Some(cluster), address, join).await? {
+            Ok(_) if local.identity().is_some() => {
+                local.record_membership(&join.addresses);
+                return Ok(());
+            }
+            Ok(_) => return Err(another_process(local)),
+            Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. })) => {
+                tracing::debug!(%error, replaces = ?join.replaces, "a join request was refused");
+                refusal = error.to_string();
+            }
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+    Err(refusal)
+}
+
+/// The leader has called this node's address, and reached another process that is a member.
+fn another_process(local: &LocalIdentity) -> String {
+    format!("another process answers at {} in its name; stop that one", local.member().peer_addr)
+}
+
 async fn ask(
     local: &LocalIdentity,
     transport: &dyn Transport,
+    cluster: Option<ClusterId>,
     address: &str,
     join: &Join,
 ) -> Result<Result<ChangeOutcome, MemberError>, String> {
@@ -122,7 +150,7 @@ async fn ask(
         replaces: join.replaces.clone().map(MemberRef::Name),
         ..NewMember::default()
     };
-    request_through(transport, address, local.cluster(), &Change::Add(new)).await
+    request_through(transport, address, cluster, &Change::Add(new)).await
 }
 
 /// Sends a change to a node, which forwards it to the leader if necessary. The outer error means no valid response.

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
-pub(super) use self::joining::join;
+pub(super) use self::joining::{join, join_once};
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember};
 use self::plan::{Plan, Refusal};
 pub use self::quorums::{Quorums, ZoneQuorum};

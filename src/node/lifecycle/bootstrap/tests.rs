@@ -3,9 +3,12 @@
 
 mod format;
 
+use bytes::Bytes;
 use futures::future::join_all;
 
 use super::*;
+use crate::node::datadir::directory::Directory;
+use crate::node::datadir::requests::{self, JoinRequest};
 use crate::transport::memory::Network;
 use crate::transport::{BoxFuture, PeerHandler};
 
@@ -324,6 +327,48 @@ async fn old_data_is_quarantined_only_when_the_new_identity_arrives() {
     local.adopt(new.clone()).unwrap();
     assert_eq!(local.directory().identity("a").unwrap(), Some(new));
     assert!(node.dir.path().join("damaged-1/identity").exists() && !local.is_rejoining());
+}
+
+#[tokio::test]
+async fn only_the_requested_cluster_makes_a_node_move_its_data_and_remove_the_request() {
+    let node = TestMember::new("a");
+    let dir = node.dir.path();
+    let old = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "a".into(), has_log: false };
+    Directory::open(dir).unwrap().write_identity(&old).unwrap();
+    requests::request_join(dir, ClusterId::new(8), &[address("b")]).unwrap();
+    let local = node.start(&Network::new());
+    local.begin_requested_join(JoinRequest::read(dir).unwrap().unwrap());
+    let offered = |cluster| Identity { cluster: ClusterId::new(cluster), id: NodeId::new(1_009), ..old.clone() };
+    assert_eq!(local.adopt(offered(7)), Err("a was told to join cluster 8, not 7".to_owned()));
+    assert_eq!(local.directory().identity("a").unwrap().as_ref(), Some(&old), "nothing was touched");
+    local.adopt(offered(8)).unwrap();
+    assert_eq!(local.directory().identity("a").unwrap(), Some(offered(8)));
+    assert!(dir.join("before-recovery-1/identity").exists() && !dir.join("damaged-1").exists());
+    assert!(requests::requested_join(dir).is_none() && !local.has_join_request() && !local.was_member());
+}
+
+#[test]
+fn the_requested_members_survive_a_restart_and_can_change_only_before_the_identity() {
+    let node = TestMember::new("b");
+    let start = || {
+        let directory = Directory::open(node.dir.path()).unwrap();
+        let identity = directory.identity("b").unwrap();
+        let member = Member { name: "b".into(), ..Member::default() };
+        let mut local = LocalIdentity::new(member, None, Arc::new(directory), identity);
+        local.accept_bootstrap_requests();
+        local
+    };
+    let alone = FirstMembers::from([("b".to_owned(), address("b"))]);
+    start().request_bootstrap(alone.clone()).unwrap();
+    start().request_bootstrap(first_members()).unwrap();
+    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
+    start().adopt(identity).unwrap();
+    assert_eq!(start().first_members(), Some(first_members()));
+    assert!(start().request_bootstrap(alone).unwrap_err().contains("a=a:1,b=b:1,c=c:1"));
+    assert!(start().awaits_bootstrap());
+    start().end_bootstrap();
+    assert!(!start().awaits_bootstrap());
+    assert!(start().request_bootstrap(first_members()).unwrap_err().contains("belongs to cluster 7"));
 }
 
 #[tokio::test]

@@ -18,12 +18,12 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use super::config::{NodeConfig, Origin};
-use super::start_error::StartError;
 use crate::node::context::Context;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine};
+use crate::node::lifecycle::config::{NodeConfig, Origin};
+use crate::node::lifecycle::start_error::StartError;
 use crate::node::membership::{self, Join};
 use crate::types::ClusterId;
 
@@ -36,10 +36,7 @@ const FOLDERS_MAX: usize = 3;
 
 /// Asks the cluster for a new identity. `lost` says what is wrong with the local data.
 pub(super) async fn rejoin(context: &Context, config: &NodeConfig, lost: StartError) -> Result<(), StartError> {
-    let (returning, cluster) = rejoin_request(config, context.local.identity().as_ref(), lost.cluster());
-    if !config.rejoins {
-        return Err(StartError::rejoin_disabled(lost));
-    }
+    let (returning, cluster) = rejoin_request(context, config, context.local.identity().as_ref(), lost.cluster());
     let refused = |lost: StartError, why: String| Err(StartError::NotTakenAnew { lost: Box::new(lost), why });
     if returning.addresses.is_empty() {
         return refused(
@@ -80,13 +77,13 @@ pub(super) async fn rejoin(context: &Context, config: &NodeConfig, lost: StartEr
 
 /// The join requests to try, in order, for a node that has an id but is not known to be a member. A member keeps its
 /// role. The command-line join flags apply only to a node that never was a member.
-pub(super) fn join_requests(config: &NodeConfig, identity: &Identity) -> Vec<Join> {
-    with_fallback(config, rejoin_request(config, Some(identity), None).0)
+pub(super) fn join_requests(context: &Context, config: &NodeConfig, identity: &Identity) -> Vec<Join> {
+    with_fallback(config, rejoin_request(context, config, Some(identity), None).0)
 }
 
 /// Counts the quarantine folders at each scrape.
 #[derive(Debug)]
-pub(super) struct QuarantineCollector(pub(in crate::node) PathBuf);
+pub(in crate::node) struct QuarantineCollector(pub(in crate::node) PathBuf);
 
 impl Collector for QuarantineCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
@@ -110,6 +107,7 @@ fn with_fallback(config: &NodeConfig, returning: Join) -> Vec<Join> {
 /// The join request of a node that has lost its data, and its former cluster if known. The addresses saved in the
 /// directory come first, because they are newer than those in the configuration.
 fn rejoin_request(
+    context: &Context,
     config: &NodeConfig,
     identity: Option<&Identity>,
     reported: Option<ClusterId>,
@@ -118,7 +116,7 @@ fn rejoin_request(
     let saved = LastMembers::read(&config.data_dir).filter(|saved| cluster.is_none_or(|mine| mine == saved.cluster));
     let cluster = cluster.or(saved.as_ref().map(|saved| saved.cluster));
     let mut addresses = saved.map(|saved| saved.peer_addrs).unwrap_or_default();
-    for address in config.addresses_of_others() {
+    for address in config.addresses_of_others(&context.search.settings.peers) {
         if !addresses.contains(&address) {
             addresses.push(address);
         }

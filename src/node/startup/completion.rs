@@ -1,0 +1,99 @@
+//! The last steps of a start, which need a running Raft: the first membership of a new cluster, or the end of a join.
+
+use std::time::Duration;
+
+use super::rejoin::join_requests;
+use super::search::Search;
+use super::{FirstMembership, PeerWait, Startup};
+use crate::node::datadir::directory::Identity;
+use crate::node::datadir::last_members::LastMembers;
+use crate::node::datadir::requests::JoinRequest;
+use crate::node::lifecycle::etcd_origin::EtcdOrigin;
+use crate::node::lifecycle::start_error::StartError;
+use crate::node::membership;
+use crate::raft::RaftNode;
+use crate::types::NodeId;
+
+/// The pause before a node that has an identity asks to join again.
+const JOIN_PAUSE: Duration = Duration::from_secs(5);
+
+impl Startup<'_> {
+    /// Repeats the join request until the local log says that this node is a member. The change that assigned its
+    /// identity may be incomplete, or the node may have been removed before it caught up.
+    pub(in crate::node) fn continue_joining(&self, identity: &Identity, raft: &RaftNode) {
+        let (context, raft) = (self.context.clone(), raft.clone());
+        let joins = join_requests(self.context, self.config, identity);
+        let mut search = self.search_of(identity);
+        self.context.tasks.spawn_until_stopped(async move {
+            let (local, removal) = (&context.local, &context.removal);
+            let is_member = || raft.committed_roster().members.contains_key(&raft.id());
+            while !is_member() && removal.get().is_none() {
+                // A node that is known to have been a member only asks whether it still is one.
+                let was_member = local.was_member();
+                let requests = if was_member { &joins[..joins.len().min(1)] } else { &joins[..] };
+                let refused = match &mut search {
+                    Some(search) if !was_member => Box::pin(search.ask_again()).await.err(),
+                    _ if requests.is_empty() => None,
+                    _ => membership::join(local, &context.transport, requests, None)
+                        .await
+                        .err()
+                        .map(|why| why.to_string()),
+                };
+                if let Some(error) = refused.filter(|_| !is_member()) {
+                    tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
+                    if was_member {
+                        let _ = removal.set(error);
+                    }
+                }
+                tokio::time::sleep(JOIN_PAUSE).await;
+            }
+            local.set_initialized(true);
+        });
+    }
+
+    /// The search for this identity's cluster, if a search has led to the identity.
+    fn search_of(&self, identity: &Identity) -> Option<Search> {
+        let last = LastMembers::read(&self.config.data_dir);
+        let was_requested = last.is_some_and(|last| last.cluster == identity.cluster && last.me == NodeId::ZERO);
+        let request = JoinRequest { cluster: identity.cluster, addresses: Vec::new() };
+        let searches = was_requested || !self.context.search.settings.peers.is_empty();
+        searches.then(|| Search::new(self.context.clone(), self.config, Some(request)))
+    }
+
+    /// The coordinator's last step: the first membership. Repeated after a crash, with the same members.
+    pub(in crate::node) async fn initialize(
+        &self,
+        known: Option<FirstMembership>,
+        identity: &Identity,
+        raft: &RaftNode,
+    ) -> Result<(), StartError> {
+        let local = self.context.local.clone();
+        let first = local.first_members().unwrap_or_default();
+        let coordinates = known.is_some() || first.keys().next() == Some(&identity.name);
+        // A migrated cluster has its membership in the chosen copy.
+        if coordinates && EtcdOrigin::read(&self.config.data_dir)?.is_none() {
+            let members = match known {
+                Some(members) => Some(members),
+                None if local.awaits_bootstrap() => {
+                    let _waiting = PeerWait::begin(self.context);
+                    Box::pin(Search::new(self.context.clone(), self.config, None).resume_bootstrap(&first)).await
+                }
+                None => Box::pin(self.bootstrap(&first)).await?,
+            };
+            raft.initialize(members.unwrap_or_default()).await?;
+            local.set_initialized(true);
+            local.end_bootstrap();
+            return Ok(());
+        }
+        let raft = raft.clone();
+        // The task ends when Raft stops. A stopped Raft counts as initialized, which is the safe assumption.
+        self.context.tasks.spawn(async move {
+            raft.wait_initialized().await;
+            local.set_initialized(true);
+            if local.awaits_bootstrap() && raft.is_initialized().await.is_ok_and(|is_initialized| is_initialized) {
+                local.end_bootstrap();
+            }
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! Asks every address that a node knows which cluster runs there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+
+use crate::clock;
+use crate::node::cluster::view::MemberReport;
+use crate::node::context::Context;
+use crate::node::datadir::last_members::LastMembers;
+use crate::node::lifecycle::bootstrap::{CALL_TIMEOUT, Request, Response, UNEXPECTED, ask_with_profile};
+use crate::node::peer_call::{MessageType, Recipient};
+use crate::transport::Channel;
+use crate::types::limits::FIRST_IDS;
+use crate::types::{ClusterId, NodeId};
+
+/// What responds at an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Neighbour {
+    /// A running member.
+    Member(Recipient),
+    /// A node that has an id in this cluster, and is starting or joining.
+    Starting(ClusterId),
+    /// A node with this name that takes part in a bootstrap.
+    Bootstrapping(String),
+    /// A node that waits for an identity.
+    Waiting,
+    /// No usable response, for this reason.
+    Silent(String),
+}
+
+/// The neighbours by peer address.
+pub(super) type Neighbourhood = BTreeMap<String, Neighbour>;
+
+/// The peer addresses of this node's last membership.
+pub(super) fn last_addresses(context: &Context) -> Vec<String> {
+    LastMembers::read(context.local.directory().path()).map(|last| last.peer_addrs).unwrap_or_default()
+}
+
+/// The `given` addresses and those of the callers so far, except this node's own.
+pub(super) fn with_callers(context: &Context, given: &[String]) -> BTreeSet<String> {
+    let all = given.iter().cloned().chain(context.search.callers());
+    all.filter(|address| *address != context.member.peer_addr).collect()
+}
+
+pub(super) async fn ask_all(context: &Context, addresses: BTreeSet<String>) -> Neighbourhood {
+    let mut calls = Vec::new();
+    for address in &addresses {
+        calls.push(ask(context, address));
+    }
+    let neighbours = join_all(calls).await;
+    addresses.into_iter().zip(neighbours).collect()
+}
+
+async fn ask(context: &Context, address: &str) -> Neighbour {
+    let (response, profile) = match ask_with_profile(&*context.transport, address, &Request::Probe, None).await {
+        Ok(reply) => reply,
+        Err(why) => return Neighbour::Silent(why),
+    };
+    match response {
+        Response::Identified { identity, initialized: true, .. } => {
+            Neighbour::Member(Recipient { cluster: identity.cluster, to: identity.id })
+        }
+        Response::Identified { identity, .. } if identity.id.get() > FIRST_IDS => Neighbour::Starting(identity.cluster),
+        Response::Identified { member, .. } => Neighbour::Bootstrapping(member.name),
+        Response::Pristine { first_members, .. } if first_members.is_empty() => Neighbour::Waiting,
+        Response::Pristine { member, .. } => Neighbour::Bootstrapping(member.name),
+        Response::Refused(why) => profile.cluster.map_or(Neighbour::Silent(why), Neighbour::Starting),
+        Response::EtcdOrigin(_) => Neighbour::Silent(UNEXPECTED.to_owned()),
+    }
+}
+
+/// The clusters that were found, each with the addresses of its nodes.
+pub(super) fn clusters(neighbours: &Neighbourhood) -> BTreeMap<ClusterId, Vec<String>> {
+    let mut clusters = BTreeMap::<_, Vec<_>>::new();
+    for (address, neighbour) in neighbours {
+        if let Neighbour::Member(Recipient { cluster, .. }) | Neighbour::Starting(cluster) = neighbour {
+            clusters.entry(*cluster).or_default().push(address.clone());
+        }
+    }
+    clusters
+}
+
+/// Names clusters and their addresses, for the operator.
+pub(super) fn describe(clusters: &BTreeMap<ClusterId, Vec<String>>) -> String {
+    let each = clusters.iter().map(|(cluster, addresses)| format!("cluster {cluster} at {}", addresses.join(", ")));
+    each.collect::<Vec<_>>().join(" and ")
+}
+
+/// Whether a member of any cluster is running.
+pub(super) fn has_member(neighbours: &Neighbourhood) -> bool {
+    neighbours.values().any(|neighbour| matches!(neighbour, Neighbour::Member(_)))
+}
+
+/// The committed members of a cluster, if its leader responds at one of the addresses.
+pub(super) async fn members_at_leader(
+    context: &Context,
+    addresses: BTreeSet<String>,
+    cluster: ClusterId,
+) -> Option<Vec<NodeId>> {
+    let neighbours = ask_all(context, addresses).await;
+    for (address, neighbour) in neighbours {
+        let Neighbour::Member(recipient) = neighbour else { continue };
+        if recipient.cluster != cluster {
+            continue;
+        }
+        // The request of `cluster::view` consists of its recipient.
+        let request = MessageType::View.encode(&recipient);
+        let reply =
+            context.transport.ask_anybody(&address, Channel::Control, request, clock::now() + CALL_TIMEOUT).await;
+        if let Ok(reply) = reply
+            && let Ok((MemberReport { leads: true, roster: Some(roster), .. }, _)) =
+                MessageType::View.decode::<MemberReport>(&reply)
+        {
+            return Some(roster.members);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::node::cluster::profile::Introduction;
+    use crate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, NodeOptions, Origin, SearchSettings};
+    use crate::raft::RaftConfig;
+    use crate::transport::memory::Network;
+    use crate::types::Member;
+
+    #[tokio::test]
+    async fn a_node_knows_its_peers_its_last_members_and_only_the_callers_with_a_certificate() {
+        let dir = crate::test_support::files::store_dir().unwrap();
+        let cluster = ClusterId::new(7);
+        LastMembers { cluster, me: NodeId::new(1), peer_addrs: vec!["last:1".into()] }.write(dir.path()).unwrap();
+        let config = NodeConfig {
+            data_dir: dir.path().to_owned(),
+            member: Member { name: "n1".into(), peer_addr: "own:1".into(), ..Member::default() },
+            origin: Origin::Directory,
+            rejoins: true,
+            policy: MemberPolicy::default(),
+            raft: RaftConfig::small(dir.path()),
+            archive: ArchiveConfig::default(),
+        };
+        let peers = vec!["own:1".to_owned(), "listed:1".to_owned()];
+        let search = SearchSettings { peers: peers.clone(), ..SearchSettings::default() };
+        let options = NodeOptions { search, ..NodeOptions::default() };
+        let node = Node::open_with(options, &config, Arc::new(Network::new().endpoint("own:1"))).unwrap();
+        let probe = |address: &str| {
+            let caller = Introduction { peer_addr: address.to_owned(), cluster, lineage: Default::default() };
+            MessageType::Bootstrap.encode(&(Request::Probe, caller))
+        };
+        let handler = node.peer_handler();
+        handler.handle(Channel::Control, probe("anonymous:1")).await.unwrap();
+        handler.handle_of("n2", Channel::Control, probe("verified:1")).await.unwrap();
+        let given = [peers, last_addresses(&node.0.context)].concat();
+        assert_eq!(Vec::from_iter(with_callers(&node.0.context, &given)), ["last:1", "listed:1", "verified:1"]);
+    }
+}

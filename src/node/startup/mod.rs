@@ -1,0 +1,65 @@
+//! Decides how a node starts, and takes it to a running Raft (ADR 33).
+//!
+//! `survey` reads the data directory. `plan` turns its facts and the settings into one step, without any I/O. `execute`
+//! takes that step, adds the result to the survey, and plans again. `open` makes the first plan, also for
+//! `quorate config check`.
+
+mod completion;
+mod discovery;
+mod execute;
+pub(super) mod open;
+pub(super) mod operator_bootstrap;
+mod plan;
+pub(super) mod rejoin;
+mod search;
+pub(super) mod search_state;
+mod stores;
+pub(super) mod survey;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::context::Context;
+use super::lifecycle::bootstrap::{self, BootstrapError, FirstMembers};
+use super::lifecycle::config::NodeConfig;
+use crate::clock;
+use crate::types::{Member, NodeId};
+
+/// The members that the coordinator of a bootstrap writes as the first membership.
+type FirstMembership = BTreeMap<NodeId, Member>;
+
+/// A node that is starting.
+pub(super) struct Startup<'a> {
+    pub(super) context: &'a Arc<Context>,
+    pub(super) config: &'a NodeConfig,
+    /// Where Raft runs; `None` for the caller's runtime.
+    pub(super) raft_runtime: Option<&'a Handle>,
+}
+
+impl Startup<'_> {
+    /// Bootstraps with the members of `--initial-cluster`. Only the coordinator gets the first membership.
+    async fn bootstrap(&self, first: &FirstMembers) -> Result<Option<FirstMembership>, BootstrapError> {
+        let _waiting = PeerWait::begin(self.context);
+        let outcome = bootstrap::run_bootstrap(&self.context.local, &self.context.transport, first).await?;
+        tracing::info!(cluster = outcome.identity.cluster.get(), id = outcome.identity.id.get(), "identity assigned");
+        Ok(outcome.members)
+    }
+}
+
+/// Marks the start as waiting for other members or for an operator, until it is dropped.
+struct PeerWait<'a>(&'a Context);
+
+impl<'a> PeerWait<'a> {
+    fn begin(context: &'a Context) -> Self {
+        *context.waits_for_peers_since.lock() = Some(clock::now());
+        Self(context)
+    }
+}
+
+impl Drop for PeerWait<'_> {
+    fn drop(&mut self) {
+        *self.0.waits_for_peers_since.lock() = None;
+    }
+}

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::builder::{PathBufValueParser, Resettable, TypedValueParser as _};
-use clap::{Arg, Command, ValueHint};
+use clap::{Arg, Args as _, Command, FromArgMatches as _, ValueHint};
 
+use super::failure::{self, Failure};
 use crate::codec::secret::unquote;
-use crate::config::paths;
+use crate::config::{NodeSettings, paths};
 
 const PREFIX: &str = "QUORATE_";
 
@@ -45,6 +46,17 @@ fn with_normalized_value(mut argument: Arg, variables: &Variables) -> Arg {
     }
     // clap needs a `'static` default value.
     argument.default_value(&*value.to_owned().leak()).hide_default_value(true)
+}
+
+/// A node's settings in `QUORATE_*` variables.
+pub(super) fn node_settings(variables: &Variables) -> Result<NodeSettings, Failure> {
+    let definition = normalized(NodeSettings::augment_args(Command::new("serve")), variables);
+    let settings =
+        definition.try_get_matches_from(["serve"]).and_then(|matches| NodeSettings::from_arg_matches(&matches));
+    settings.map_err(|error| {
+        let line = failure::parser_line(&error.to_string(), "quorate serve");
+        Failure::usage(format!("in a QUORATE_* variable: {line}"))
+    })
 }
 
 /// The `QUORATE_*` variables that nothing reads, which are usually typos.

@@ -6,7 +6,7 @@ mod survey;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use clap::{Args as _, FromArgMatches as _};
+use clap::Args as _;
 
 use self::plan::{Flags, Refusal, Step, equivalent_settings, plan};
 use self::survey::{Data, Facts};
@@ -69,7 +69,7 @@ impl Etcd {
         }
         let prints_config = arguments.prints_config;
         let mut translation = Translation::new(arguments, variables)?;
-        let own = settings_in(variables)?.or(translation.own_settings()?);
+        let own = environment::node_settings(variables)?.or(translation.own_settings()?);
         let has_own_peer_addr = own.advertise_peer_addr.is_some();
         let given = own.or(translation.settings()?);
         let dir = given.data_dir.clone().unwrap_or_default();
@@ -199,17 +199,6 @@ impl Start<'_> {
             ),
         }
     }
-}
-
-/// The settings in `QUORATE_*` variables.
-fn settings_in(variables: &Variables) -> Result<NodeSettings, Failure> {
-    let definition = environment::normalized(NodeSettings::augment_args(clap::Command::new("etcd")), variables);
-    let settings =
-        definition.try_get_matches_from(["etcd"]).and_then(|matches| NodeSettings::from_arg_matches(&matches));
-    settings.map_err(|error| {
-        let line = failure::parser_line(&error.to_string(), "quorate serve");
-        Failure::usage(format!("in a QUORATE_* variable: {line}"))
-    })
 }
 
 /// Names the settings that come from the environment, and so are missing in the printed file. Some values are secret.

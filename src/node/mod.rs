@@ -50,6 +50,9 @@ pub(crate) use archiving::{ArchiveLocation, ArchivePoint, ArchiveWindows, Config
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
 pub(crate) use changes::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot, SetUpdate, WatchSet};
+#[cfg(test)]
+pub(crate) use cluster::description::ListedMember;
+pub(crate) use cluster::description::{MemberState, NodeDescription, describe_node};
 pub use cluster::format_level::FormatLevels;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};

@@ -13,9 +13,9 @@ use bytes::Bytes;
 
 use super::archiving::Archiving;
 use super::cluster::leader_transfer::Transfers;
-use super::cluster::probes;
 use super::cluster::profile::Introduction;
 use super::cluster::view::ViewHandler;
+use super::cluster::{description, probes};
 use super::context::Context;
 use super::datadir::free_space::FreeSpace;
 use super::kv::compaction::ManualCompaction;
@@ -101,7 +101,13 @@ impl PeerHandler for PeerRouter {
         // removed member needs `View` to learn of its removal.
         let is_for_members = !matches!(
             MessageType::of(&request),
-            None | Some(MessageType::Bootstrap | MessageType::View | MessageType::Membership | MessageType::Probe)
+            None | Some(
+                MessageType::Bootstrap
+                    | MessageType::View
+                    | MessageType::Membership
+                    | MessageType::Probe
+                    | MessageType::Describe
+            )
         );
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_non_member(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
@@ -146,6 +152,9 @@ impl PeerRouter {
                 Box::pin(std::future::ready(reply))
             }
             (Some(MessageType::View), Some(running)) => Box::pin(std::future::ready(running.view.handle(&request))),
+            (Some(MessageType::Describe), Some(running)) => {
+                Box::pin(async move { description::handle(&self.context, &running.archiving, &request).await })
+            }
             (Some(MessageType::Series), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
             (Some(MessageType::Transfer), Some(running)) => {
                 Box::pin(async move { running.transfers.handle(&request).await })

@@ -34,9 +34,9 @@ pub(crate) async fn rejoin(site: &Site<'_>, via: Option<&str>) -> Result<Rejoine
     let nodes = Nodes::ask(site, stored.as_ref(), via).await;
     let cluster = choose(&nodes, stored.as_ref(), via)?;
     let was_member = stored.as_ref().is_some_and(|stored| stored.cluster == cluster);
-    let requested = node::requested_join(&site.data_dir);
-    // A request for another cluster is replaced, also by the node's own cluster.
-    if requested.map_or(!was_member, |requested| requested != cluster) {
+    // A member that does not serve may be corrupt, or may have been removed. The node finds that out when it starts.
+    let is_done = was_member && nodes.own().is_some_and(nodes::serves);
+    if !is_done && node::requested_join(&site.data_dir) != Some(cluster) {
         let addresses: Vec<String> = nodes.of(cluster).map(|node| node.peer_addr.clone()).collect();
         site.stop()?;
         node::request_join(&site.data_dir, cluster, &addresses)?;
@@ -64,7 +64,9 @@ fn choose(nodes: &Nodes, stored: Option<&StoredMember>, via: Option<&str>) -> Re
     let Some(stored) = stored else { return Ok(cluster) };
     let own_revision = nodes.own().and_then(|own| own.state.as_ref()).map(|state| state.revision);
     let name = &node.name;
-    match (node.parent, own_revision) {
+    // A member that has just joined may not know its cluster's parent yet.
+    let parent = nodes.of(cluster).find_map(|member| member.parent);
+    match (parent, own_revision) {
         (Some(_), _) if cluster == stored.cluster => Ok(cluster),
         (None, _) if stored.parent.is_none() => Err(Error::refused(format!(
             "{name} serves cluster {cluster}, which no recovery has created; nothing was changed. First run \

@@ -113,14 +113,12 @@ impl<'a> PendingRecovery<'a> {
         state: RecoveredState,
         raise: RevisionBump,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
-        let Self { directory, parent, term, log, founder, preparation, folder } = self;
+        let Self { parent, term, log, founder, preparation, folder, .. } = self;
         let lineage = Lineage::restored(parent, state.machine.applied().position);
         let made = state.finish(term, &founder, raise, &folder.0, log).await?;
         let identity =
             Identity { cluster: founder.cluster, id: founder.id, name: founder.member.name.clone(), has_log: true };
         write_identity(&folder.0, &identity, Level::FIRST, lineage)?;
-        // The downloads of an interrupted `restore` would keep the node from starting.
-        directory.remove_stage()?;
         Ok((founder, made, preparation.complete()?))
     }
 }

@@ -245,7 +245,9 @@ impl CheckpointThread {
         } else {
             let work = move || {
                 lower_thread_priority();
+                let mut turn = CompactionTurn::default();
                 while let Some(work) = worker.checkpointer.wait_for_work_or_sweep() {
+                    let work = turn.limit(work, worker.checkpointer.is_overlay_full());
                     let (started, cpu_before) = (clock::now(), clock::own_thread_cpu());
                     if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
                         return;
@@ -297,6 +299,30 @@ impl CheckpointThread {
     }
 }
 
+/// Limits how long compaction may keep a full overlay, and with it all requests, waiting for a checkpoint.
+#[derive(Default)]
+struct CompactionTurn {
+    blocks_since: Option<clock::Instant>,
+}
+
+impl CompactionTurn {
+    /// Well below the default deadline of a request.
+    const BLOCKING_MAX: Duration = Duration::from_secs(2);
+
+    /// Returns `work`, or a checkpoint instead if the turn is over.
+    fn limit(&mut self, work: Option<CheckpointWork>, is_overlay_full: bool) -> Option<CheckpointWork> {
+        if work != Some(CheckpointWork::Compaction) || !is_overlay_full {
+            self.blocks_since = None;
+            return work;
+        }
+        if self.blocks_since.get_or_insert_with(clock::now).elapsed() < Self::BLOCKING_MAX {
+            return work;
+        }
+        self.blocks_since = None;
+        Some(CheckpointWork::Checkpoint)
+    }
+}
+
 /// Whether compaction must not pause. Its lag does not show that: only writes add to it, and a low disk rejects them.
 fn needs_space(checkpointer: &Checkpointer, gauge: &DiskGauge) -> bool {
     gauge.report().is_short || checkpointer.has_urgent_garbage()
@@ -311,7 +337,9 @@ fn compaction_pause(cpu: Duration, elapsed: Duration, lag_percent: u32) -> Durat
 
 /// The thread's loop as a task for simulations, which polls instead of blocking.
 async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error) -> bool>) {
+    let mut turn = CompactionTurn::default();
     while let Some(work) = worker.checkpointer.poll_work() {
+        let work = turn.limit(work, worker.checkpointer.is_overlay_full());
         if !is_simulated_hang() && (work.is_some_and(|work| !worker.perform(work)) || !worker.sweep()) {
             return;
         }
@@ -352,6 +380,19 @@ mod tests {
         assert!(!needs_space(&checkpointer, &gauge));
         drop(gauge.block_catch_up(Some(LogPosition::default())));
         assert!(needs_space(&checkpointer, &gauge) && checkpointer.compaction_lag_percent() == 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn compaction_keeps_a_full_overlay_waiting_for_two_seconds_at_most() {
+        let mut turn = CompactionTurn::default();
+        let mut checkpoints = Vec::new();
+        for second in 0..10 {
+            if turn.limit(Some(CheckpointWork::Compaction), second >= 4) == Some(CheckpointWork::Checkpoint) {
+                checkpoints.push(second);
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(checkpoints, [6, 9]);
     }
 
     /// An engine that panics on every commit.

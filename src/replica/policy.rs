@@ -250,13 +250,16 @@ impl Policy {
         // The log since the last snapshot may all be new data, but a snapshot holds no more than the state does.
         let growth_max = (state.live_rows + state.values + state.overlay).saturating_sub(snapshots.next.reserve);
         let next_snapshot = snapshots.next.reserve + self.uncovered(sizes).min(log.bytes + log.copied).min(growth_max);
+        // On a disk of its own, the log can't take a snapshot's space. A quarantined member may apply nothing before
+        // its refill, which has a reserve of its own.
+        let log_competes = sizes.disks.len() == 1 && !sizes.awaits_refill;
         DataSizes {
             state: state.bytes.unwrap_or(0) + snapshots.retained + snapshots.unfinished,
             rows: state.live_rows,
             free_pages: state.rows.saturating_sub(state.live_rows),
             overlay: state.overlay,
-            // A quarantined member may apply nothing before its refill, which has a reserve of its own.
-            unapplied: if sizes.awaits_refill { 0 } else { self.log_between(*log, state.applied, log.committed) },
+            unapplied: if log_competes { self.log_between(*log, state.applied, log.committed) } else { 0 },
+            is_snapshot_postponed: log_competes && state.is_compaction_overdue,
             // Copies in progress already occupy some of the space reserved for them.
             next_snapshot: next_snapshot.saturating_sub(snapshots.unfinished),
             values: state.values,

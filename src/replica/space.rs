@@ -55,10 +55,11 @@ pub(super) fn floor(disk: DiskSpace, overlay: u64) -> u64 {
     LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
 }
 
-/// The free space that entries leave while a member applies them more slowly than they arrive. Its log can be purged
-/// only after it was applied and a snapshot has fitted, so a log that took this space would stay for good.
+/// The free space that entries leave while a member applies or compacts them more slowly than they arrive. Its log can
+/// be purged only after it was applied and a snapshot has fitted, so a log that took this space would stay for good.
 fn lag_reserve(disk: DiskSpace, sizes: DataSizes) -> u64 {
-    if sizes.unapplied == 0 { 0 } else { margin(disk) + sizes.unapplied + sizes.next_snapshot }
+    let lags = sizes.unapplied > 0 || sizes.is_snapshot_postponed;
+    if lags { margin(disk) + sizes.unapplied + sizes.next_snapshot } else { 0 }
 }
 
 /// The reason for rejecting the leader's data. It never varies: the leader recognizes it, and rate-limits it in its log.
@@ -80,6 +81,8 @@ pub(crate) struct DataSizes {
     pub(crate) overlay: u64,
     /// An estimate of the committed log that is not applied yet; zero if that is little.
     pub(crate) unapplied: u64,
+    /// Whether the next snapshot waits for compaction, while the log grows on its disk.
+    pub(crate) is_snapshot_postponed: bool,
     /// An upper estimate of the next snapshot's size.
     pub(crate) next_snapshot: u64,
     /// The live bytes of the value files.

@@ -112,6 +112,11 @@ impl Checkpointer {
         signal.requested || self.is_over_soft_limit()
     }
 
+    /// Whether `apply` waits for a checkpoint.
+    pub(crate) fn is_overlay_full(&self) -> bool {
+        self.store.limited_overlay_bytes() >= self.store.config.overlay_bytes_hard
+    }
+
     fn is_over_soft_limit(&self) -> bool {
         self.store.active_bytes() >= self.store.config.overlay_bytes_soft
     }

@@ -472,3 +472,18 @@ fn a_member_that_applies_slowly_keeps_the_space_for_the_snapshot_that_frees_its_
     assert_eq!(measure(&member, 2 * MIB, snapshot_bytes + MIB), (false, true, false));
     assert_eq!(measure(&member, member.last, snapshot_bytes + MIB), (true, true, true));
 }
+
+#[test]
+fn a_log_on_its_own_disk_reserves_no_space_for_a_snapshot() {
+    let mut member = Member::new(0);
+    member.last += DISK / 4;
+    let mut sizes = member.measure();
+    sizes.state.applied = Some(MIB);
+    sizes.state.is_compaction_overdue = true;
+    let policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes);
+    let shared = policy.data_sizes(&sizes);
+    assert!(shared.unapplied > 0 && shared.is_snapshot_postponed);
+    sizes.disks.extend(member.measure().disks);
+    let separate = policy.data_sizes(&sizes);
+    assert!(separate.unapplied == 0 && !separate.is_snapshot_postponed);
+}

@@ -173,8 +173,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // space. So the next attempt uses a later state.
                 Some(Err(error)) if error.is_full() => {
                     tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
-                    let reader = &self.reader;
-                    pause_after_full_disk(attempted_at.elapsed(), || reader.load().is_compacting()).await;
+                    let (reader, disk) = (&self.reader, &self.snapshots.disk);
+                    let frees_space = || disk.report().is_short && reader.load().is_compacting();
+                    pause_after_full_disk(attempted_at.elapsed(), frees_space).await;
                 }
                 // The state machine can't wait for a repair here. The next attempt marks the whole store as corrupt.
                 Some(Err(error)) if corrupt_value(&error).is_some() && self.corrupt_values.abandon() => {}

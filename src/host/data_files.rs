@@ -104,7 +104,7 @@ entries! {
     WHEREABOUTS: "" Exact "whereabouts", Missing, Kept, Kept, true;
     /// The initial members, from the operator's request until the bootstrap is complete
     BOOTSTRAP_REQUEST: "" Exact "bootstrap-request", Missing, Removed, Removed, false;
-    /// The cluster that the operator has told this node to join, and its addresses
+    /// The cluster that the operator has chosen for this node, and its addresses
     JOIN_REQUEST: "" Exact "join-request", Refused, Removed, Removed, false;
     /// What a migration found in the directory of an etcd member
     ETCD_ORIGIN: "" Exact "etcd-origin", Refused, Kept, Kept, true;

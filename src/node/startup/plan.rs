@@ -40,7 +40,7 @@ pub(super) struct Facts {
     pub(super) last_membership: LastMembership,
     /// Whether the members of a migrated etcd still have to choose one of their copies.
     pub(super) has_unchosen_copy: bool,
-    /// The cluster that the operator has told this node to join.
+    /// The cluster that the operator has chosen for this node.
     pub(super) requested: Option<ClusterId>,
     /// Whether nothing speaks against the identity that the node has in the requested cluster.
     pub(super) is_confirmed: bool,

@@ -102,6 +102,6 @@ pub(super) fn check_etcd_data(
 /// A path as one word for a shell.
 pub(super) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
-    let is_plain = text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character));
+    let is_plain = text.chars().all(|character| character.is_alphanumeric() || "/:._-".contains(character));
     if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

@@ -99,7 +99,7 @@ impl Preparation<'_> {
             return Ok(());
         }
         if let Some(cluster) = requested_join(&self.data_dir) {
-            tracing::warn!(%cluster, "ignoring --force-new-cluster, because this node was told to join a cluster");
+            tracing::warn!(%cluster, "ignoring --force-new-cluster, because 'quorate node rejoin' has requested a join");
             return Ok(());
         }
         if self.data_dir.join(FORCED_MARKER).exists() {

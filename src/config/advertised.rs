@@ -1,7 +1,7 @@
 //! Derives a node's advertised addresses and zone from its settings, and checks the settings for bootstrap and joining.
 //!
 //! An advertised address is never a wildcard. `--initial-cluster` constrains a node only while it bootstraps, that is,
-//! while its directory has no identity, and neither `--join` nor the operator has told it to join.
+//! while its directory has no identity, and neither `--join` nor the operator has requested a join.
 
 use std::path::Path;
 

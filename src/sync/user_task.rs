@@ -11,11 +11,15 @@ use super::Context;
 use super::runner::RETRY_PAUSE_MAX;
 use super::source::Source;
 use super::user_copier::{CopyError, UserCopier};
+use crate::clock::{self, Instant};
 use crate::types::redact_urls;
 use crate::wire::SyncDeclaration;
 
 /// The pause between two passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A client keeps the CA and the token that it was built with, and a rotation replaces their files.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Copies users whenever the mirror is set to. Never returns.
 pub(super) async fn run(context: Context, name: String, copier: Arc<Mutex<UserCopier>>) {
@@ -37,24 +41,24 @@ pub(super) async fn run(context: Context, name: String, copier: Arc<Mutex<UserCo
     }
 }
 
-/// `kept` is the connection of the previous pass, if that succeeded.
+/// `kept` is the connection of the previous pass, if that succeeded, and when it was made.
 async fn pass(
     context: &Context,
     name: &str,
-    kept: &mut Option<Source>,
+    kept: &mut Option<(Source, Instant)>,
     copier: &Mutex<UserCopier>,
 ) -> Result<(), CopyError> {
-    let source = match kept.take() {
-        Some(source) => source,
+    let (source, made) = match kept.take().filter(|(_, made)| made.elapsed() < CONNECTION_AGE_MAX) {
+        Some(kept) => kept,
         None => {
             let mirror = context.node.mirrors().get(name).cloned().ok_or(CopyError::Changed)?;
             let declaration: SyncDeclaration =
                 serde_json::from_slice(&mirror.declaration).map_err(|error| CopyError::Failed(error.to_string()))?;
             let connected = Box::pin(Source::connect(context.client.clone(), &context.files, &declaration, 0)).await;
-            connected.map_err(CopyError::Failed)?
+            (connected.map_err(CopyError::Failed)?, clock::now())
         }
     };
     copier.lock().await.copy(&source.client).await?;
-    *kept = Some(source);
+    *kept = Some((source, made));
     Ok(())
 }

@@ -31,7 +31,7 @@ pub(super) struct Facts {
     pub(super) data_dir: PathBuf,
     /// Whether the node has ever been a member.
     pub(super) has_members_file: bool,
-    /// Whether the operator has told the node which cluster to join.
+    /// Whether the operator has requested that the node joins a cluster.
     pub(super) has_join_request: bool,
     /// The name that the migration has given to the member, if etcd's was not valid.
     pub(super) name: Option<Name>,

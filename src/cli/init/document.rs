@@ -119,8 +119,12 @@ impl Document {
         };
         let (key, value) = (setting_name("--set", key)?, value.trim());
         let mut text = format!("{key} = {value}\n");
-        if text.parse::<Table>().is_err() && !value.starts_with(['"', '\'', '[']) {
-            text = format!("{key} = {}\n", serde_json::Value::from(value));
+        let quoted = format!("{key} = {}\n", serde_json::Value::from(value));
+        let is_valid = |text: &str| NodeSettings::from_toml(text, Path::new("")).is_ok();
+        // A string can look like a number.
+        let needs_quotes = text.parse::<Table>().is_err() || (!is_valid(&text) && is_valid(&quoted));
+        if needs_quotes && !value.starts_with(['"', '\'', '[']) {
+            text = quoted;
         }
         if let Err(ConfigError::Syntax { why, .. }) = NodeSettings::from_toml(&text, Path::new("")) {
             return Err(Failure::usage(format!("--set {key}: {why}")));
@@ -254,5 +258,7 @@ mod tests {
             assert!(document.set(invalid).is_err(), "{invalid}");
         }
         assert!(document.text().starts_with("history = \"2h\"\nread_leases = true\n\n[[backup]]\n"));
+        document.set("jwt_audience=123").unwrap();
+        assert_eq!(document.value("jwt_audience"), Some(Value::from("123")));
     }
 }

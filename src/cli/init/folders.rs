@@ -22,6 +22,9 @@ use crate::tls::{self, PeerIdentity};
 
 const VERSION: &str = "version";
 
+/// A copy of a node's configuration from before `init` first rewrote it.
+const ORIGINAL_CONFIG: &str = "quorate.toml.orig";
+
 /// The operator's file with the data keys that rotations have removed. Copies of a data directory still need them.
 pub(super) const RETIRED_KEYS: &str = "retired-data.keys";
 
@@ -127,6 +130,7 @@ pub(super) fn update(cluster: &Cluster, renewal: Renewal, changes: &mut Changes)
     for (member, folder, contents) in prepared {
         let write = |to: &Path| contents.iter().try_for_each(|(name, content)| files::write(&to.join(name), content));
         if folder.exists() {
+            keep_original_config(&folder)?;
             if drops_old_keys(cluster, member) {
                 retire_keys(cluster, member)?;
             }
@@ -140,6 +144,15 @@ pub(super) fn update(cluster: &Cluster, renewal: Renewal, changes: &mut Changes)
         changes.folders.insert(folder);
     }
     Ok(())
+}
+
+/// Release 0.3.0 wrote no marker and never rewrote the file, so it may have edits anywhere.
+fn keep_original_config(folder: &Path) -> Result<(), Failure> {
+    let file = folder.join(CONFIG);
+    if files::read_text(&file)?.contains(MARKER) {
+        return Ok(());
+    }
+    files::write(&folder.join(ORIGINAL_CONFIG), files::read(&file)?)
 }
 
 /// The files that a member's folder must have. A certificate that stays is left out.

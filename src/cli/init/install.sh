@@ -13,6 +13,7 @@ cd "$(dirname "$0")"
 
 etc=/etc/quorate
 config=/etc/quorate.toml
+variables=/etc/default/quorate
 staged=$etc/.staged
 # The files from before a change that the node has not applied yet. An interrupted run leaves this folder.
 previous=$etc/replaced/pending
@@ -30,6 +31,24 @@ setting() { sed -En "/^[[:space:]]*\[/q; s/^[[:space:]]*$1[[:space:]]*=[[:space:
 # The lines of a configuration that matter to a running node.
 effective() {
     grep -Ev '^[[:space:]]*(#|$|(peers|join|initial_cluster|replaces)[[:space:]]*=)' "$1" | tr -d '\r' || true
+}
+
+# The keys and table headers of a configuration, sorted. One that occurs twice is listed twice.
+keys_in() {
+    effective "$1" | sed -En 's/^[[:space:]]*(\[\[?[a-z_.]+\]\]?|[a-z0-9_]+[[:space:]]*=).*/\1/p' | tr -d ' \t=' | sort
+}
+
+# Exports the service's variables, which may hold credentials, keys and settings. Like systemd, it skips other lines.
+export_variables() {
+    local line name value
+    [[ -f $variables ]] || return 0
+    while IFS= read -r line || [[ $line ]]; do
+        [[ $line =~ ^[[:space:]]*([A-Za-z_][A-Za-z0-9_]*)[[:space:]]*=[[:space:]]*(.*[^[:space:]])? ]] || continue
+        name=${BASH_REMATCH[1]} value=${BASH_REMATCH[2]}
+        [[ $value != \"*\" && $value != \'*\' ]] || value=${value:1:-1}
+        # The script must still find its programs.
+        [[ $name == PATH ]] || export "$name=$value"
+    done <$variables
 }
 
 # Each certificate of a file on one line.
@@ -85,7 +104,7 @@ read_folder() {
 
 # Refuses a folder that is not a successor of the installed one.
 check_successor() {
-    local other active keep='move it away if no node needs it'
+    local other active lost keep='move it away if no node needs it'
     # The packaged file has only comments and the default data directory.
     is_new=true
     if [[ -e $config ]] && grep -Evq '^[[:space:]]*(#|$)|^data_dir = "/var/lib/quorate"$' "$config"; then
@@ -105,6 +124,10 @@ check_successor() {
         [[ $other == "$node" ]] || fail "this is the folder of $node, but this machine is $other; copy that node's folder"
         [[ $(setting data_dir "$config") == "$(setting data_dir quorate.toml)" ]] ||
             fail "data_dir in $config differs from the folder's, and this script moves no data; make them the same"
+        # Release 0.3.0 installed no version, and its settings were changed on the nodes.
+        lost=$(comm -23 <(keys_in "$config") <(keys_in quorate.toml) | uniq | paste -sd ' ')
+        [[ -e $etc/version || -z $lost ]] ||
+            fail "the folder lacks these settings of $config: $lost. Add them to operator/common.toml, or remove them here"
     fi
     if (($(version_in .) < $(version_in $etc))); then
         fail "this folder has version $(version_in .), but version $(version_in $etc) is installed; copy the newest folder"
@@ -114,7 +137,7 @@ check_successor() {
         grep -Fq -- "$active" data.key || fail "$etc/data.key exists with other content, and the folder lacks its key; $keep"
     fi
     if ! $force && differs ca.crt $etc/ca.crt && ! grep -Fxqf <(certificates $etc/ca.crt) <(certificates ca.crt); then
-        fail "this node knows none of the folder's CAs; if it has missed a rotation, give --force"
+        fail "this node knows none of the folder's CAs; give --force only if the other members already trust one"
     fi
 }
 
@@ -126,7 +149,9 @@ check_staged() {
     done
     sed "${paths[@]}" quorate.toml >$staged/mapped
     install -g quorate -m 0640 $staged/mapped $staged/quorate.toml
-    report=$(runuser -u quorate -- quorate config check $staged/quorate.toml 2>&1) && is_valid=true || is_valid=false
+    is_valid=true
+    report=$(export_variables && runuser -u quorate -- quorate config check $staged/quorate.toml 2>&1) ||
+        is_valid=false
     report=${report//"$staged/quorate.toml"/$config}
     grep -v 'assuming that the running node has it' <<<"${report//"$staged"/$etc}" || true
 }
@@ -182,7 +207,7 @@ keep_previous() {
     sync $config $etc
     rmdir $previous/sync-files $previous 2>/dev/null && return
     local kept
-    kept=$(mktemp -d "$etc/replaced/$(date -u +%Y%m%dT%H%M%SZ).XXX")
+    kept=$etc/replaced/$(date -u +%Y%m%dT%H%M%SZ).$$
     mv -T $previous "$kept"
     say "the replaced files are in $kept"
 }

@@ -283,7 +283,17 @@ impl Init {
         self.unset.iter().try_for_each(|key| cluster.common.unset(key))?;
         self.set.iter().try_for_each(|setting| cluster.common.set(setting))?;
         if let Some(other) = &self.unlink {
+            let has_standby = cluster.state.standbys.iter().any(|link| link.name == other.as_str());
             cluster.unlink(other)?;
+            if has_standby && !cluster.state.is_linked() {
+                outcome.warnings.push(format!(
+                    "the machines of {other} still have an administrator's token; run 'quorate auth user remove {} \
+                     --context {}', and delete {}",
+                    files::MIRROR_USER,
+                    cluster.name,
+                    cluster.file(files::SYNC_FILES).join(files::MIRROR_TOKEN).display()
+                ));
+            }
         }
         folders::check(&cluster)?;
         let witness = self.witness();

@@ -116,6 +116,9 @@ fn a_folder_of_release_0_3_gets_peers_and_keeps_its_keys_and_own_settings() {
     let settings = NodeSettings::from_toml(&config, Path::new(CONFIG)).unwrap();
     assert!(settings.history.is_some() && settings.initial_cluster.is_none() && settings.sync_files.is_none());
     assert_eq!((keys(), text(site, "prod/n1/version").as_str()), (before, "1\n"));
+    update(&open(site, "prod"), Renewal::Certificates);
+    assert!(text(site, "prod/n1/quorate.toml.orig").contains("initial_cluster"));
+    assert!(!site.join("prod/n2/quorate.toml.orig").exists());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The files `join-request` and `bootstrap-request`: what the operator has told a node to do, until it is done.
+//! The files `join-request` and `bootstrap-request`: requests of the operator, until the node has carried them out.
 //!
 //! They hold no secret and are never encrypted, so they can be written without the directory's key.
 
@@ -29,7 +29,7 @@ pub(in crate::node) struct JoinRequest {
 }
 
 impl JoinRequest {
-    /// An unreadable file is an error, because the node would otherwise serve the data that it was told to leave.
+    /// An unreadable file is an error, because the node would otherwise serve the data that it must leave.
     pub(in crate::node) fn read(dir: &Path) -> Result<Option<Self>, DirectoryError> {
         read(dir, &JOIN_REQUEST, JOIN_MAGIC).map_err(|error| {
             let advice = format!("{error}; run 'quorate node rejoin' again, or remove the file to cancel the join");

@@ -1,5 +1,5 @@
 //! Looks for a node's cluster without a time limit, and joins it. A node does that if it has `peers` and no identity,
-//! or if the operator has told it to join a certain cluster.
+//! or if the operator has requested that it joins a certain cluster.
 //!
 //! The node never chooses between two clusters, and never bootstraps by itself. No refusal ends the search, because the
 //! cluster may be recovered meanwhile.

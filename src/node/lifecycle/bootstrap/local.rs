@@ -185,7 +185,7 @@ impl LocalIdentity {
         };
         let expected = self.rejoining.lock().flatten();
         if let Some(cluster) = expected.filter(|cluster| *cluster != offered.cluster) {
-            let why = if self.has_join_request() { "was told to join" } else { "has the data of" };
+            let why = if self.has_join_request() { "must join" } else { "has the data of" };
             return Err(format!("{name} {why} cluster {cluster}, not {}", offered.cluster));
         }
         match &*self.identity.lock() {

@@ -339,7 +339,7 @@ async fn only_the_requested_cluster_makes_a_node_move_its_data_and_remove_the_re
     let local = node.start(&Network::new());
     local.begin_requested_join(JoinRequest::read(dir).unwrap().unwrap());
     let offered = |cluster| Identity { cluster: ClusterId::new(cluster), id: NodeId::new(1_009), ..old.clone() };
-    assert_eq!(local.adopt(offered(7)), Err("a was told to join cluster 8, not 7".to_owned()));
+    assert_eq!(local.adopt(offered(7)), Err("a must join cluster 8, not 7".to_owned()));
     assert_eq!(local.directory().identity("a").unwrap().as_ref(), Some(&old), "nothing was touched");
     local.adopt(offered(8)).unwrap();
     assert_eq!(local.directory().identity("a").unwrap(), Some(offered(8)));

@@ -66,6 +66,20 @@ copy_folders
     says 'rolled back' exits_with 1 bash ~/quorate-node/install.sh
     [[ $(installed_files) == "$earlier" ]]
 )
+(
+    # The check gets the service's variables.
+    at "$LAST"
+    mkdir -p /etc/default
+    echo 'QUORATE_HISTORY="soon"' >/etc/default/quorate
+    refuses_folder 'would not start'
+    rm /etc/default/quorate
+    # A node of release 0.3.0 keeps a setting that its folder lacks.
+    mv /etc/quorate/version version.kept
+    sed -i '1i audit_bytes = "1GiB"' /etc/quorate.toml
+    refuses_folder 'lacks these settings.*audit_bytes'
+    sed -i 1d /etc/quorate.toml
+    mv version.kept /etc/quorate/version
+)
 reload_nodes
 for n in $MEMBERS; do at "$n"; eventually serves_its_folder; done
 operator

@@ -99,6 +99,13 @@ impl TlsCommand {
 
 impl Init {
     fn run(self, global: &Global) -> Result<(), Failure> {
+        if !self.nodes.is_empty() && self.is_folder_of_standby() {
+            return Err(Failure::usage(format!(
+                "{} belongs to a standby, whose CA would name a member of its primary; use 'quorate init' with --add or \
+                 --renew",
+                self.dir.display()
+            )));
+        }
         let mut files = BTreeMap::new();
         let (authority, is_new) = self.authority()?;
         if is_new {
@@ -123,6 +130,12 @@ impl Init {
             Format::Text => written.iter().try_for_each(|path| out.text(&format!("{path}\n")))?,
         }
         out.finish()
+    }
+
+    /// Whether `quorate init --standby-of` has written the directory.
+    fn is_folder_of_standby(&self) -> bool {
+        let state = std::fs::read(self.dir.join("cluster.json")).unwrap_or_default();
+        serde_json::from_slice::<serde_json::Value>(&state).is_ok_and(|state| !state["primary"].is_null())
     }
 
     /// Reads the existing CA or creates one. Also returns whether it is new.

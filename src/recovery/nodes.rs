@@ -76,10 +76,15 @@ impl Nodes {
 
     /// Whether the cluster serves, or a majority of its voters runs and can elect a leader.
     pub(super) fn has_quorum(&self, cluster: ClusterId) -> bool {
+        self.of(cluster).any(serves) || self.has_majority(cluster, None)
+    }
+
+    /// Whether the running voters, and the `stopped` one, are a majority.
+    fn has_majority(&self, cluster: ClusterId, stopped: Option<&str>) -> bool {
         let newest = self.of(cluster).filter_map(|node| node.state.as_ref()).max_by_key(|state| state.last_entry);
         let voters = || newest.iter().flat_map(|state| &state.members).filter(|member| member.votes);
-        let running = voters().filter(|voter| self.of(cluster).any(|node| node.name == voter.name));
-        self.of(cluster).any(serves) || running.count() > voters().count() / 2
+        let counts = |name: &str| stopped == Some(name) || self.of(cluster).any(|node| node.name == name);
+        voters().filter(|voter| counts(&voter.name)).count() > voters().count() / 2
     }
 
     pub(super) fn witnesses(&self) -> impl Iterator<Item = WitnessLocation> {
@@ -122,13 +127,26 @@ impl Nodes {
         }
     }
 
+    /// Refuses to recover a cluster that has its quorum again once the stopped, intact member `name` is started.
+    pub(super) fn check_start_is_not_enough(&self, cluster: ClusterId, name: &str) -> Result<(), Error> {
+        if !self.has_majority(cluster, Some(name)) {
+            return Ok(());
+        }
+        Err(Error::refused(format!(
+            "this node is stopped, and is a majority of cluster {cluster} together with {}; nothing was changed. Start \
+             it. If it can't serve, stop those members, and run this command again",
+            names(self.of(cluster)).join(", ")
+        )))
+    }
+
     /// Refuses a recovery that ends at `end` if a running member has later entries.
     pub(super) fn check_none_newer(&self, cluster: ClusterId, end: LogPosition) -> Result<(), Error> {
         let members = self.others().filter(|node| node.cluster == Some(cluster));
         let newest = members.filter_map(|node| Some((node.state.as_ref()?.last_entry?, &node.name))).max();
         match newest {
             Some((last, name)) if last > end => Err(Error::refused(format!(
-                "{name} has newer data (last_log {last}, here {end}); nothing was changed. Run this command on {name}"
+                "{name} has newer data (last_log {last}, here {end}); nothing was changed. Run this command on {name}, or \
+                 stop that node to go on without its data"
             ))),
             _ => Ok(()),
         }
@@ -199,6 +217,15 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_stopped_node_that_completes_a_majority_is_started_instead_of_recovered() {
+        let check = |running: &[NodeDescription], name: &str| nodes(running).check_start_is_not_enough(id(1), name);
+        assert!(check(&[member("n2", 1, false)], "n1").unwrap_err().message.contains("together with n2"));
+        assert_eq!(check(&[member("n2", 1, false)], "removed"), Ok(()));
+        assert_eq!(check(&[member("n2", 2, true)], "n1"), Ok(()));
+        assert_eq!(check(&[], "n1"), Ok(()));
+    }
+
+    #[test]
     fn only_a_recovered_cluster_on_another_node_prevents_a_recovery() {
         let check = |running, source, parent: Option<u64>| {
             nodes(&[running]).check_not_recovered(id(source), parent.map(id)).is_ok()
@@ -213,7 +240,7 @@ pub(super) mod tests {
     #[test]
     fn a_survivor_with_later_entries_is_named() {
         let running = nodes(&[member("n1", 1, false), member("n2", 1, false)]);
-        assert!(running.check_none_newer(id(1), entry(9)).unwrap_err().message.ends_with("Run this command on n2"));
+        assert!(running.check_none_newer(id(1), entry(9)).unwrap_err().message.contains("Run this command on n2"));
         assert_eq!(running.check_none_newer(id(1), entry(10)), Ok(()));
         assert_eq!(running.check_none_newer(id(2), entry(9)), Ok(()));
     }

@@ -26,6 +26,8 @@ pub(crate) enum Source {
         last_write_at: Option<WallTime>,
         /// Whether the end of its log is corrupt or missing.
         has_lost_end: bool,
+        /// Whether an archive could not be compared, and so may have more.
+        has_unread_archive: bool,
     },
     /// This node's directory, continued by a newer archive.
     NodeAndArchive { name: String, last_log: LogPosition, bytes: u64 },

@@ -122,6 +122,9 @@ impl Run<'_> {
                 own.cluster
             )));
         }
+        if !self.has_stopped_node.get() && survivor.survey().lost_end.is_none() {
+            self.nodes.check_start_is_not_enough(own.cluster, &self.site.member.name)?;
+        }
         fence.add(survivor.witness())?;
         Box::pin(self.continue_survivor(&survivor, fence)).await
     }
@@ -137,9 +140,25 @@ impl Run<'_> {
 
     /// Refuses to take the data of `source` if the running nodes show that this is a mistake.
     fn check_nodes(&self, source: ClusterId) -> Result<(), Error> {
-        let parent = self.stored.filter(|stored| stored.cluster == source).and_then(|stored| stored.parent);
-        self.nodes.check_not_recovered(source, parent)?;
+        self.nodes.check_not_recovered(source, self.parent_of(source))?;
         if self.request.point == RestorePoint::Latest { self.nodes.check_quorum_lost(source) } else { Ok(()) }
+    }
+
+    /// Asks the nodes again, because a confirmation or a download can take hours. Meanwhile another node may have been
+    /// recovered, this node may have joined it, or the old members may have returned.
+    async fn check_nodes_again(&self, source: ClusterId) -> Result<(), Error> {
+        if self.site.is_rehearsal {
+            return Ok(());
+        }
+        let nodes = Box::pin(Nodes::ask(self.site, self.stored, None)).await;
+        nodes.check_not_recovered(source, self.parent_of(source))?;
+        // A member that only restarts again and again must not discard the work.
+        let has_returned = self.request.point == RestorePoint::Latest && nodes.has_quorum(source);
+        if has_returned { nodes.check_quorum_lost(source) } else { Ok(()) }
+    }
+
+    fn parent_of(&self, source: ClusterId) -> Option<ClusterId> {
+        self.stored.filter(|stored| stored.cluster == source).and_then(|stored| stored.parent)
     }
 
     fn fence(&self) -> Result<Fence<'_>, Error> {
@@ -151,6 +170,9 @@ impl Run<'_> {
     fn stop(&self) -> Result<(), Error> {
         if self.site.stop()? {
             self.has_stopped_node.set(true);
+            self.site
+                .observer
+                .note("stopped the service; if you interrupt this command, repeat it or start the service");
         }
         // A running node may have changed its keyring.
         self.site.unlock()
@@ -197,6 +219,7 @@ impl Run<'_> {
                 last_log: survey.last,
                 last_write_at: survey.last_command_at,
                 has_lost_end: survey.lost_end.is_some(),
+                has_unread_archive: archives.all.iter().any(|archive| archive.comparison.is_err()),
             },
         };
         self.confirm(survey.cluster, source, fence.plan(archives.newest().is_some()).await?)?;
@@ -207,7 +230,7 @@ impl Run<'_> {
             ..RecoverOptions::default()
         };
         let built = BuiltRecovery::of_survivor(survivor, &options, &mut archives, None, site.observer).await?;
-        self.swap_in(built, fence).await
+        self.swap_in(survey.cluster, built, fence).await
     }
 
     fn check_survivor(&self, survivor: &Survivor, archives: &Archives<'_>) -> Result<(), Error> {
@@ -283,11 +306,12 @@ impl Run<'_> {
         seen: Revision,
         fence: Fence<'_>,
     ) -> Result<Outcome, Error> {
+        self.check_nodes_again(found.plan.cluster).await?;
         self.stop()?;
         self.site.unlock_for_writing()?;
         let directory = Directory::open(&self.site.data_dir)?;
         let building = BuiltRecovery::of_archive(&directory, &self.site.member, found, seen, self.site.observer);
-        self.swap_in(Box::pin(building).await?, fence).await
+        self.swap_in(found.plan.cluster, Box::pin(building).await?, fence).await
     }
 
     fn confirm(&self, cluster: ClusterId, source: Source, fence: FencePlan) -> Result<(), Error> {
@@ -297,8 +321,14 @@ impl Run<'_> {
     }
 
     /// Fences before the swap, so that the new cluster never exists beside a witness that still votes.
-    async fn swap_in(&self, mut built: BuiltRecovery<'_>, mut fence: Fence<'_>) -> Result<Outcome, Error> {
+    async fn swap_in(
+        &self,
+        source: ClusterId,
+        mut built: BuiltRecovery<'_>,
+        mut fence: Fence<'_>,
+    ) -> Result<Outcome, Error> {
         let salvage = built.remove_lost_values(self.request.may_salvage)?;
+        self.check_nodes_again(source).await?;
         let witness = fence.fence(built.witness(), self.request.point == RestorePoint::Latest).await?;
         let has_fenced = witness.is_some() && self.request.witness == WitnessChoice::Fence;
         built.record(self.request.point.to_string(), witness);

@@ -55,17 +55,16 @@ fn choose(nodes: &Nodes, stored: Option<&StoredMember>, via: Option<&str>) -> Re
     // A recovery raises the revision, so the newest cluster has the highest one.
     let newest = serving().filter(is_asked).max_by_key(|node| revision(node));
     let Some((node, cluster)) = newest.and_then(|node| Some((node, node.cluster?))) else {
-        let place = via.map_or_else(|| "the addresses that this node knows".to_owned(), str::to_owned);
-        return Err(Error::unavailable(format!(
-            "no cluster serves at {place}; nothing was changed. First run 'quorate node recover' on one node. If that is \
-             done, give that node's peer address: quorate node rejoin HOST:PORT"
-        )));
+        return Err(none_serves(nodes, via));
     };
     let Some(stored) = stored else { return Ok(cluster) };
     let own_revision = nodes.own().and_then(|own| own.state.as_ref()).map(|state| state.revision);
     let name = &node.name;
     // A member that has just joined may not know its cluster's parent yet.
     let parent = nodes.of(cluster).find_map(|member| member.parent);
+    // Of two recoveries of one cluster, the later one may hold back, although it has the higher revision.
+    let is_idle_sibling = parent == stored.parent && !nodes.own().is_some_and(nodes::serves);
+    let is_undecided = (own_revision.is_none() || is_idle_sibling) && Some(cluster) != stored.parent;
     match (parent, own_revision) {
         (Some(_), _) if cluster == stored.cluster => Ok(cluster),
         (None, _) if stored.parent.is_none() => Err(Error::refused(format!(
@@ -74,7 +73,7 @@ fn choose(nodes: &Nodes, stored: Option<&StoredMember>, via: Option<&str>) -> Re
         ))),
         (Some(parent), _) if parent == stored.cluster => Ok(cluster),
         (Some(_), Some(own)) if revision(node) > own => Ok(cluster),
-        (Some(_), None) if Some(cluster) != stored.parent => via.map(|_| cluster).ok_or_else(|| {
+        (Some(_), _) if is_undecided => via.map(|_| cluster).ok_or_else(|| {
             Error::refused(format!(
                 "{name} serves cluster {cluster}, which was not recovered from this node's cluster {}; nothing was \
                  changed. If it is the right one, run: quorate node rejoin {}",
@@ -89,6 +88,26 @@ fn choose(nodes: &Nodes, stored: Option<&StoredMember>, via: Option<&str>) -> Re
     }
 }
 
+fn none_serves(nodes: &Nodes, via: Option<&str>) -> Error {
+    let has_sibling = |node: &&NodeDescription| {
+        let is_sibling = |other: &NodeDescription| other.parent == node.parent && other.cluster != node.cluster;
+        node.parent.is_some() && nodes.all.iter().any(is_sibling)
+    };
+    let siblings = nodes::names(nodes.all.iter().filter(has_sibling));
+    if !siblings.is_empty() && !nodes.all.iter().any(nodes::serves) {
+        return Error::refused(format!(
+            "{} were recovered separately, and none serves; nothing was changed. Stop all but one, and restart that \
+             one. Then run on the others, with its peer address: quorate node rejoin HOST:PORT",
+            siblings.join(", ")
+        ));
+    }
+    let place = via.map_or_else(|| "the addresses that this node knows".to_owned(), str::to_owned);
+    Error::unavailable(format!(
+        "no cluster serves at {place}; nothing was changed. First run 'quorate node recover' on one node. If that is \
+         done, give that node's peer address: quorate node rejoin HOST:PORT"
+    ))
+}
+
 fn revision(node: &NodeDescription) -> Revision {
     node.state.as_ref().map(|state| state.revision).unwrap_or_default()
 }
@@ -97,6 +116,18 @@ fn revision(node: &NodeDescription) -> Revision {
 mod tests {
     use super::*;
     use crate::recovery::nodes::tests::{id, member, nodes};
+
+    #[test]
+    fn a_second_recovery_of_the_same_cluster_can_be_given_up() {
+        let own = NodeDescription { parent: Some(id(1)), ..member("n1", 3, false) };
+        let stored = StoredMember { name: "n1".into(), cluster: id(3), parent: own.parent, peer_addrs: Vec::new() };
+        let chosen = |serves: bool, via: Option<&str>| {
+            choose(&nodes(&[own.clone(), member("n2", 2, serves)]), Some(&stored), via)
+        };
+        assert!(chosen(false, None).unwrap_err().message.starts_with("n1, n2 were recovered separately"));
+        assert!(chosen(true, None).unwrap_err().message.ends_with("quorate node rejoin n2"));
+        assert_eq!(chosen(true, Some("n2")), Ok(id(2)));
+    }
 
     #[test]
     fn a_node_joins_only_a_newer_recovered_cluster() {

@@ -79,30 +79,46 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// A node in `dir` that has this node's keys and archives, but none of its addresses and no service.
-    pub(crate) fn for_rehearsal(self, dir: &Path) -> Result<Self, Error> {
+    /// Refuses a directory in which a rehearsal would change the node's data.
+    pub(crate) fn check_rehearsal_dir(data_dir: &Path, dir: &Path) -> Result<(), Error> {
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        if real(dir).starts_with(real(&self.data_dir)) || real(&self.data_dir).starts_with(real(dir)) {
+        if real(dir).starts_with(real(data_dir)) || real(data_dir).starts_with(real(dir)) {
             return Err(Error::usage(format!(
                 "--rehearse {} overlaps the node's data directory; give a new directory, or a copy of that one",
                 dir.display()
             )));
         }
+        Ok(())
+    }
+
+    /// A node in `dir` that has this node's keys and archives, but none of its addresses and no service.
+    pub(crate) fn for_rehearsal(self, dir: &Path) -> Self {
         let member = Member {
             peer_addr: REHEARSAL_PEER_ADDR.to_owned(),
             client_url: REHEARSAL_CLIENT_URL.to_owned(),
             ..self.member
         };
-        Ok(Self { data_dir: dir.to_owned(), member, is_rehearsal: true, service: None, ..self })
+        Self { data_dir: dir.to_owned(), member, is_rehearsal: true, service: None, ..self }
     }
 
     /// Makes an encrypted directory readable. Changes nothing and takes no lock, so the node may be running.
     pub(super) fn unlock(&self) -> Result<(), Error> {
         let Some(source) = self.key.as_ref().filter(|_| self.data_dir.join(KEYRING).is_file()) else { return Ok(()) };
         let masters = source.read_for(&self.data_dir).map_err(|error| Error::usage(error.to_string()))?;
-        let keyring = Keyring::open(&self.data_dir, &masters).map_err(DirectoryError::from)?;
+        let keyring = match Keyring::open(&self.data_dir, &masters).map_err(DirectoryError::from) {
+            Err(error) if error.is_damage() => return Err(self.without_keyring(&error.to_string())),
+            opened => opened?,
+        };
         encryption::unlock(&self.data_dir, keyring);
         Ok(())
+    }
+
+    fn without_keyring(&self, why: &str) -> Error {
+        Error::corrupt(format!(
+            "{why}, so this node's data can't be decrypted; nothing was changed. Stop the node, move the contents of {} \
+             away, and run this command again",
+            self.data_dir.display()
+        ))
     }
 
     /// Like [`Self::unlock`] for a stopped node. An empty directory gets its keyring.
@@ -124,6 +140,9 @@ impl<'a> Site<'a> {
             ))),
             Ok(stored) => Ok(stored),
             Err(error) if error.is_damage() => Ok(None),
+            Err(DirectoryError::Encrypted(_)) if self.key.is_some() => {
+                Err(self.without_keyring("the file keyring is missing"))
+            }
             Err(error) => Err(error.into()),
         }
     }

@@ -78,7 +78,9 @@ pub(super) async fn find(
         None => choose(&ranks, wanted.stored),
     };
     let Some(cluster) = chosen else {
-        let choices: BTreeSet<String> = clusters().map(catalogues::describe).collect();
+        // The plan and `status` show an id in decimal, and the repository in hexadecimal.
+        let choices: BTreeSet<String> =
+            clusters().map(|archive| format!("{} or {}", archive.0, catalogues::describe(archive))).collect();
         return Err(Error::usage(format!(
             "nothing was changed; choose the cluster to restore with --cluster: {}",
             choices.into_iter().collect::<Vec<_>>().join(", ")

@@ -62,17 +62,22 @@ pub(crate) fn check_options(options: Options) -> Result<Options, Error> {
 }
 
 /// Opens a store. `options` override the location's own.
-async fn open(location: ArchiveLocation, mut options: Options) -> Result<Repository, String> {
+async fn open(location: ArchiveLocation, mut options: Options) -> Result<Repository, ReadFailure> {
     options.retain(|name, _| has_option(&location.url, name));
-    let mut work = move || {
+    let mut work = move || -> Result<Repository, ReadFailure> {
+        if let Some(Err(error)) = target::folder_of(&location.url).map(std::fs::read_dir)
+            && error.kind() == std::io::ErrorKind::PermissionDenied
+        {
+            return Err(ReadFailure { reason: format!("{}: {error}", location.url), is_reachable: true });
+        }
         match location.credentials().resolve() {
             Ok(credentials) => target::add_default_options(&mut options, &credentials),
-            Err(error) if options.is_empty() => return Err(error),
+            Err(error) if options.is_empty() => return Err(error.into()),
             // The command line may supply what this machine lacks.
             Err(_) => {}
         }
         target::add_default_options(&mut options, &location.options);
-        target::open_existing(&location.url, &options).map_err(|error| error.to_string())
+        Ok(target::open_existing(&location.url, &options).map_err(|error| error.to_string())?)
     };
     // Not on the blocking pool, where a hanging mount would keep the process from exiting.
     let (sender, opened) = tokio::sync::oneshot::channel();

@@ -19,26 +19,23 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// The owner of the node's data, or else of its directory or keys. `None` if that is root, or this process is not.
-    pub(super) fn of_node(config: &ResolvedConfig) -> Option<Self> {
+    /// The service's user, or else the owner of the node's files. `None` if that is root, or this process is not.
+    pub(super) fn of_node(config: &ResolvedConfig, service_user: Option<&str>) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
         }
-        let key_file = match &config.encryption_key {
-            Some(KeySource::File(path)) => Some(path),
-            _ => None,
-        };
-        let others = [Some(&config.data_dir), key_file, config.tls.key.as_ref()];
-        let of_others = || others.into_iter().flatten().flat_map(fs::metadata).find(|file| file.uid() != 0);
-        let owned = fs::metadata(config.data_dir.join("identity")).ok().or_else(of_others)?;
-        let uid = Some(owned.uid()).filter(|uid| *uid != 0)?;
-        // A user that only a container knows has no entry here.
-        let listed = |flag| id(flag, uid).unwrap_or_default();
-        let mut groups: Vec<u32> = listed("-G").split_whitespace().flat_map(str::parse).collect();
-        if groups.is_empty() {
-            groups.push(owned.gid());
+        let (uid, gid) = service_user.and_then(ids_of_user).or_else(|| ids_of_owner(config))?;
+        if uid == 0 {
+            return None;
         }
-        Some(Self { name: id("-un", uid).unwrap_or_else(|| uid.to_string()), uid, groups })
+        // A user that only a container knows has no entry here.
+        let number = uid.to_string();
+        let listed = id("-G", &number).unwrap_or_default();
+        let mut groups: Vec<u32> = listed.split_whitespace().flat_map(str::parse).collect();
+        if groups.is_empty() {
+            groups.push(gid);
+        }
+        Some(Self { name: id("-un", &number).unwrap_or(number), uid, groups })
     }
 
     /// Gives the user a directory that does not exist yet, or the empty root of a new disk.
@@ -78,8 +75,26 @@ impl Account {
     }
 }
 
+/// The user id and the group id of a user.
+fn ids_of_user(user: &str) -> Option<(u32, u32)> {
+    Some((id("-u", user)?.parse().ok()?, id("-g", user)?.parse().ok()?))
+}
+
+/// The user id and the group id of the node's data, or else of its directory or keys.
+fn ids_of_owner(config: &ResolvedConfig) -> Option<(u32, u32)> {
+    let key_file = match &config.encryption_key {
+        Some(KeySource::File(path)) => Some(path),
+        _ => None,
+    };
+    let others = [Some(&config.data_dir), key_file, config.tls.key.as_ref()];
+    let of_others = || others.into_iter().flatten().flat_map(fs::metadata).find(|file| file.uid() != 0);
+    // A link to a file of root must not make this process stay root.
+    let owned = fs::symlink_metadata(config.data_dir.join("identity")).ok().or_else(of_others)?;
+    Some((owned.uid(), owned.gid()))
+}
+
 /// The output of `id`, which also knows the users of a directory service.
-fn id(flag: &str, uid: u32) -> Option<String> {
-    let output = Command::new("id").args([flag, &uid.to_string()]).output().ok()?;
+fn id(flag: &str, user: &str) -> Option<String> {
+    let output = Command::new("id").args([flag, user]).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

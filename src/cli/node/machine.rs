@@ -44,7 +44,8 @@ impl Machine {
         let (config, _) = serve::resolve(Some(&config_file), environment::node_settings(variables)?, &[])?;
         serve::require_secret_files(&config)?;
         refuse_etcd_directory(&config.data_dir)?;
-        let (account, service) = (Account::of_node(&config), SystemdService::find(&config_file)?);
+        let service = SystemdService::find(&config_file)?;
+        let account = Account::of_node(&config, service.as_ref().and_then(|service| service.user.as_deref()));
         Ok(Self { config_file, config, account, service })
     }
 

@@ -75,9 +75,10 @@ impl Recover {
         // The node's user may be unable to read these files.
         let request = self.request()?;
         let rehearsal = self.rehearse.as_ref().map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
+        rehearsal.iter().try_for_each(|dir| Site::check_rehearsal_dir(&machine.config.data_dir, dir))?;
         let mut site = machine.enter(rehearsal.as_ref().unwrap_or(&machine.config.data_dir))?;
         if let Some(dir) = &rehearsal {
-            site = site.for_rehearsal(dir)?;
+            site = site.for_rehearsal(dir);
         }
         let confirm = |plan: &Plan| self.confirm(&report::plan(plan, &site));
         let outcome = client_command(async { Ok(Box::pin(recovery::recover(&site, &request, &confirm)).await?) })?;

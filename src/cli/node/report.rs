@@ -52,12 +52,13 @@ pub(super) fn plan(plan: &Plan, site: &Site<'_>) -> String {
 
 fn source_and_loss(source: &Source) -> (String, String) {
     match source {
-        Source::Node { last_log, last_write_at, has_lost_end } => {
+        Source::Node { last_log, last_write_at, has_lost_end, has_unread_archive } => {
             let after = last_write_at.map(|at| format!(" after {}", time(at))).unwrap_or_default();
             let end = if *has_lost_end { ", and the corrupt end of this node's log" } else { "" };
+            let archive = if *has_unread_archive { " or the unreadable archive" } else { "" };
             (
                 format!("this node's data, up to entry {last_log}"),
-                format!("writes{after} that only other nodes have{end}"),
+                format!("writes{after} that only other nodes{archive} have{end}"),
             )
         }
         Source::NodeAndArchive { name, last_log, bytes } => (

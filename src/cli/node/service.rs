@@ -16,6 +16,8 @@ const UNIT: &str = "quorate";
 type Arguments = &'static [&'static str];
 
 pub(super) struct SystemdService {
+    /// The unit's `User=`.
+    pub(super) user: Option<String>,
     requests: SyncSender<Arguments>,
     results: Receiver<io::Result<Output>>,
 }
@@ -24,7 +26,8 @@ impl SystemdService {
     /// The service, if there is one and it uses this configuration file.
     pub(super) fn find(config_file: &Path) -> Result<Option<Self>, Failure> {
         let unit = systemctl(&["cat"]).ok().filter(|output| output.status.success());
-        if !unit.is_some_and(|unit| uses_file(&String::from_utf8_lossy(&unit.stdout), config_file)) {
+        let unit = unit.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+        if !uses_file(&unit, config_file) {
             return Ok(None);
         }
         let (requests, pending) = sync_channel::<Arguments>(1);
@@ -32,7 +35,7 @@ impl SystemdService {
         let serve = move || pending.iter().try_for_each(|arguments| finished.send(systemctl(arguments)).ok());
         let spawned = thread::Builder::new().name("systemctl".into()).spawn(serve);
         spawned.map_err(|error| Failure::unavailable(format!("can't start a thread: {error}")))?;
-        Ok(Some(Self { requests, results }))
+        Ok(Some(Self { user: user_of(&unit), requests, results }))
     }
 
     fn run(&self, arguments: Arguments) -> Result<(), Error> {
@@ -68,6 +71,12 @@ fn systemctl(arguments: &[&str]) -> io::Result<Output> {
     Command::new("systemctl").args(arguments).arg(UNIT).stdin(Stdio::null()).output()
 }
 
+/// The unit's user. A drop-in comes later in the text, and overrides it.
+fn user_of(unit: &str) -> Option<String> {
+    let user = unit.lines().rev().find_map(|line| line.trim().strip_prefix("User="))?;
+    (!user.is_empty()).then(|| user.to_owned())
+}
+
 /// Whether the unit's command names the file. A drop-in comes later in the text, and overrides the command.
 fn uses_file(unit: &str, config_file: &Path) -> bool {
     let joined = unit.replace("\\\n", " ");
@@ -80,6 +89,14 @@ fn uses_file(unit: &str, config_file: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_user_is_the_last_one_that_the_unit_names() {
+        let packaged = include_str!("../../../scripts/packaging/quorate.service");
+        assert_eq!(user_of(packaged).as_deref(), Some("quorate"));
+        assert_eq!(user_of(&format!("{packaged}\n[Service]\nUser=store\n")).as_deref(), Some("store"));
+        assert_eq!(user_of(&format!("{packaged}\n[Service]\nUser=\n")), None);
+    }
 
     #[test]
     fn the_service_belongs_to_the_file_in_its_last_command() {

@@ -37,6 +37,19 @@ systemctl stop quorate
 says '^Source: .*up to entry' exits_with 2 node recover </dev/null
 test ! -e /var/lib/quorate/before-recovery-1
 
+# The quorum returns while the plan waits for its confirmation.
+node recover <&0 >asked 2>&1 &
+asking=$!
+eventually says 'To proceed' cat asked
+for n in 3 4 5; do on $n; start; done
+ready
+types yes
+exits_with 1 wait $asking
+says 'has not lost its quorum' cat asked
+for n in 3 4 5; do on $n; systemctl kill quorate; done
+on 2
+test ! -e /var/lib/quorate/before-recovery-1
+
 # Root leaves no file that the node's user can't read.
 if ((EUID == 0)); then
     chmod go+x "$SITE" "$DISK" /var/lib/

@@ -23,6 +23,7 @@ grep -E '^ +scp ' block.out | bash -eu
 copy_folders
 printed standby 'quorate init standby' 2
 output_has 'already has a cluster'
+says 'belongs to a standby' exits_with 2 quorate tls init --dir standby/operator --node s9=10.0.1.9
 for n in 101 102 103; do
     at $n
     printed standby 'install.sh'

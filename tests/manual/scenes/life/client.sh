@@ -8,6 +8,7 @@ put_at() {
 }
 
 write_ledger() {
+    local count=0 machine key
     while [[ -e $SITE/writes ]]; do
         for machine in 1 2 3 4; do
             key=ledger/$1-$((++count))

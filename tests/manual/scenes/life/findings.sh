@@ -62,3 +62,6 @@ starts_from migrate --from etcd.db --data-dir /var/lib/quorate --name n6 --peer-
 service --config "$SITE/n6.toml" --require-auth --setup-secret-file "$SITE/prod/n1/setup.secret"
 ready
 for method in hash hashkv; do says require-auth curl -sd '{}' "http://10.0.0.5:7480/v3/maintenance/$method"; done
+says 'require-auth' exits_with 3 quorate put a b --timeout 1s
+says 'setup secret' exits_with 1 quorate auth enable
+says 'setup secret' exits_with 1 quorate auth user set eve --role admin

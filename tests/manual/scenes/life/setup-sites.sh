@@ -41,9 +41,8 @@ says 'data.key exists with other content' exits_with 2 bash ~/quorate-node/insta
 cp /etc/quorate/data.key ~/quorate-node/
 [[ $(</etc/quorate/data.key) == "$(<prod/n3/data.key)" ]]
 
-says 'require-auth' exits_with 3 anonymous put a b --timeout 1s
-says 'setup secret' exits_with 1 anonymous auth enable
-says 'setup secret' exits_with 1 anonymous auth user set eve --role admin
+says 'no cluster responds' exits_with 3 anonymous put a b --timeout 1s
+says 'setup secret' curl -sk -X POST -H 'Content-Type: application/json' -d '{"members": []}' https://n1.example:7480/v1/cluster/bootstrap
 operator
 printed production 'auth enable'
 output_has 'you are root'

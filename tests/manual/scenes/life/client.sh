@@ -20,7 +20,8 @@ write_ledger() {
 
 start_client() {
     touch "$SITE/writes" "$SITE/acknowledged"
-    write_ledger $((++CLIENT_RUNS)) >/dev/null 2>&1 &
+    CLIENT_RUNS=$((CLIENT_RUNS + 1))
+    write_ledger "$CLIENT_RUNS" >/dev/null 2>&1 &
     CLIENT=$!
 }
 

@@ -8,6 +8,7 @@ put_at() {
 }
 
 write_ledger() {
+    local count=0 machine key
     while [[ -e $SITE/writes ]]; do
         for machine in 1 2 3 4; do
             key=ledger/$1-$((++count))
@@ -19,7 +20,8 @@ write_ledger() {
 
 start_client() {
     touch "$SITE/writes" "$SITE/acknowledged"
-    write_ledger $((++CLIENT_RUNS)) >/dev/null 2>&1 &
+    CLIENT_RUNS=$((CLIENT_RUNS + 1))
+    write_ledger "$CLIENT_RUNS" >/dev/null 2>&1 &
     CLIENT=$!
 }
 

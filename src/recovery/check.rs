@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::Error;
-use super::nodes::{self, Nodes};
+use super::nodes::{self, Nodes, POLL_PAUSE};
 use super::site::Site;
 use crate::clock;
 use crate::node::{MemberState, NodeDescription, StoredMember};
@@ -15,8 +15,6 @@ const SERVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the old leader may take to read the fence.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(20);
-
-const POLL_PAUSE: Duration = Duration::from_millis(200);
 
 /// How often the reason for a wait is reported.
 const NOTE_INTERVAL: Duration = Duration::from_secs(15);

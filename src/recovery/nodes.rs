@@ -1,15 +1,22 @@
 //! The nodes that respond at the addresses that this node knows, and the rules that depend on them.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures::future::join_all;
 
 use super::error::Error;
 use super::site::Site;
+use crate::clock;
 use crate::net::names::{Names, Server, split_address};
 use crate::node::{self, MemberState, NodeDescription, StoredMember};
 use crate::raft::WitnessLocation;
 use crate::types::{ClusterId, LogPosition, Revision};
+
+/// A node that takes longer to start is treated like one that is stuck.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) const POLL_PAUSE: Duration = Duration::from_millis(200);
 
 /// The responses of all known addresses.
 #[derive(Debug, Default)]
@@ -29,6 +36,17 @@ pub(super) async fn describe(site: &Site<'_>, peer_addr: &str) -> Result<NodeDes
     match ask().await {
         Ok(description) => Ok(description),
         Err(_) => ask().await,
+    }
+}
+
+/// Gives a node on this machine that has only just started the time to report its state.
+pub(super) async fn wait_while_starting(site: &Site<'_>) {
+    let deadline = clock::now() + START_TIMEOUT;
+    while node::is_directory_in_use(&site.data_dir) && clock::now() < deadline {
+        if describe(site, &site.member.peer_addr).await.is_ok_and(|own| own.state.is_some()) {
+            return;
+        }
+        tokio::time::sleep(POLL_PAUSE).await;
     }
 }
 

@@ -62,6 +62,10 @@ pub(crate) async fn recover(site: &Site<'_>, request: &Request, confirm: Confirm
     site.unlock()?;
     let salvage = finish_swap(site).await?;
     let stored = site.stored_member()?;
+    if !site.is_rehearsal && FormerMembers::read_point(&site.data_dir).is_some() {
+        // Whether this is a repetition depends on the quorum of the node's cluster.
+        nodes::wait_while_starting(site).await;
+    }
     let nodes = if site.is_rehearsal { Nodes::default() } else { Nodes::ask(site, stored.as_ref(), None).await };
     let run = Run { site, request, confirm, stored: stored.as_ref(), nodes, has_stopped_node: Cell::new(false) };
     let mut outcome = Box::pin(run.create_cluster()).await.inspect_err(|_| run.start_old_node())?;
@@ -102,7 +106,8 @@ impl Run<'_> {
         let wants_newest = self.request.point == RestorePoint::Latest;
         let repeated = self.repeated_cluster();
         // The newest state may be needed again, after the recovered cluster has lost its quorum too.
-        if let Some(cluster) = repeated.filter(|cluster| !wants_newest || self.nodes.has_quorum(*cluster)) {
+        let is_enough = |cluster: &ClusterId| !wants_newest || self.nodes.has_quorum(*cluster);
+        if let Some(cluster) = repeated.filter(is_enough) {
             return Ok(Outcome::repeated(cluster));
         }
         let is_wanted = |cluster| self.request.cluster.as_deref().is_none_or(|text| is_id_of(text, cluster));

@@ -112,7 +112,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
                 "{method} {target} with a wrong token"
             );
             let (status, reply) = ask(&http, &nobody, &method, &target, body).await;
-            if for_users.contains(&path.as_str()) {
+            if for_users.contains(&path.as_str()) || (method == "GET" && path == "/v1/cluster/bootstrap") {
                 assert_ne!(status, 403, "{method} {target}: {reply}");
             } else if path.starts_with("/v1/leases/")
                 || path.starts_with("/v1/outcomes/")

@@ -33,7 +33,7 @@ use crate::recovery::{self, ArchiveAccess, Error, Outcome, Plan, Request, Site, 
 #[command(after_help = "Example:\n  \
     quorate node recover --identity backup.key --fence-witness\n  \
     quorate node recover --identity backup.key --fence-witness --to-time 2026-11-20T09:30:00Z\n  \
-    ssh root@n1.example quorate node recover --identity - --rehearse /var/tmp/rehearsal --yes <backup.key")]
+    quorate node recover --identity - --rehearse /var/tmp/rehearsal --yes <backup.key")]
 pub(in crate::cli) struct Recover {
     #[command(flatten)]
     config: ConfigArg,

@@ -65,6 +65,7 @@ says '^before-recovery-1$' ls /var/lib/quorate
 lacks '^recovery-|before-recovery-2' ls /var/lib/quorate
 lacks . find /var/lib/quorate ! -user "$(stat -c %u /var/lib/quorate)"
 start
+eventually curl -fsS "$QUORATE_ENDPOINT/healthz"
 says '^Serving: .* on n2\.' node recover
 says '^second$' quorate get key
 

@@ -22,7 +22,7 @@ use crate::node::{
     StoredMember, Survivor,
 };
 use crate::raft::{self, FormerMembers, LogConfig, SalvageReport};
-use crate::types::{ClusterId, Revision, WallTime};
+use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// What the operator has asked for.
 pub(crate) struct Request {
@@ -62,8 +62,8 @@ pub(crate) async fn recover(site: &Site<'_>, request: &Request, confirm: Confirm
     site.unlock()?;
     let salvage = finish_swap(site).await?;
     let stored = site.stored_member()?;
-    if !site.is_rehearsal && FormerMembers::read_point(&site.data_dir).is_some() {
-        // Whether this is a repetition depends on the quorum of the node's cluster.
+    if !site.is_rehearsal && stored.is_some() {
+        // This node counts toward its cluster's quorum.
         nodes::wait_while_starting(site).await;
     }
     let nodes = if site.is_rehearsal { Nodes::default() } else { Nodes::ask(site, stored.as_ref(), None).await };
@@ -150,8 +150,9 @@ impl Run<'_> {
     }
 
     /// Asks the nodes again, because a confirmation or a download can take hours. Meanwhile another node may have been
-    /// recovered, this node may have joined it, or the old members may have returned.
-    async fn check_nodes_again(&self, source: ClusterId) -> Result<(), Error> {
+    /// recovered, this node may have joined it, or the old members may have returned. `end` is the last entry that a
+    /// recovery of the newest state keeps.
+    async fn check_nodes_again(&self, source: ClusterId, end: Option<LogPosition>) -> Result<(), Error> {
         if self.site.is_rehearsal {
             return Ok(());
         }
@@ -159,7 +160,23 @@ impl Run<'_> {
         nodes.check_not_recovered(source, self.parent_of(source))?;
         // A member that only restarts again and again must not discard the work.
         let has_returned = self.request.point == RestorePoint::Latest && nodes.has_quorum(source);
-        if has_returned { nodes.check_quorum_lost(source) } else { Ok(()) }
+        if has_returned {
+            nodes.check_quorum_lost(source)?;
+        }
+        end.map_or(Ok(()), |end| nodes.check_none_newer(source, end))
+    }
+
+    /// The directory is not locked while the plan of a restore waits, so another run may have finished meanwhile.
+    fn check_same_cluster(&self) -> Result<(), Error> {
+        self.site.unlock()?;
+        let present = self.site.stored_member()?.map(|stored| stored.cluster);
+        match present.filter(|cluster| Some(*cluster) != self.stored.map(|stored| stored.cluster)) {
+            Some(cluster) => Err(Error::refused(format!(
+                "this node has become a member of cluster {cluster} since the plan was made; nothing was changed. Run \
+                 this command again"
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn parent_of(&self, source: ClusterId) -> Option<ClusterId> {
@@ -235,7 +252,7 @@ impl Run<'_> {
             ..RecoverOptions::default()
         };
         let built = BuiltRecovery::of_survivor(survivor, &options, &mut archives, None, site.observer).await?;
-        self.swap_in(survey.cluster, built, fence).await
+        self.swap_in(survey.cluster, Some(archives.end()), built, fence).await
     }
 
     fn check_survivor(&self, survivor: &Survivor, archives: &Archives<'_>) -> Result<(), Error> {
@@ -311,12 +328,14 @@ impl Run<'_> {
         seen: Revision,
         fence: Fence<'_>,
     ) -> Result<Outcome, Error> {
-        self.check_nodes_again(found.plan.cluster).await?;
+        let end = found.catalogue.end().filter(|_| self.request.point == RestorePoint::Latest);
+        self.check_nodes_again(found.plan.cluster, end).await?;
+        self.check_same_cluster()?;
         self.stop()?;
         self.site.unlock_for_writing()?;
         let directory = Directory::open(&self.site.data_dir)?;
         let building = BuiltRecovery::of_archive(&directory, &self.site.member, found, seen, self.site.observer);
-        self.swap_in(found.plan.cluster, Box::pin(building).await?, fence).await
+        self.swap_in(found.plan.cluster, end, Box::pin(building).await?, fence).await
     }
 
     fn confirm(&self, cluster: ClusterId, source: Source, fence: FencePlan) -> Result<(), Error> {
@@ -329,11 +348,12 @@ impl Run<'_> {
     async fn swap_in(
         &self,
         source: ClusterId,
+        end: Option<LogPosition>,
         mut built: BuiltRecovery<'_>,
         mut fence: Fence<'_>,
     ) -> Result<Outcome, Error> {
         let salvage = built.remove_lost_values(self.request.may_salvage)?;
-        self.check_nodes_again(source).await?;
+        self.check_nodes_again(source, end).await?;
         let witness = fence.fence(built.witness(), self.request.point == RestorePoint::Latest).await?;
         let has_fenced = witness.is_some() && self.request.witness == WitnessChoice::Fence;
         built.record(self.request.point.to_string(), witness);

@@ -166,7 +166,7 @@ fn the_nodes_accept_the_installed_credentials_and_endpoint_for_a_witness_that_wa
         witness.check(&cluster).map(|_| steps.add_witness(&cluster, &witness)).map_err(|error| error.to_string())?;
         Ok::<String, String>(steps.lines.concat())
     };
-    assert!(step("s3://other/prod").unwrap().contains("'s3://other/prod' --credentials-file /etc/quorate/store."));
+    assert!(step("s3://other/prod").unwrap().contains(" s3://other/prod --credentials-file /etc/quorate/store."));
     assert!(!step("gs://other/prod").unwrap().contains("--credentials-file"));
     assert!(step("s3://bucket/prod/").unwrap_err().contains("a prefix of its own"));
 }

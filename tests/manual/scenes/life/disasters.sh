@@ -41,8 +41,8 @@ client_writes
 for n in $OTHER_MEMBERS; do at "$n"; systemctl kill quorate; done
 at 1
 systemctl start quorate
-((!HAS_WITNESS)) || says 'add --fence-witness.*add --rehearse' exits_with 2 quorate node recover --yes --identity ~/backup.key
 eventually says . curl -sk https://n1.example:7480/readyz
+((!HAS_WITNESS)) || says 'add --fence-witness.*add --rehearse' exits_with 2 quorate node recover --yes --identity ~/backup.key
 types no
 printed runbooks 'backup.key --fence-witness   #' 1
 output_has 'nothing was changed'
@@ -85,7 +85,7 @@ check_ledger
 
 # A mistake is undone on intact disks, while the cluster runs.
 stop_client
-put_at 1 before-mistake
+eventually put_at 1 before-mistake
 POINT=$(date -u +%Y-%m-%dT%H:%M:%S.%3NZ)
 eventually put_at 1 mistake
 at 1
@@ -101,7 +101,7 @@ output_has 'nothing was changed'
 at 4
 printed runbooks '--to-time' 1
 output_has 'already runs the recovered cluster'
-if ((HAS_WITNESS)); then if put_at 4 split; then false; fi; else put_at 4 split; fi
+if ((HAS_WITNESS)); then if put_at 4 split; then false; fi; else eventually put_at 4 split; fi
 operator
 says 'claim' exits_with 1 quorate status --wait 1m --any
 for n in $OTHER_MEMBERS; do

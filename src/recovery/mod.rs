@@ -3,8 +3,8 @@
 //! The module prints nothing. It reports through an [`Observer`], and returns plans and results as data. `node` has the
 //! steps that change a data directory.
 //!
-//! [`recover`] and [`rejoin`] are the commands `quorate node recover` and `quorate node rejoin`. `quorate recover` and
-//! `quorate restore` use their parts.
+//! [`recover()`] and [`rejoin()`] are the commands `quorate node recover` and `quorate node rejoin`. `quorate recover`
+//! and `quorate restore` use their parts.
 
 mod archives;
 mod build;

@@ -261,6 +261,9 @@ def run_kubernetes(lab: Lab) -> None:
             if error.status < 500:
                 raise
             return False
+        except ConnectionError:
+            # kube-apiserver can end a request that times out by closing its connection.
+            return False
         return True
 
     sites = Sites(lab)

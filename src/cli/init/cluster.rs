@@ -10,7 +10,7 @@ use crate::cli::Failure;
 use crate::config::Name;
 use crate::tls::CertificateAuthority;
 
-/// Begins the comment in a node's configuration after which `init` writes everything anew.
+/// Begins the comment in a node's configuration after which `init` rewrites everything.
 pub(super) const MARKER: &str = "# 'quorate init' rewrites the rest";
 
 /// The settings that say where a node looks for its cluster. A running node needs none of them.

@@ -40,7 +40,7 @@ const PER_NODE: [&str; 8] = [
     "replaces",
 ];
 
-/// What every folder gets anew.
+/// What is renewed in every folder.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Renewal {
     Nothing,

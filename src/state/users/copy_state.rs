@@ -1,7 +1,7 @@
 //! The replicated state and the commands with which a mirror copies users. From format level 12 on.
 //!
 //! An *entry* is a role, a user or a token. Each copied entry has a mark, and the others are the cluster's own. A mark
-//! outlives its entry and its mirror: after a switchover, it tells the old source which of its entries were removed.
+//! outlives its entry and its mirror: after a switchover, it shows the old source which of its entries were removed.
 
 use std::collections::BTreeSet;
 use std::fmt;

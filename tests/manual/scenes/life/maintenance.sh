@@ -87,7 +87,7 @@ refuses_copy 'copy the newest folder' older-folder
 
 # A setting that only the node can find wrong.
 says 'history' exits_with 2 quorate init prod --set history=soon
-quorate init prod --set tls_peer_allowed_cn=nobody >/dev/null
+quorate init prod --set tls_peer_allowed_cn=unknown >/dev/null
 refuses_copy 'would not start' "prod/n$LAST"
 quorate init prod --unset tls_peer_allowed_cn >/dev/null
 

@@ -160,7 +160,8 @@ impl Membership {
         let roster = self.raft().roster();
         let members = roster.members.iter().filter(|(id, _)| **id != self.raft().id());
         for address in members.map(|(_, member)| &member.peer_addr).chain(others) {
-            if matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy)) {
+            let is_final = matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy));
+            if is_final && !result.as_ref().is_err_and(MemberError::is_from_other_cluster) {
                 break;
             }
             let asked = request_through(&*self.peers.transport, address, Some(self.peers.cluster), change).await;

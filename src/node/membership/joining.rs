@@ -4,7 +4,8 @@
 //! the node back, assigns its id and replicates the log to it.
 //!
 //! Temporary failures are retried, also after a crash. A permanent refusal ends the start with the leader's error,
-//! unless there is another kind of join request to try.
+//! unless there is another kind of join request to try. A node of another cluster, such as an old member after a
+//! recovery, can't refuse for this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,8 @@ pub(in crate::node) async fn join(
     let until = timeout.map(|timeout| clock::now() + timeout);
     for attempt in 1_u32.. {
         let mut reasons = Vec::new();
+        // The number of addresses at which a member of this node's cluster may be.
+        let mut candidates = join.addresses.len();
         for address in &join.addresses {
             match ask(local, &**transport, local.cluster(), address, join).await {
                 Ok(Ok(_)) if local.identity().is_some() => {
@@ -70,6 +73,10 @@ pub(in crate::node) async fn join(
                     return Ok(());
                 }
                 Ok(Ok(_)) => return Err(not_joined(another_process(local))),
+                Ok(Err(error)) if error.is_from_other_cluster() && candidates > 1 => {
+                    candidates -= 1;
+                    reasons.push(format!("{address}: {error}"));
+                }
                 Ok(Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. }))) => {
                     if others.is_empty() {
                         return Err(not_joined(error.to_string()));
@@ -169,4 +176,66 @@ pub(super) async fn request_through(
     };
     let response = call_any(transport, address, &request, clock::now() + REQUEST_TIMEOUT).await;
     response.map_err(|error| error.to_string())?.map_err(describe_decode_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::node::datadir::directory::{Directory, Identity};
+    use crate::node::membership::{Quorums, other_cluster};
+    use crate::node::peer_call::PeerRequest as _;
+    use crate::transport::memory::Network;
+    use crate::transport::{BoxFuture, Channel, PeerHandler};
+    use crate::types::{Member, NodeId};
+
+    type Answer = Result<ChangeOutcome, MemberError>;
+
+    /// Gives its answers in turn, and repeats the last one.
+    struct Answers(Mutex<Vec<Answer>>);
+
+    impl PeerHandler for Answers {
+        fn handle(&self, _channel: Channel, _request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+            let mut answers = self.0.lock();
+            let response = ChangeRequest::encode_response(&answers[0]);
+            if answers.len() > 1 {
+                let _ = answers.remove(0);
+            }
+            Box::pin(std::future::ready(Some(response)))
+        }
+    }
+
+    async fn join_through(nodes: Vec<Vec<Answer>>) -> Result<(), String> {
+        let (network, dir) = (Network::new(), crate::test_support::files::store_dir().unwrap());
+        let addresses: Vec<String> = (0..nodes.len()).map(|number| format!("h{number}:1")).collect();
+        for (address, answers) in addresses.iter().zip(nodes) {
+            network.serve(address, Arc::new(Answers(Mutex::new(answers))));
+        }
+        let identity =
+            Identity { cluster: ClusterId::new(7), id: NodeId::new(1_004), name: "n3".into(), has_log: true };
+        let directory = Arc::new(Directory::open(dir.path()).unwrap());
+        let local = LocalIdentity::new(Member::default(), None, directory, Some(identity));
+        let transport: Arc<dyn Transport> = Arc::new(network.endpoint("own:1"));
+        let requests = [Join::returning(addresses, "n3")];
+        join(&local, &transport, &requests, Some(REQUEST_TIMEOUT)).await.map_err(|error| error.to_string())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_of_another_cluster_ends_a_join_only_if_all_addresses_are_such_nodes() {
+        let foreign = || vec![Err(MemberError::Conflict(other_cluster(ClusterId::new(7), ClusterId::new(8))))];
+        let busy_once = || {
+            let before = Quorums { voters: 1, needed: 1, reachable: 1, zones: Vec::new() };
+            let after = before.clone();
+            let added = ChangeOutcome { id: None, done: true, before, after, warnings: Vec::new(), position: None };
+            vec![Err(MemberError::Busy), Ok(added)]
+        };
+        assert_eq!(join_through(vec![busy_once(), foreign()]).await, Ok(()));
+        assert_eq!(join_through(vec![foreign(), busy_once()]).await, Ok(()));
+
+        let error = join_through(vec![foreign(), foreign()]).await.unwrap_err();
+        assert!(error.contains("the request is for cluster 7, this is cluster 8"), "{error}");
+        assert!(!error.contains("Rejoining needs a majority"), "{error}");
+    }
 }

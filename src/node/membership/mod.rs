@@ -50,6 +50,9 @@ use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// The beginning of the refusal of a request for another cluster, since 0.2.0. The caller recognizes it by that.
+const OTHER_CLUSTER: &str = "the request is for cluster";
+
 /// The options of a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeOptions {
@@ -115,6 +118,13 @@ pub enum MemberError {
     /// The node that received the request is not the leader.
     #[error("the node that received the request is not the leader")]
     NotLeader,
+}
+
+impl MemberError {
+    /// Whether a node of another cluster has responded. That says nothing about the request.
+    fn is_from_other_cluster(&self) -> bool {
+        matches!(self, Self::Conflict(why) if why.starts_with(OTHER_CLUSTER))
+    }
 }
 
 impl From<Refusal> for MemberError {
@@ -224,8 +234,7 @@ impl Membership {
         };
         if request.cluster.is_some_and(|cluster| cluster != self.peers.cluster) {
             let (theirs, ours) = (request.cluster.unwrap_or_default(), self.peers.cluster);
-            let why = format!("the request is for cluster {theirs}, this is cluster {ours}; nothing was changed");
-            return conflict(why);
+            return conflict(other_cluster(theirs, ours));
         }
         if let Some(caller) = caller.filter(|caller| self.is_non_member(caller) && !request.change.is_for(caller)) {
             let why = format!("{caller} is not a member, and may only ask to join; nothing was changed");
@@ -452,6 +461,11 @@ impl Membership {
 /// The response of a node that is starting or rejoining.
 pub(super) fn not_ready(why: &str) -> Bytes {
     ChangeRequest::encode_response(&Err(MemberError::NotReady(why.to_owned())))
+}
+
+/// The refusal of a request for another cluster.
+fn other_cluster(theirs: ClusterId, ours: ClusterId) -> String {
+    format!("{OTHER_CLUSTER} {theirs}, this is cluster {ours}; nothing was changed")
 }
 
 fn describe_decode_error(error: DecodeError) -> String {

@@ -165,6 +165,16 @@ fn wait_while_printing(mut bash: Child, transcript: &Path) -> Option<ExitStatus>
     }
 }
 
+/// Prints the end of the running block's output and of each machine's log, which a killed scene can't do itself.
+fn print_last_lines(site: &Path) {
+    let journals = fs::read_dir(site).unwrap().map(|entry| entry.unwrap().path().join("journal"));
+    for file in journals.chain([site.join("block.out")]) {
+        let Ok(text) = fs::read_to_string(&file) else { continue };
+        let lines: Vec<_> = text.lines().collect();
+        println!("==> {}\n{}", file.display(), lines[lines.len().saturating_sub(12)..].join("\n"));
+    }
+}
+
 /// Runs a scene, which must succeed and must run each block that it names.
 pub(crate) fn play(name: &str) {
     let folder = tempfile::tempdir().unwrap();
@@ -195,7 +205,10 @@ pub(crate) fn play(name: &str) {
     // This fails if all processes have already exited, which is the usual case.
     let _ = kill_process_group(group, Signal::KILL);
     println!("{}", String::from_utf8_lossy(&fs::read(transcript).unwrap()));
-    let status = status.unwrap_or_else(|| panic!("{name}.sh printed nothing for {SILENCE_MAX:?}"));
+    let Some(status) = status else {
+        print_last_lines(site);
+        panic!("{name}.sh printed nothing for {SILENCE_MAX:?}");
+    };
     assert!(status.success(), "{name}.sh: {status}");
     let left: Vec<_> = fs::read_dir(site.join("blocks")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert!(left.is_empty(), "{name}.sh skipped the blocks on lines {left:?}");

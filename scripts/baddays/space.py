@@ -6,9 +6,9 @@ import signal
 import time
 
 from baddays.case import Case, Violation
-from baddays.disk_faults import ForeignFiles
+from baddays.disk_faults import ForeignFiles, SlowDisk
 from baddays.lab import MIB, Lab
-from baddays.load import DataSet, Writers
+from baddays.load import DataSet, Writers, version_bytes
 from baddays.network import BUCKET_PORT, BUCKET_URL
 
 # etcd preallocates 128 MB of log, so its cases need more than the smallest disk.
@@ -85,6 +85,25 @@ def foreign_file(lab: Lab, at_leader: bool) -> None:
         lab.expect_caught_up(victim)
 
 
+def slow_and_tight(lab: Lab) -> None:
+    disks = [SlowDisk(lab, name, "state") for name in lab.nodes]
+    data = filled(lab, DISK_MIB, 20_000 * version_bytes(100) / (DISK_MIB * MIB), 100)
+    data.compact_every = 10_000
+    for name, disk in zip(lab.nodes, disks, strict=True):
+        ForeignFiles(lab.disk(name)).leave_free(110 / DISK_MIB)
+        disk.delay_fsyncs(0.06)
+    writers = Writers([lab.client(lab.leader(), 30)], lambda client: client.put("small", b"1"), 0.05)
+    started = time.monotonic()
+    while (elapsed := time.monotonic() - started) < 80:
+        time.sleep(max(0, data.updated / 3000 - elapsed))
+        data.update(0.5)
+    writers.stop()
+    lab.notes.append(f"{data.updated} updates; the longest small write took {max(writers.latencies):.1f} s")
+    data.note_retries()
+    if writers.errors:
+        raise Violation(f"{len(writers.errors)} small writes failed: {writers.errors[0]}")
+
+
 def exhausted(lab: Lab, resource: str, restart: bool) -> None:
     data = filled(lab, DISK_MIB, 0.02, 4000)
     victim = lab.others(lab.leader())[0]
@@ -121,6 +140,8 @@ CASES = [
     Case("foreign-follower", "disks", "Another program's file leaves 32 %, 1 % and 0 % of a follower's disk free. No put is refused.",
          functools.partial(foreign_file, at_leader=False), is_busy=True),
     Case("foreign-leader", "disks", "The same on the leader's disk.", functools.partial(foreign_file, at_leader=True), is_busy=True),
+    Case("slow-and-tight", "disks", "All state disks are four fifths full, and their fsyncs take 60 ms. 20,000 keys get up to 3,000 updates "
+         "a second, and are compacted. No small write fails.", slow_and_tight, has_control=False, is_busy=True),
     *(
         Case(f"no-{resource}{'-restart' if restart else ''}", "disks",
              f"A follower {'restarts' if restart else 'runs'} without free {resource}. {STAYS_UP}",

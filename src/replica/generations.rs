@@ -495,6 +495,10 @@ impl Engine for Generation {
         self.engine().live_row_bytes()
     }
 
+    fn unflushed_bytes(&self) -> Option<u64> {
+        self.engine().unflushed_bytes()
+    }
+
     fn drop_caches(&self) -> Result<(), storage::Error> {
         self.engine().drop_caches().inspect_err(|error| self.mark_corrupt(error))
     }

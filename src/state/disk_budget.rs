@@ -1,8 +1,8 @@
 //! Keeps a checkpoint or a load within the free disk space, because a failed write is fatal.
 //!
-//! What a row takes on disk is known only after a flush. So each row is charged a high estimate, and once those add up
-//! to the free space, the engine is flushed and the space is measured again. A checkpoint thus waits only if the disk
-//! is really full. That matters for deletes, which are what frees it.
+//! What a row takes on disk is not known before it is committed. So each row is charged a high estimate, and once those
+//! add up to the free space, the space is measured again. A checkpoint thus waits only if the disk is really full. That
+//! matters for deletes, which are what frees it.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,14 +53,23 @@ impl<'a> DiskBudget<'a> {
     /// Charges bytes that are about to be written.
     pub(super) fn take(&mut self, bytes: u64) -> Result<(), Error> {
         if self.left < Some(bytes) {
-            if self.left.is_some() {
-                self.engine.flush()?;
-            }
-            self.left = (self.wait_for_space)(bytes);
+            self.left = if self.left.is_some() { self.measure_again(bytes)? } else { (self.wait_for_space)(bytes) };
         }
         let full = || Error::Io { action: "write a checkpoint".to_owned(), source: io::ErrorKind::StorageFull.into() };
         self.left = Some(self.left.ok_or_else(full)?.saturating_sub(bytes));
         Ok(())
+    }
+
+    /// Returns the space that is left, once that is at least `bytes`. Flushes only if the unflushed rows may need the
+    /// space, because a flush takes a dozen fsyncs, and writes may be waiting for this checkpoint.
+    fn measure_again(&self, bytes: u64) -> Result<Option<u64>, Error> {
+        let unflushed = self.engine.unflushed_bytes();
+        let left = unflushed.and_then(|unflushed| (self.wait_for_space)(0)?.checked_sub(unflushed));
+        if left >= Some(bytes) {
+            return Ok(left);
+        }
+        self.engine.flush()?;
+        Ok((self.wait_for_space)(bytes))
     }
 
     /// Commits a batch that need not be atomic to a section of the engine, in as many pieces as the space requires.
@@ -121,5 +130,35 @@ impl<'a> LoadBudget<'a> {
 
     pub(super) fn flush(&self, engine: &dyn Engine) -> Result<(), Error> {
         engine.flush().inspect(|()| self.unflushed.store(0, Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{MemoryEngine, PagedEngine, SharedCache, SledConfig};
+
+    /// Changes 2,000 small rows, whose estimates add up to 32 MiB. Returns the number of flushes, and the most unflushed bytes.
+    fn unflushed_with(free: u64) -> (u64, u64) {
+        let (directory, config) = (tempfile::tempdir().unwrap(), SledConfig::default());
+        let cache = SharedCache::new(&config);
+        let engine = PagedEngine::simulated(MemoryEngine::new(), directory.path(), &config, cache).unwrap();
+        let wait_for_space = |_| Some(free);
+        let mut budget = DiskBudget::new(&engine, 16 * 1024, &wait_for_space);
+        let mut unflushed = vec![0];
+        for number in 0..2_000 {
+            let row = Write::Put(format!("key{number:04}").into(), "value".into());
+            budget.commit(&engine, vec![row], Placement::Scattered).unwrap();
+            unflushed.push(engine.unflushed_bytes().unwrap());
+        }
+        let flushes = unflushed.windows(2).filter(|pair| pair[1] < pair[0]).count();
+        (flushes as u64, unflushed.into_iter().max().unwrap())
+    }
+
+    #[test]
+    fn a_checkpoint_flushes_early_only_if_its_unflushed_rows_may_need_the_free_space() {
+        assert_eq!(unflushed_with(4 << 20).0, 0);
+        let (flushes, unflushed_max) = unflushed_with(64 << 10);
+        assert!(flushes > 0 && unflushed_max <= 64 << 10, "{flushes} flushes, {unflushed_max} bytes");
     }
 }

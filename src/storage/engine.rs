@@ -170,6 +170,11 @@ pub trait Engine: Send + Sync {
         None
     }
 
+    /// The most disk space that the next flush takes, if the engine knows it.
+    fn unflushed_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Makes the next reads come from the disk and not from memory, as far as the system allows. Other calls may wait
     /// meanwhile.
     ///

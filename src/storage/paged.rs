@@ -30,7 +30,7 @@ pub(crate) use self::cache::SharedCache;
 use self::cache::{EngineCache, PENDING_DIVISOR};
 use self::journal::Journal;
 use self::page::PAGE_BYTES_MAX;
-use self::pieces::{PieceMedium, PieceStore};
+use self::pieces::{PIECE_BYTES_MAX, PieceMedium, PieceStore};
 use self::reader::PageReader;
 use self::writer::PageWriter;
 use super::encrypted_values::EncryptedValues;
@@ -44,6 +44,9 @@ use crate::encryption::Keyring;
 
 /// A commit flushes once this much is unflushed. sled copies all of it during a flush, and the log's fsyncs wait for it.
 const UNFLUSHED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// sled pads each leaf to the size of its slot, and adds metadata.
+const PADDING_FACTOR: u64 = 2;
 
 /// An [`Engine`] that stores pages of rows in sled, encrypted if it has a keyring.
 pub(crate) struct PagedEngine {
@@ -113,6 +116,7 @@ impl PagedEngine {
         let PageReader { store, index, cache } = &self.pages;
         writer.journal.write(store, &index.read())?;
         writer.unflushed_bytes = 0;
+        writer.unflushed_removals = 0;
         let pinned_bytes = {
             let index = index.read();
             let copies = if store.keyring.is_some() { 2 } else { 1 };
@@ -189,6 +193,12 @@ impl Engine for PagedEngine {
     fn live_row_bytes(&self) -> Option<u64> {
         let index = self.pages.index.read();
         Some((index.page_bytes + index.pending_bytes) as u64)
+    }
+
+    fn unflushed_bytes(&self) -> Option<u64> {
+        let writer = self.writer.lock();
+        let neighbours = writer.unflushed_removals * PIECE_BYTES_MAX;
+        Some((writer.unflushed_bytes + neighbours + writer.journal.next_write_bytes()) as u64 * PADDING_FACTOR)
     }
 
     /// Pending writes stay in memory, so their stored copy is verified here.

@@ -221,13 +221,18 @@ impl Journal {
         store.put(PieceKey::JournalHead, framed::seal(MAGIC, VERSION, &head).into())
     }
 
+    /// About the most that the next [`Self::write`] stores, with its step of a renewal.
+    pub(super) fn next_write_bytes(&self) -> usize {
+        self.buffer.len() + self.buffer.len().max(RENEWAL_STEP_BYTES_MIN)
+    }
+
     /// Runs a step of a renewal, if one is due. After its last step, returns the pieces that it has replaced.
     fn renew(&mut self, index: &PageIndex) -> Option<JournalHead> {
         let needed = index.page_count() * PAGE_RECORD_BYTES + index.fence_bytes + index.pending_bytes;
         let is_due = self.head.weight > 2 * needed + OBSOLETE_BYTES_MIN;
         let started = is_due.then(|| Renewal { obsolete: self.head, next_fence: Bytes::new() });
         let Renewal { obsolete, next_fence } = self.renewal.take().or(started)?;
-        let buffer_max = self.buffer.len() + self.buffer.len().max(RENEWAL_STEP_BYTES_MIN);
+        let buffer_max = self.next_write_bytes();
         for (fence, IndexEntry { page, pending }) in index.starting_at(Included(&next_fence)) {
             if self.buffer.len() >= buffer_max {
                 self.renewal = Some(Renewal { obsolete, next_fence: fence.clone() });

@@ -26,6 +26,8 @@ pub(super) struct PageWriter {
     drained: Bytes,
     /// The size of the pages that were written since the last flush.
     pub(super) unflushed_bytes: usize,
+    /// The number of pieces that were removed since the last flush.
+    pub(super) unflushed_removals: usize,
     /// The number of pieces that were removed since sled was last opened. Each makes it write a neighbouring leaf.
     pub(super) removed_pieces: usize,
 }
@@ -44,8 +46,15 @@ impl PageWriter {
     pub(super) fn open(pages: &PageReader, journal: Journal, pending_bytes_max: usize) -> Result<Self, Error> {
         let last = pages.index.read().starting_at(Unbounded).map(|(_, entry)| entry.page.meta.number).max();
         let (next_number, drained) = (last.map_or(0, |last| last + 1), Bytes::new());
-        let mut writer =
-            Self { journal, next_number, pending_bytes_max, drained, unflushed_bytes: 0, removed_pieces: 0 };
+        let mut writer = Self {
+            journal,
+            next_number,
+            pending_bytes_max,
+            drained,
+            unflushed_bytes: 0,
+            unflushed_removals: 0,
+            removed_pieces: 0,
+        };
         if last.is_none() {
             writer.store(pages, Bytes::new(), None, &[])?;
         }
@@ -176,6 +185,7 @@ impl PageWriter {
         for piece in kept_bytes.div_ceil(PIECE_BYTES_MAX)..old.meta.bytes.div_ceil(PIECE_BYTES_MAX) {
             pages.store.remove(PieceKey::Page { number: old.meta.number, piece })?;
             self.removed_pieces += 1;
+            self.unflushed_removals += 1;
         }
         Ok(())
     }

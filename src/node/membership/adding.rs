@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve};
-use super::{Change, ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
+use super::{Change, ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember, WAS_REMOVED};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
 use crate::node::datadir::directory::Identity;
@@ -167,8 +167,7 @@ impl Membership {
                 Ok(ProbedNode::Current(identity.id))
             }
             Response::Identified { identity, initialized: true, .. } => conflict(format!(
-                "{name} was member {} of this cluster and has been removed; ids are never reused, so give it an empty \
-                 directory",
+                "{name} was member {} {WAS_REMOVED}; ids are never reused, so give it an empty directory",
                 identity.id
             )),
             Response::Identified { member, identity, .. } => Ok(ProbedNode::Known(member, identity.id)),

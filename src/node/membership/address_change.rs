@@ -160,12 +160,17 @@ impl Membership {
         let roster = self.raft().roster();
         let members = roster.members.iter().filter(|(id, _)| **id != self.raft().id());
         for address in members.map(|(_, member)| &member.peer_addr).chain(others) {
-            let is_final = matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy));
-            if is_final && !result.as_ref().is_err_and(MemberError::is_from_other_cluster) {
+            if matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy)) {
                 break;
             }
             let asked = request_through(&*self.peers.transport, address, Some(self.peers.cluster), change).await;
-            result = asked.unwrap_or_else(|why| Err(MemberError::Unreachable(format!("{address}: {why}"))));
+            result = match asked {
+                Ok(Err(error)) if error.is_from_other_cluster() => {
+                    Err(MemberError::Unreachable(format!("{address}: {error}")))
+                }
+                Ok(result) => result,
+                Err(why) => Err(MemberError::Unreachable(format!("{address}: {why}"))),
+            };
         }
         result
     }

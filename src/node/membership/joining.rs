@@ -5,13 +5,14 @@
 //!
 //! Temporary failures are retried, also after a crash. A permanent refusal ends the start with the leader's error,
 //! unless there is another kind of join request to try. A node of another cluster, such as an old member after a
-//! recovery, can't refuse for this one.
+//! recovery, is skipped, unless all addresses lead to such nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, describe_decode_error,
+    Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, WAS_REMOVED,
+    describe_decode_error,
 };
 use crate::clock;
 use crate::node::lifecycle::bootstrap::{BootstrapError, LocalIdentity};
@@ -94,7 +95,10 @@ pub(in crate::node) async fn join(
             }
         }
         if until.is_some_and(|until| clock::now() >= until) {
-            let why = reasons.join("; ");
+            let mut why = reasons.join("; ");
+            if candidates < join.addresses.len() {
+                why += ". If that cluster was recovered from this node's, run 'quorate node rejoin'";
+            }
             return Err(not_joined(format!(
                 "{why}. Rejoining needs a majority of the other members: start them, then start this node again. If \
                  too many of them are lost as well, leave all directories as they are, and see \"The quorum is lost\" \
@@ -107,6 +111,12 @@ pub(in crate::node) async fn join(
         tokio::time::sleep(ATTEMPT_PAUSE).await;
     }
     unreachable!("the range of attempts has no end")
+}
+
+/// Whether a failed [`join`] proves that this node was removed. Other refusals can be transient: a stale name may have
+/// led this node's request, or the leader's probe, to the wrong node.
+pub(in crate::node) fn proves_removal(refusal: &str) -> bool {
+    refusal.contains(WAS_REMOVED)
 }
 
 /// Asks the member of `cluster` at `address` once. If a request is refused, the next one in `requests` is tried.
@@ -236,6 +246,21 @@ mod tests {
 
         let error = join_through(vec![foreign(), foreign()]).await.unwrap_err();
         assert!(error.contains("the request is for cluster 7, this is cluster 8"), "{error}");
-        assert!(!error.contains("Rejoining needs a majority"), "{error}");
+        assert!(!error.contains("Rejoining needs a majority") && !proves_removal(&error), "{error}");
+
+        let error = join_through(vec![foreign(), vec![Err(MemberError::NoLeader)]]).await.unwrap_err();
+        assert!(error.contains("run 'quorate node rejoin'"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_refusal_of_a_removed_id_proves_a_removal() {
+        for (why, expected) in [
+            ("n3 was member 1004 of this cluster and has been removed; ids are never reused", true),
+            ("the node at h3:1 is f1, not n3; nothing was changed", false),
+            ("the directory of n3 belongs to cluster 8, this is cluster 7; give it an empty one", false),
+        ] {
+            let error = join_through(vec![vec![Err(MemberError::Conflict(why.into()))]]).await.unwrap_err();
+            assert_eq!(proves_removal(&error), expected, "{error}");
+        }
     }
 }

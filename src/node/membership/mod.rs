@@ -33,7 +33,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
-pub(super) use self::joining::{join, join_once};
+pub(super) use self::joining::{join, join_once, proves_removal};
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember};
 use self::plan::{Plan, Refusal};
 pub use self::quorums::{Quorums, ZoneQuorum};
@@ -50,8 +50,11 @@ use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The beginning of the refusal of a request for another cluster, since 0.2.0. The caller recognizes it by that.
+/// The prefix by which a caller recognizes the refusal of a request for another cluster. It is unchanged since 0.2.0.
 const OTHER_CLUSTER: &str = "the request is for cluster";
+
+/// The words by which a node recognizes the refusal of its id because it was removed. They are unchanged since 0.2.0.
+const WAS_REMOVED: &str = "of this cluster and has been removed";
 
 /// The options of a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -41,7 +41,7 @@ impl Startup<'_> {
                 };
                 if let Some(error) = refused.filter(|_| !is_member()) {
                     tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
-                    if was_member {
+                    if was_member && membership::proves_removal(&error) {
                         let _ = removal.set(error);
                     }
                 }

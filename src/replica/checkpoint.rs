@@ -45,6 +45,9 @@ pub(crate) const SPACE_POLL: Duration = Duration::from_millis(100);
 const RECORD_PAGES: u64 = 3;
 const STEP_RECORDS_MAX: u64 = 256;
 
+/// Compaction keeps space for this many flushes, because sled reuses a replaced page only many flushes later.
+const RESERVED_FLUSHES: u64 = 4;
+
 /// The disk that checkpoints are written to.
 #[derive(Default)]
 pub(crate) struct CheckpointDisk {
@@ -119,7 +122,7 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
 
     fn checkpoint(&self) -> Result<(), storage::Error> {
         let started = clock::now();
-        self.flush_unless_free(self.unflushed_bytes.get())?;
+        self.flush_unless_free(self.space_for_steps())?;
         let is_abandoned = Cell::new(false);
         let result = self.checkpointer.run_within(self.page_bytes.get(), &|bytes| {
             let space = self.wait_for_space(bytes);
@@ -161,9 +164,16 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
         space
     }
 
+    /// The disk space to keep for the steps of compaction since the last flush. Their estimate is far too high for small
+    /// rows, and each needless flush takes a dozen fsyncs.
+    fn space_for_steps(&self) -> u64 {
+        let measured = self.checkpointer.unflushed_bytes().map(|bytes| bytes * RESERVED_FLUSHES);
+        self.unflushed_bytes.get().min(measured.unwrap_or(u64::MAX))
+    }
+
     /// Flushes the pending compaction steps, unless the free space is twice what they and `bytes` need.
     fn flush_unless_free(&self, bytes: u64) -> Result<(), storage::Error> {
-        let unflushed = self.unflushed_bytes.get();
+        let unflushed = self.space_for_steps();
         if unflushed > 0 && checkpoint_space(&self.disk.folder, 2 * (unflushed + bytes)).is_none() {
             self.checkpointer.flush()?;
             self.unflushed_bytes.set(0);

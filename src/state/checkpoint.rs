@@ -117,6 +117,11 @@ impl Checkpointer {
         self.store.limited_overlay_bytes() >= self.store.config.overlay_bytes_hard
     }
 
+    /// See [`Engine::unflushed_bytes`].
+    pub(crate) fn unflushed_bytes(&self) -> Option<u64> {
+        self.store.engine.unflushed_bytes()
+    }
+
     fn is_over_soft_limit(&self) -> bool {
         self.store.active_bytes() >= self.store.config.overlay_bytes_soft
     }

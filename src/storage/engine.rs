@@ -170,7 +170,7 @@ pub trait Engine: Send + Sync {
         None
     }
 
-    /// The most disk space that the next flush takes, if the engine knows it.
+    /// A high estimate of the disk space that the next flush takes, if the engine has one.
     fn unflushed_bytes(&self) -> Option<u64> {
         None
     }

@@ -1,5 +1,6 @@
 //! The client and the command line against a scripted fake server.
 
+mod backup_run;
 mod bundle;
 mod command_line;
 mod contexts;

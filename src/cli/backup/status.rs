@@ -136,11 +136,13 @@ impl Run {
         let snapshot_status = async || {
             let backups = client.backups().await?.value.backups;
             let found = backups.into_iter().find(|backup| backup.name == self.name);
-            Ok::<_, Failure>(found.map_or((None, false), |backup| (backup.full, backup.full_under_way)))
+            Ok::<_, Failure>(
+                found.map_or((None, false, None), |backup| (backup.full, backup.full_under_way, backup.active)),
+            )
         };
         let before = snapshot_status().await?.0.map(|full| full.time_unix_ms);
         let mut out = global.out();
-        let accepted = client.run_backup(&self.name).await?.value;
+        let mut accepted = client.run_backup(&self.name).await?.value;
         if !self.wait {
             match out.format {
                 Format::Json => out.json(&accepted)?,
@@ -150,12 +152,13 @@ impl Run {
             }
             return out.finish();
         }
-        let (deadline, settled) = (clock::now() + self.patience.0, clock::now() + SETTLED_AFTER);
+        let (deadline, mut settled) = (clock::now() + self.patience.0, clock::now() + SETTLED_AFTER);
         loop {
             client.leave_leaderless_member().await;
-            let (full, under_way) = snapshot_status().await?;
+            let (full, under_way, archiver) = snapshot_status().await?;
+            let is_idle = !under_way && archiver == Some(accepted.node);
             // Without new writes the snapshot keeps its timestamp, so an idle archiver also counts as done.
-            let done = |at: u64| Some(at) > before || !under_way && clock::now() >= settled;
+            let done = |at: u64| Some(at) > before || is_idle && clock::now() >= settled;
             if let Some(full) = full.filter(|full| done(full.time_unix_ms)) {
                 match out.format {
                     Format::Json => out.json(&full)?,
@@ -167,6 +170,12 @@ impl Run {
             }
             if clock::now() >= deadline {
                 return Err(Failure::unavailable("the full snapshot is not archived yet; see 'quorate backup status'"));
+            }
+            // A new archiver does not know the request. If it can't take it yet, the next round asks again.
+            if archiver.is_some_and(|archiver| archiver != accepted.node)
+                && let Ok(reply) = client.run_backup(&self.name).await
+            {
+                (accepted, settled) = (reply.value, clock::now() + SETTLED_AFTER);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

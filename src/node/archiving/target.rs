@@ -160,6 +160,7 @@ impl BackupTarget {
         let archived = archived_position(&status);
         let continues = needed.zip(purged).is_none_or(|(needed, purged)| purged.index <= needed);
         let age = self.covered_at(had_leader_at).map(|at| clock::now().saturating_duration_since(at));
+        let active = *self.active.borrow();
         PeerTargetStatus {
             name: self.settings.name.clone(),
             url_hash: self.url_hash,
@@ -167,12 +168,13 @@ impl BackupTarget {
             durable: self.settings.durable,
             encrypted: !self.settings.recipients.is_empty(),
             healthy: self.is_healthy(&status),
-            active: *self.active.borrow(),
+            active,
             continues,
             archived,
             behind_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             full: status.full.map(|full| ArchivedSnapshot { revision: full.revision, at: full.at, bytes: full.bytes }),
-            full_under_way: status.full_under_way || self.handle.is_snapshot_requested(),
+            // A request stays with its node, which may have stopped archiving since.
+            full_under_way: status.full_under_way || (active && self.handle.is_snapshot_requested()),
             objects: status.objects,
             object_bytes: status.object_bytes,
             trouble: self.failure(&status),

@@ -13,6 +13,7 @@ from client_load import Figures, Generator
 from cluster import Failure, Processes, say
 from etcd import ETCD_FLAGS
 from report import figure
+from wanlib.clients import ERRORS
 from wanlib.stores import (
     PEER_PORT,
     PROXY_PORT,
@@ -44,7 +45,9 @@ class DefaultEtcd(EtcdStore):
         return []
 
     def flags(self, member: Member) -> list[object]:
-        return list(ETCD_FLAGS)
+        # The default of 3.6. Older versions keep ten times as much log in memory, and send it instead of a snapshot.
+        is_older = self.version.startswith(("etcd 3.4.", "etcd 3.5."))
+        return [*ETCD_FLAGS, *(("--snapshot-count", 10_000) if is_older else ())]
 
 
 class DefaultQuorate(QuorateStore):
@@ -78,6 +81,38 @@ def record(samples: Samples, case: str, title: str, figures: Figures) -> None:
     say(f"  {case}; {title}: {', '.join(f'{field} {figure(value)}' for field, value in figures.items())}")
 
 
+@contextlib.contextmanager
+def surviving(title: str) -> Iterator[None]:
+    """Reports the failure of a system, and lets the run continue."""
+    try:
+        yield
+    except (Failure, *ERRORS) as error:
+        say(f"  {title} failed: {error}")
+
+
+@contextlib.contextmanager
+def recording(samples: Samples, case: str, title: str) -> Iterator[Figures]:
+    """Records the figures that the body adds. If the system fails, those so far are kept, and `failed` is 1."""
+    figures: Figures = {"failed": 1}
+    with surviving(f"{case}; {title}"):
+        yield figures
+        figures["failed"] = 0
+    record(samples, case, title, figures)
+
+
+@dataclasses.dataclass(frozen=True)
+class Scenarios:
+    """The settings of `fleet`, `catch-up` and `small`, named like their options."""
+
+    agents: Sequence[int]
+    agents_per_connection: int
+    lease_ttl: int
+    catch_up_objects: Sequence[int]
+    round_trips_ms: Sequence[int]
+    has_thin_link: bool
+    small_seconds: int
+
+
 @dataclasses.dataclass(frozen=True)
 class Lab:
     """The settings of one run. `systems` starts with this Quorate."""
@@ -85,10 +120,12 @@ class Lab:
     systems: Sequence[Store]
     client: Path
     proxy: Path
+    fleet: Path
     folder: Path
     rounds: int
     seconds: float
     objects: Sequence[int]
+    scenarios: Scenarios
 
     @property
     def quorate(self) -> Path:
@@ -100,13 +137,18 @@ class Lab:
             yield from sides[:: -1 if number % 2 else 1]
 
     @contextlib.contextmanager
-    def cluster(self, system: Store, rtt_ms: float = 0, fsync_ms: float = 0) -> Iterator[Cluster]:
-        """Three fresh members, of which n1 is the leader. Clients reach them without delay."""
+    def cluster(self, system: Store, rtt_ms: float = 0, fsync_ms: float = 0, number: int = 0) -> Iterator[Cluster]:
+        """Three fresh members, of which n1 is the leader. Clients reach them without delay.
+
+        Clusters that run at the same time need different numbers.
+        """
         members = members_of(THREE_ZONES)
         for member in members:
+            network, _, host = member.host.rpartition(".")
+            member.host = f"{network}.{int(host) + number * len(members)}"
             member.advertised_port = PROXY_PORT if rtt_ms else PEER_PORT
             member.prefix = slow_fsync(fsync_ms) if fsync_ms else ()
-        with Processes(self.folder / "cluster") as processes, contextlib.ExitStack() as stack:
+        with Processes(self.folder / f"cluster{number or ''}") as processes, contextlib.ExitStack() as stack:
             if rtt_ms:
                 log = processes.folder / "proxy.log"
                 # The proxy's own wake-ups and system calls are part of the round trip.

@@ -10,8 +10,9 @@ import report
 from cluster import ROOT, Failure, say
 from report import figure, table
 
-from benchlib import distance, failover, features, load, stores
-from benchlib.lab import ETCD, QUORATE, Samples
+from benchlib import distance, failover, features, load, scenario_tables, stores
+from benchlib.lab import ETCD, QUORATE
+from benchlib.results import Medians
 
 PAGE, README = ROOT / "docs" / "reference" / "performance.md", ROOT / "README.md"
 LEASES, LOCAL = "Quorate, read leases", "Quorate, local reads"
@@ -22,20 +23,8 @@ FAULT_TITLES = {"kill": "the leader is killed", "freeze": "the leader freezes"}
 Plot = dict[str, Any]
 
 
-class Results:
-    """The figures of all sections. The names of their cases differ."""
-
-    def __init__(self, sections: Mapping[str, Samples]) -> None:
-        self.samples = {case: systems for samples in sections.values() for case, systems in samples.items()}
-
-    def rounds(self, case: str, system: str, field: str) -> list[float]:
-        return [one[field] for one in self.samples[case].get(system, []) if field in one]
-
-    def median(self, case: str, system: str, field: str) -> float | None:
-        return statistics.median(rounds) if (rounds := self.rounds(case, system, field)) else None
-
-    def cells(self, case: str, field: str, systems: Iterable[str] = COLOURS) -> list[str]:
-        return [figure(self.median(case, system, field)) for system in systems]
+class Results(Medians):
+    """Adds ratios and plots."""
 
     def ratio(self, case: str, field: str, ours: str = QUORATE, theirs: str = ETCD) -> float:
         """The ratio of the medians, so that a reader gets the same from the table."""
@@ -140,10 +129,23 @@ def method_text(run: Mapping[str, Any], versions: Sequence[str]) -> str:
     return "\n".join([*report.machine_lines(run["machine"], versions), rounds, more, once])
 
 
-def write(run: Mapping[str, Any], work: Path) -> None:
-    results, objects = Results(run["sections"]), run["setup"]["objects"]
+def versions_of(run: Mapping[str, Any]) -> list[str]:
     # The manual describes a release, so it names no commit.
-    versions = [run["setup"]["versions"][system].partition(" (")[0].replace("quorate", QUORATE) for system in COLOURS]
+    return [run["setup"]["versions"][system].partition(" (")[0].replace("quorate", QUORATE) for system in COLOURS]
+
+
+def write_scenarios(run: Mapping[str, Any], names: Iterable[str]) -> None:
+    """Rewrites only the named parts of the page."""
+    machine = "\n".join(report.machine_lines(run["machine"], versions_of(run)))
+    for name in names:
+        text = scenario_tables.TEXTS[name](Medians(run["sections"]), run["setup"]["scenarios"])
+        report.write_section(PAGE, f"bench {name}", f"{text}\n\nMeasured with:\n\n{machine}")
+        say(f"wrote the section {name} of {PAGE.relative_to(ROOT)}")
+
+
+def write(run: Mapping[str, Any], work: Path) -> None:
+    results, objects, versions = Results(run["sections"]), run["setup"]["objects"], versions_of(run)
+    write_scenarios(run, scenario_tables.TEXTS)
     if not plot.draw(plots(results, objects), PAGE.with_suffix(""), work, say):
         raise Failure("the plots could not be drawn; fix that, and repeat the command with --resume")
     by_size = {

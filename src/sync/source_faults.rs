@@ -144,9 +144,31 @@ impl SyncRunner {
         revision: Revision,
         fallback: &mut Fallback,
     ) -> Result<(), Interrupt> {
+        let is_confirmed = self.check_digest(source, &page, revision).await?;
+        if !is_confirmed && page.repairs && fallback.is_scrubbed.is_none() {
+            fallback.is_scrubbed = Some(source.scrub().await?);
+            // The source may have repaired itself since the page was read, and the scrub vouches only for the result.
+            self.check_digest(source, &page, revision).await?;
+        }
+        if !is_confirmed && page.repairs && fallback.is_scrubbed != Some(true) {
+            self.node.note_unconfirmed_repair(&self.name);
+        }
+        if !is_confirmed && fallback.is_scrubbed != Some(true) && !std::mem::replace(&mut fallback.has_warned, true) {
+            tracing::warn!(sync = self.name, "copying keys from one replica of the source, which nothing confirms");
+        }
+        Ok(())
+    }
+
+    /// Fails if the source has another digest for the page. Returns whether a majority has confirmed it.
+    async fn check_digest(
+        &mut self,
+        source: &Source,
+        page: &PageDigest,
+        revision: Revision,
+    ) -> Result<bool, Interrupt> {
         // Ask for one more key on the last page, to detect a key that is missing from its end.
         let keys = (page.digest.keys as usize + usize::from(!page.has_more)).max(1);
-        let is_confirmed = match source.client.confirmed_digest(&page.range, (page.skip, keys), revision.get()).await {
+        Ok(match source.client.confirmed_digest(&page.range, (page.skip, keys), revision.get()).await {
             Ok(there) if there.value.reply.digest == page.digest.to_hex() => there.value.confirmed == Some(true),
             Ok(_) => {
                 self.member += 1;
@@ -157,17 +179,7 @@ impl SyncRunner {
             // An earlier release can't confirm digests.
             Err(error) if matches!(error.code(), Some(Code::BadRequest | Code::NotFound)) => false,
             Err(error) => return Err(error.into()),
-        };
-        if !is_confirmed && page.repairs && fallback.is_scrubbed.is_none() {
-            fallback.is_scrubbed = Some(source.scrub().await?);
-        }
-        if !is_confirmed && page.repairs && fallback.is_scrubbed != Some(true) {
-            self.node.note_unconfirmed_repair(&self.name);
-        }
-        if !is_confirmed && fallback.is_scrubbed != Some(true) && !std::mem::replace(&mut fallback.has_warned, true) {
-            tracing::warn!(sync = self.name, "copying keys from one replica of the source, which nothing confirms");
-        }
-        Ok(())
+        })
     }
 
     pub(super) fn handled_faults(&self) -> HandledFaults {

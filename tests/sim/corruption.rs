@@ -195,3 +195,9 @@ fn corruption_does_not_spread_to_other_replicas_the_archive_or_a_standby() {
     assert!(reports.iter().all(|report| report.coverage.archived.2 > 0), "every archive is restored");
     assert!(reports.iter().map(|report| report.measures.repairs).sum::<u64>() >= reports.len() as u64);
 }
+
+/// In this plan, the standby reads a corrupt value. The only member repairs itself before the standby's scrub ends.
+#[apply(concurrent_test!)]
+fn a_standby_discards_what_it_read_before_its_source_was_repaired() {
+    assert_eq!(run_through(&plan(94_949).unwrap()).measures.repairs, 1);
+}

@@ -142,6 +142,7 @@ impl ResolvedConfig {
             LogFormat::Text => "text",
             LogFormat::Json => "json",
         };
+        let is_limit = |rate: &u64| *rate < u64::MAX;
         let history = match self.history {
             History::Share => Value::Null,
             History::All => "all".into(),
@@ -162,7 +163,7 @@ impl ResolvedConfig {
             ("in_flight_bytes_max", size(tuning.in_flight_bytes_max as u64)),
             ("write_time_target", span(tuning.write_time_target)),
             ("snapshot_log_bytes", size(tuning.snapshot_log_bytes)),
-            ("catchup_limit", rate(tuning.catchup_bytes_per_second)),
+            ("catchup_limit", Some(tuning.catchup_bytes_per_second).filter(is_limit).map_or(Value::Null, rate)),
             ("log_cache_bytes", size(tuning.log_cache_bytes)),
             ("state_cache_bytes", size(tuning.state_cache_bytes)),
             ("value_cache_bytes", size(tuning.value_cache_bytes)),
@@ -301,7 +302,7 @@ mod tests {
             ("scrub_interval", json!("off")),
             ("audit", json!(["read:a/"])),
             ("write_time_target", json!("820ms")),
-            ("catchup_limit", json!("50MiB/s")),
+            ("catchup_limit", Value::Null),
             ("tls_cert", Value::Null),
         ] {
             assert_eq!(settings[key], value, "{key}");

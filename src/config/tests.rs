@@ -66,7 +66,7 @@ fn a_config_with_only_a_name_and_a_data_directory_gets_the_defaults() {
     assert_eq!((config.zone.as_str(), config.rtt, config.log_format), ("", RTT_DEFAULT, LogFormat::Text));
     assert_eq!(config.tuning.snapshot_log_bytes, 256 << 20);
     assert_eq!(config.tuning.log_chunk_bytes(), 64 << 20);
-    assert_eq!(config.tuning.catchup_bytes_per_second, 50 << 20);
+    assert_eq!(config.tuning.catchup_bytes_per_second, u64::MAX);
     assert_eq!(config.tuning.value_bytes_max, VALUE_BYTES_MAX);
 }
 

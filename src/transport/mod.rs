@@ -16,6 +16,7 @@ pub mod memory;
 pub mod metrics;
 mod pipe;
 mod pool;
+mod serial_pipe;
 pub mod tcp;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+pub(crate) use self::serial_pipe::SerialPipe;
 use crate::clock::Instant;
 pub use crate::net::names::{LookupCallback, LookupError, Names};
 

@@ -77,7 +77,7 @@ impl Donor {
         let export = export.ok_or_else(|| io::Error::other("this snapshot is no longer offered"))?;
         let len = export.file_bytes.saturating_sub(offset).min(self.part_bytes);
         self.bandwidth.turn(len).await;
-        host::blocking(move || export.reader.lock().part(offset, len as usize).map(Response::Part)).await?
+        host::blocking(move || export.reader.lock().part(offset, len as usize, offset).map(Response::Part)).await?
     }
 
     /// The snapshot whose digest was not ready for the member's last request, if it covers `position`.

@@ -394,6 +394,17 @@ pub(in crate::raft) fn encode_timed_response(response: &Response, times: LeaderT
     encode(&(response, times), 0)
 }
 
+/// Encodes a conflict, followed by some log ids of the member. They save the leader a binary search, in which each step
+/// takes a round trip. Releases up to 0.3.0 ignore them.
+pub(in crate::raft) fn encode_conflict(hint: &[LogId]) -> Result<Bytes, MessageError> {
+    encode(&(Response::Append(AppendResponse::Conflict), hint), 0)
+}
+
+/// The log ids of [`encode_conflict`], if the member has sent them.
+pub(in crate::raft) fn decode_conflict_hint(bytes: &[u8]) -> Option<Vec<LogId>> {
+    decode::<(Response, Vec<LogId>)>(bytes).ok().map(|(_, hint)| hint)
+}
+
 /// Decodes a response, and the leader's times if they follow it.
 pub(in crate::raft) fn decode_timed_response(bytes: &[u8]) -> Result<(Response, Option<LeaderTimes>), MessageError> {
     let (response, rest) = decode_start(bytes)?;

@@ -36,7 +36,7 @@ use crate::raft::read::lease::ReadLease;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::raft::witness::adapter::{self, WitnessClient};
 use crate::replica::snapshot_store::SnapshotHandle;
-use crate::transport::{CallError, Channel, Pipe};
+use crate::transport::{CallError, Channel, Pipe, SerialPipe};
 use crate::types::{Member, NodeId};
 
 /// An append may wait for a slow disk on the other side: it gets at least this long, whatever the heartbeat interval.
@@ -181,9 +181,13 @@ impl PeerClient {
         self.peers.encode(self.target, &self.member, request).await
     }
 
-    /// Opens a connection for pipelined appends.
-    pub(in crate::raft) async fn pipe(&self, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
-        Ok(self.peers.transport.pipe(&self.member().peer_addr, self.channel, deadline).await?)
+    /// Opens a connection for pipelined requests.
+    pub(in crate::raft) async fn pipe(&self, channel: Channel, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
+        let (transport, address) = (&self.peers.transport, self.member().peer_addr.clone());
+        if !transport.has_pipes() {
+            return Ok(Box::new(SerialPipe::new(Arc::clone(transport), address, channel)));
+        }
+        Ok(transport.pipe(&address, channel, deadline).await?)
     }
 
     pub(in crate::raft) async fn call(

@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
 use super::lost_entries::PendingAppend;
-use super::messages::{Request, Response};
+use super::messages::{Request, Response, decode_conflict_hint};
 use super::network::{PeerClient, last_of};
 use super::peers::{PeerError, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
 use crate::raft::pacing::{PAUSE_MIN, RoundSpacing};
 use crate::raft::types::{LogId, Responses, TypeConfig};
-use crate::transport::Pipe;
+use crate::transport::{Channel, Pipe};
 
 /// The most appends in flight to one member. It is twice a leader's rounds in flight, because each commit
 /// notice is an append of its own.
@@ -132,7 +132,7 @@ where
         let request = Request::Append(request);
         let mut pipe = match self.pipe.take() {
             Some(pipe) => pipe,
-            None => self.client.unless_stranded(at, self.client.pipe(at + self.timeout)).await?,
+            None => self.client.unless_stranded(at, self.client.pipe(Channel::Append, at + self.timeout)).await?,
         };
         let request = self.client.encode(&request).await?;
         let bytes = request.len();
@@ -165,7 +165,10 @@ where
             // Returns the connection to the pool, which discards it if it stays idle for too long.
             self.pipe = None;
         }
-        let result = response.result(prev, last).ok_or_else(|| unexpected(&Response::Append(response)))?;
+        let mut result = response.result(prev, last).ok_or_else(|| unexpected(&Response::Append(response)))?;
+        if let Err(AppendError::Conflict { hint, .. }) = &mut result {
+            *hint = decode_conflict_hint(answer).map(ConflictHint::new);
+        }
         // After a partial success, openraft resends the rest in a new stream.
         let ends = result != Ok(last);
         Ok(Some((result, ends)))
@@ -207,7 +210,7 @@ mod tests {
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
     use crate::replica::clocks::Clocks;
     use crate::state::Batch;
-    use crate::transport::{BoxFuture, CallError, Channel, Transport};
+    use crate::transport::{BoxFuture, CallError, Transport};
     use crate::types::{ClusterId, Member, NodeId, Term};
 
     const CLUSTER: ClusterId = ClusterId::new(7);

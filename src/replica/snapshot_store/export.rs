@@ -11,9 +11,6 @@ use crate::encryption::DataFile;
 use crate::replica::fingerprint::header_sha256;
 use crate::state::snapshot::{self, SnapshotError};
 
-/// The parts that can be read again without restarting the export: the one in transit, and the one read ahead.
-const PARTS_KEPT: usize = 2;
-
 /// An export that marks its snapshot if that turns out to be corrupt.
 struct CheckedExport(Box<dyn Read + Send>, SnapshotHandle);
 
@@ -70,11 +67,11 @@ impl SnapshotHandle {
 }
 
 /// Reads the self-contained form of a snapshot at any offset, and holds the snapshot. A shared snapshot's export is a
-/// stream, so going back further than [`PARTS_KEPT`] reads it again from its start.
+/// stream, so going back before the parts in transit reads it again from its start.
 pub(crate) struct ExportReader {
     snapshot: SnapshotHandle,
     source: ExportSource,
-    /// The last parts of a stream, with their offsets.
+    /// The parts of a stream that the receiver may not have yet, in order and with their offsets.
     recent: VecDeque<(u64, Bytes)>,
 }
 
@@ -95,8 +92,10 @@ impl ExportReader {
     }
 
     /// Reads `len` bytes, which must exist in a full snapshot. It returns fewer at the end of a stream, and may do so
-    /// for a part that was read before. Blocks on the disk.
-    pub(crate) fn part(&mut self, offset: u64, len: usize) -> io::Result<Bytes> {
+    /// for a part that was read before. The parts after the bytes that the receiver has `stored` stay in memory. Blocks
+    /// on the disk.
+    pub(crate) fn part(&mut self, offset: u64, len: usize, stored: u64) -> io::Result<Bytes> {
+        self.recent.retain(|(start, part)| *start + part.len() as u64 > stored);
         let contains = |(start, part): &&(u64, Bytes)| (*start..*start + part.len() as u64).contains(&offset);
         if let Some((start, part)) = self.recent.iter().find(contains) {
             let from = (offset - start) as usize;
@@ -111,7 +110,10 @@ impl ExportReader {
         };
         let (mut stream, at) = match open.take().filter(|(_, at)| *at <= offset) {
             Some(open) => open,
-            None => (self.snapshot.export()?, 0),
+            None => {
+                self.recent.clear();
+                (self.snapshot.export()?, 0)
+            }
         };
         let skipped = io::copy(&mut stream.by_ref().take(offset - at), &mut io::sink())?;
         let mut part = Vec::with_capacity(len);
@@ -124,8 +126,7 @@ impl ExportReader {
             return Ok(Bytes::new());
         }
         let part = Bytes::from(part);
-        self.recent.truncate(PARTS_KEPT - 1);
-        self.recent.push_front((offset, part.clone()));
+        self.recent.push_back((offset, part.clone()));
         Ok(part)
     }
 }

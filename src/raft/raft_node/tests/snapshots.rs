@@ -324,9 +324,9 @@ async fn the_log_after_a_snapshot_in_transfer_is_retained_until_it_is_installed(
     cluster.gate(lagging).release();
     caught_up(&cluster, lagging).await;
     assert_eq!(cluster.node(leader).leader(), Leader::Me, "another leader has another log");
-    // The calls add up to one snapshot transfer, so the member got all later entries from the log.
-    let calls = cluster.gate(lagging).calls(Channel::Snapshot);
-    assert!(calls <= file.file_bytes().div_ceil(1024 * 1024) + 2, "{calls} calls");
+    // The bytes add up to one snapshot transfer, so the member got all later entries from the log.
+    let bytes = cluster.gate(lagging).bytes(Channel::Snapshot);
+    assert!(bytes <= file.file_bytes() + 16 * 1024, "{bytes} bytes");
     cluster.stop_all().await;
 }
 

@@ -1,10 +1,11 @@
 //! Transfers a snapshot file to a member that needs purged entries: announce, send in checksummed parts, verify,
 //! install.
 //!
-//! - An interrupted transfer resumes after the last byte received, and so loses less than one part.
+//! - Several parts are in flight on one connection (`window`). The member handles them in order.
+//! - An interrupted transfer resumes after the last byte received, and so loses only what was in flight.
 //! - A transfer keeps its file when newer snapshots appear, as long as the log continues that file.
 //! - A shared snapshot is sent in its self-contained form, which is produced while it is sent.
-//! - All transfers of a node share one bandwidth limit.
+//! - All transfers of a node share one bandwidth limit, if there is one.
 //! - Parts use their own channel, and are read, checksummed and written off the serving threads.
 //! - The receiver loads the file while it arrives (`replica::preload`).
 //! - A file is installed only if its SHA-256 matches that of the file the sender verified. A shared snapshot is
@@ -15,9 +16,11 @@
 
 mod holds;
 mod metrics;
+mod parts;
 mod receiver;
 mod sender;
 mod throttle;
+mod window;
 
 pub(in crate::raft) use holds::LogHolds;
 pub(in crate::raft) use metrics::TransferMetrics;
@@ -35,7 +38,7 @@ pub(in crate::raft) const ALREADY_APPLIED: u64 = u64::MAX;
 const PART_BYTES_MIN: usize = 64 * 1024;
 
 /// The largest part, in bytes. Each is held in memory a few times over on both sides.
-const PART_BYTES_MAX: usize = 4 * 1024 * 1024;
+const PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// The state that all outgoing transfers of this node share.
 #[derive(Debug)]

@@ -3,15 +3,18 @@
 //! An error about this file, from the member or from the disk, never ends another transfer.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use openraft::AnyError;
 use openraft::error::{RPCError, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 
 use super::OutgoingTransfers;
 use super::holds::Hold;
+use super::parts::{PART_TIMEOUT, PartPipeline, progress};
 use super::{ALREADY_APPLIED, PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
 use crate::host;
@@ -23,9 +26,6 @@ use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::replica::snapshot_store::{ExportReader, SnapshotHandle};
 use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
-
-/// The timeout for one part, and for the announcement.
-const PART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the member may take to verify and install the whole file.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -217,38 +217,54 @@ impl<'a> Transfer<'a> {
         };
         let mut received = progress(self.call(&begin, timeout).await?)?;
         self.hold_log()?;
-        let part_bytes = self.outgoing.throttle.part_bytes(self.peer.rtt()).min(self.part_bytes_max);
-        let mut ahead = None;
-        while received < bytes_max {
-            if self.hold.as_ref().is_some_and(Hold::is_lost) {
-                return Err(SendError::Overtaken);
-            }
-            let part = match ahead.take().filter(|part: &SnapshotPart| part.offset == received) {
-                Some(part) => part,
-                None => self.read(received, part_bytes).await?,
-            };
-            if part.bytes.is_empty() {
-                break;
-            }
-            let waited = self.outgoing.throttle.take(part.bytes.len()).await;
-            self.outgoing.metrics.limited.inc_by(waited.as_secs_f64());
-            self.count(&part);
-            // The next part is read ahead but not sent, so an interruption loses at most one part.
-            let next = self.read(part.offset + part.bytes.len() as u64, part_bytes);
-            let request = Request::SnapshotPart(part);
-            let (answer, next) = tokio::join!(self.call(&request, PART_TIMEOUT), next);
-            ahead = Some(next?);
-            if answer.is_err() && self.failed_at.replace(received) == Some(received) {
-                self.part_bytes_max = (part_bytes / 2).max(PART_BYTES_MIN);
-            }
-            let before = received;
-            received = progress(answer?)?;
-            if received > before {
-                self.progressed_at = clock::now();
-            }
+        if received < bytes_max {
+            received = self.send_parts(received).await?;
         }
         self.ended = true;
         self.end(received).await
+    }
+
+    /// Sends the file from an offset to its end, and returns its length.
+    async fn send_parts(&mut self, mut received: u64) -> Result<u64, SendError> {
+        let mut pipeline = PartPipeline::open(self.peer).await?;
+        let (part_bytes, stored) = (AtomicUsize::new(self.part_bytes(&pipeline)), AtomicU64::new(received));
+        let (sender, mut parts) = mpsc::channel(1);
+        let source = PartSource { outgoing: self.outgoing, file: Arc::clone(&self.file), offer: self.offer.clone() };
+        let reading = source.read_all(self.is_stream, (&part_bytes, &stored), sender);
+        let sending = async {
+            let mut is_read = false;
+            while !(is_read && pipeline.is_empty()) {
+                if self.hold.as_ref().is_some_and(Hold::is_lost) {
+                    return Err(SendError::Overtaken);
+                }
+                let may_send = !is_read && pipeline.window.is_open();
+                tokio::select! {
+                    biased;
+                    acknowledged = pipeline.acknowledged() => {
+                        (received, self.progressed_at) = (acknowledged?, clock::now());
+                        stored.store(received, Ordering::Relaxed);
+                        part_bytes.store(self.part_bytes(&pipeline), Ordering::Relaxed);
+                    }
+                    part = parts.recv(), if may_send => match part {
+                        Some(part) => {
+                            self.count(&part);
+                            pipeline.send(part).await?;
+                        }
+                        None => is_read = true,
+                    },
+                }
+            }
+            Ok(())
+        };
+        let sent = futures::future::try_join(reading, sending).await;
+        if matches!(sent, Err(SendError::Peer(_))) && self.failed_at.replace(received) == Some(received) {
+            self.part_bytes_max = (self.part_bytes(&pipeline) / 2).max(PART_BYTES_MIN);
+        }
+        sent.map(|_| received)
+    }
+
+    fn part_bytes(&self, pipeline: &PartPipeline<'_>) -> usize {
+        pipeline.window.part_bytes().min(self.outgoing.throttle.part_bytes()).min(self.part_bytes_max)
     }
 
     async fn end(&mut self, file_bytes: u64) -> Result<SnapshotResponse<TypeConfig>, SendError> {
@@ -282,17 +298,6 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    async fn read(&self, offset: u64, part_bytes: usize) -> Result<SnapshotPart, SendError> {
-        let (file, sha256) = (Arc::clone(&self.file), self.offer.sha256);
-        let rest = if self.is_stream { u64::MAX } else { self.offer.file_bytes - offset };
-        let read = move || {
-            let bytes = file.lock().part(offset, rest.min(part_bytes as u64) as usize)?;
-            let crc = crc32c::crc32c(&bytes);
-            std::io::Result::Ok(SnapshotPart { sha256, offset, crc, bytes })
-        };
-        Ok(host::blocking(read).await.map_err(std::io::Error::from)??)
-    }
-
     fn count(&mut self, part: &SnapshotPart) {
         let (begin, end) = (part.offset, part.offset + part.bytes.len() as u64);
         self.outgoing.metrics.sent.inc_by(end - begin);
@@ -301,9 +306,45 @@ impl<'a> Transfer<'a> {
     }
 }
 
-fn progress(answer: Response) -> Result<u64, PeerError> {
-    match answer {
-        Response::SnapshotProgress { received } => Ok(received),
-        other => Err(unexpected(&other)),
+/// Reads the parts of one file, while earlier ones are sent.
+struct PartSource<'a> {
+    outgoing: &'a OutgoingTransfers,
+    file: Arc<Mutex<ExportReader>>,
+    offer: SnapshotOffer,
+}
+
+impl PartSource<'_> {
+    /// Passes on the parts after the bytes that the member has `stored`, within the bandwidth limit.
+    async fn read_all(
+        self,
+        is_stream: bool,
+        (part_bytes, stored): (&AtomicUsize, &AtomicU64),
+        parts: mpsc::Sender<SnapshotPart>,
+    ) -> Result<(), SendError> {
+        let mut offset = stored.load(Ordering::Relaxed);
+        let end = if is_stream { u64::MAX } else { self.offer.file_bytes };
+        while offset < end {
+            let len = (end - offset).min(part_bytes.load(Ordering::Relaxed) as u64) as usize;
+            let part = self.read(offset, len, stored.load(Ordering::Relaxed)).await?;
+            offset += part.bytes.len() as u64;
+            if part.bytes.is_empty() {
+                break;
+            }
+            let Ok(slot) = parts.reserve().await else { break };
+            let waited = self.outgoing.throttle.take(part.bytes.len()).await;
+            self.outgoing.metrics.limited.inc_by(waited.as_secs_f64());
+            slot.send(part);
+        }
+        Ok(())
+    }
+
+    async fn read(&self, offset: u64, len: usize, stored: u64) -> Result<SnapshotPart, SendError> {
+        let (file, sha256) = (Arc::clone(&self.file), self.offer.sha256);
+        let read = move || {
+            let bytes = file.lock().part(offset, len, stored)?;
+            let crc = crc32c::crc32c(&bytes);
+            std::io::Result::Ok(SnapshotPart { sha256, offset, crc, bytes })
+        };
+        Ok(host::blocking(read).await.map_err(std::io::Error::from)??)
     }
 }

@@ -16,10 +16,6 @@ const SLACK: Duration = Duration::from_millis(20);
 /// the heartbeat interval. On a link no faster than the limit, a heartbeat thus waits at most this long for a part.
 const PART_TIME: Duration = Duration::from_millis(20);
 
-/// A part takes at least this many round trips at the bandwidth limit. Each part waits for its response, so shorter
-/// ones would leave a high-latency link idle.
-const PART_ROUND_TRIPS: u32 = 2;
-
 /// A bandwidth limit.
 #[derive(Debug)]
 pub(super) struct Throttle {
@@ -44,10 +40,9 @@ impl Throttle {
         wait
     }
 
-    /// How large parts should be for a member at this round-trip time, in bytes.
-    pub(super) fn part_bytes(&self, rtt: Option<Duration>) -> usize {
-        let span = rtt.map_or(PART_TIME, |rtt| PART_TIME.max(rtt * PART_ROUND_TRIPS));
-        let bytes = u128::from(self.bytes_per_second) * span.as_nanos() / Duration::from_secs(1).as_nanos();
+    /// The largest part that suits the limit, in bytes.
+    pub(super) fn part_bytes(&self) -> usize {
+        let bytes = u128::from(self.bytes_per_second) * PART_TIME.as_nanos() / Duration::from_secs(1).as_nanos();
         usize::try_from(bytes).unwrap_or(usize::MAX).clamp(PART_BYTES_MIN, PART_BYTES_MAX)
     }
 }
@@ -110,12 +105,8 @@ mod tests {
     }
 
     #[test]
-    fn the_part_size_depends_on_the_limit_and_the_round_trip_time() {
-        let bytes = |mib, rtt| Throttle::new(mib * MIB as u64).part_bytes(rtt);
-        assert_eq!(bytes(50, None), MIB);
-        assert_eq!(bytes(50, Some(Duration::from_millis(1))), MIB);
-        assert_eq!(bytes(1, None), PART_BYTES_MIN);
-        assert_eq!(bytes(50, Some(Duration::from_millis(40))), 4 * MIB);
-        assert_eq!(bytes(u64::MAX / MIB as u64, Some(Duration::from_secs(2))), PART_BYTES_MAX);
+    fn the_part_size_depends_on_the_limit() {
+        let bytes = |mib| Throttle::new(mib * MIB as u64).part_bytes();
+        assert_eq!([1, 25, u64::MAX / MIB as u64].map(bytes), [PART_BYTES_MIN, MIB / 2, PART_BYTES_MAX]);
     }
 }

@@ -321,7 +321,7 @@ fn an_export_equals_the_full_snapshot_and_can_be_read_from_any_offset() {
     snapshot::write(&full, file.meta(), 600, fixture.machine.pin().records()).unwrap();
     let (full, mut reader) = (fs::read(full).unwrap(), ExportReader::open(file.clone()).unwrap());
     for (offset, len) in [(260_000, 9_000), (269_000, 10), (260_500, 100), (500_000, 7), (3, 50), (0, full.len())] {
-        assert!(reader.part(offset as u64, len).unwrap() == full[offset..][..len], "{len} bytes at {offset}");
+        assert!(reader.part(offset as u64, len, 0).unwrap() == full[offset..][..len], "{len} bytes at {offset}");
     }
     fixture.corrupt_value(400);
     let mut stream = file.export().unwrap();

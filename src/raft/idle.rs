@@ -1,7 +1,7 @@
-//! Returns memory to the operating system once a node has few writes.
+//! Returns memory to the operating system that nothing will read.
 //!
-//! The write buffer and the log cache serve only writes, so they are emptied. The value cache is emptied once
-//! reads are rare too. The state cache stays.
+//! Members and archives read a log entry within moments, so the log cache is emptied regularly. The write buffer is
+//! emptied once a node has few writes, and the value cache once reads are rare too. The state cache stays.
 
 use std::time::Duration;
 
@@ -33,18 +33,19 @@ async fn release_memory(log: LogStore, state: StateAccess) {
     for check in 1_u64.. {
         let appended = log.metrics().appended_bytes.get();
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if log.metrics().appended_bytes.get() - appended >= IDLE_BYTES_MAX {
-            continue;
+        let is_idle = log.metrics().appended_bytes.get() - appended < IDLE_BYTES_MAX;
+        let (log, reader) = (log.clone(), state.reader());
+        if is_idle && reader.overlay_bytes() >= BUFFER_BYTES_MIN {
+            reader.request_checkpoint();
         }
-        if state.reader().overlay_bytes() >= BUFFER_BYTES_MIN {
-            state.reader().request_checkpoint();
-        }
-        log.evict_cache();
-        if check.is_multiple_of(VALUE_CACHE_CHECKS) {
-            let reader = state.reader();
-            let _ = host::blocking(move || reader.clear_unused_caches()).await;
-        }
-        // This returns what the previous check has freed.
-        let _ = host::blocking(host::memory::return_freed).await;
+        let release = move || {
+            log.evict_cache();
+            if is_idle && check.is_multiple_of(VALUE_CACHE_CHECKS) {
+                reader.clear_unused_caches();
+            }
+            // This returns what the previous check has freed.
+            host::memory::return_freed();
+        };
+        let _ = host::blocking(release).await;
     }
 }

@@ -4,6 +4,7 @@
 //! which a test cannot pause with Tokio's, and wake waiters in no particular order.
 
 mod event_throttle;
+mod retry_gate;
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 pub(crate) use self::event_throttle::EventThrottle;
+pub(crate) use self::retry_gate::RetryGate;
 use crate::clock::{self, Instant};
 
 /// The most keys that a [`KeyedRateLimiter`] remembers.

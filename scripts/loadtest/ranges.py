@@ -70,7 +70,7 @@ async def watched_delete(lab: Lab) -> None:
 
 
 async def idle_watches(lab: Lab) -> None:
-    """50,000 keys are deleted beside 10,000 range watches of other keys, and then beside the 20,000 that a member allows."""
+    """50,000 keys are deleted beside 10,000 range watches of other keys, and then beside 20,000."""
     counts = [10_000] if lab.is_short else [10_000, NODE_WATCHES_MAX]
     fills = [await lab.fill(b"other%d/" % number, lab.size(50_000, 10_000), VALUE_BYTES) for number in range(len(counts))]
     await lab.observe(Demand(calls=NODE_WATCHES_MAX // STREAM_WATCHES))

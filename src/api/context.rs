@@ -87,7 +87,7 @@ impl Api {
     }
 
     pub(super) fn metrics_text(&self) -> String {
-        self.0.metrics.update_from_admission(self.admission());
+        self.0.metrics.update_usage(self.admission(), self.service().client_memory());
         (self.0.metrics_text)()
     }
 

@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::service::{Admission, OverloadReason};
+use crate::service::{Admission, ClientMemory, OverloadReason};
 
 /// Upper bounds of the latency histogram, in seconds.
 const SECONDS: [f64; 16] =
@@ -62,6 +62,8 @@ pub struct ApiMetrics {
     write_bytes: Gauge,
     write_bytes_limit: Gauge,
     watches: Gauge,
+    client_bytes: Gauge,
+    client_bytes_limit: Gauge,
     waiting_for_memory: Gauge,
     pub(crate) in_flight: Gauge,
     pub(crate) connections: Gauge,
@@ -102,6 +104,9 @@ impl ApiMetrics {
         registry.register("write_bytes_limit", help, write_bytes_limit.clone());
         let watches = Gauge::default();
         registry.register("watches", "watches that are open", watches.clone());
+        let (client_bytes, client_bytes_limit) = (Gauge::default(), Gauge::default());
+        registry.register("client_bytes", "estimated memory of connections, watches and leases", client_bytes.clone());
+        registry.register("client_bytes_limit", "their share of the memory budget", client_bytes_limit.clone());
         let waiting_for_memory = Gauge::default();
         let help = "requests that wait for memory for their response";
         registry.register("requests_waiting_for_memory", help, waiting_for_memory.clone());
@@ -119,6 +124,8 @@ impl ApiMetrics {
             write_bytes: of_kind("writes"),
             write_bytes_limit,
             watches,
+            client_bytes,
+            client_bytes_limit,
             waiting_for_memory,
             in_flight,
             connections,
@@ -141,14 +148,16 @@ impl ApiMetrics {
     }
 
     /// Copies the current usage from admission control into the gauges.
-    pub(super) fn update_from_admission(&self, admission: &Admission) {
+    pub(super) fn update_usage(&self, admission: &Admission, clients: &ClientMemory) {
         let set = |gauge: &Gauge, bytes: usize| gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         set(&self.body_bytes, admission.bytes.taken());
         set(&self.answer_bytes, admission.answer_bytes());
         set(&self.waiting_for_memory, admission.waiting_requests());
         set(&self.write_bytes, admission.writes.taken());
         set(&self.write_bytes_limit, admission.writes.limit());
-        set(&self.watches, admission.watches.taken());
+        set(&self.client_bytes, clients.taken());
+        set(&self.client_bytes_limit, clients.bytes_max());
+        self.watches.set(clients.open_watches());
     }
 
     /// Counts a completed request. `route` is an index into the registered routes.

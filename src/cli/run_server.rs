@@ -474,6 +474,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
             replaces: config.replaces.as_ref().map(ToString::to_string),
         },
         watch_cache_bytes: Some(config.memory.watch_cache_bytes()),
+        client_memory_bytes: Some(config.memory.client_bytes()),
         backup_buffer_bytes: Some(config.memory.backup_buffer_bytes()),
         api: ApiConfig {
             value_bytes_max: tuning.value_bytes_max,

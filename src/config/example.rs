@@ -165,7 +165,7 @@ mod tests {
         // These two are valid only with other settings: a backup target, and JWT keys.
         let lines = lines.filter(|line| !line.starts_with("offsite_min_copies") && !line.starts_with("jwt_claim"));
         let defaults: Vec<_> = lines.filter(|line| !line.contains('<')).collect();
-        for expected in ["rtt = \"10ms\"", "rejoin = true", "connections_max = 4096", "offsite_prefixes = []"] {
+        for expected in ["rtt = \"10ms\"", "rejoin = true", "connections_per_ip_max = 1024", "offsite_prefixes = []"] {
             assert!(defaults.contains(&expected), "{expected} is not in {defaults:?}");
         }
         for line in defaults {

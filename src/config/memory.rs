@@ -1,7 +1,7 @@
 //! The memory budget (`--memory`), and its division among the caches and buffers.
 //!
-//! The shares add up to at most four fifths of the budget. The rest is for the program, the allocator's overhead,
-//! connections, and maintenance such as loading a snapshot.
+//! The caches and buffers add up to at most four fifths of the budget. The rest is for the program, the allocator's
+//! overhead, clients, and maintenance such as loading a snapshot.
 
 use super::error::{ConfigError, invalid};
 use super::values::Size;
@@ -92,6 +92,11 @@ impl MemoryBudget {
     /// The size of the cache of changes for watches, in bytes.
     pub(crate) fn watch_cache_bytes(&self) -> usize {
         whole_mib(self.total.0 / 32).min(Size::mib(160)).0 as usize
+    }
+
+    /// The memory for connections, watches and leases, in bytes. Not all caches and buffers are full beside it.
+    pub(crate) fn client_bytes(&self) -> usize {
+        usize::try_from(self.total.0 / 4).unwrap_or(usize::MAX)
     }
 
     /// The memory for each upload or download of a backup, in bytes. It is part of the rest for maintenance.

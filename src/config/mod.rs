@@ -54,7 +54,7 @@ use crate::encryption::KeySource;
 use crate::host::memory::MemoryLimits;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
 use crate::server::AuditConfig;
-use crate::service::{EtcdConfig, SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
+use crate::service::{CONNECTION_BYTES, EtcdConfig, SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
 use crate::tls::TlsSettings;
 use crate::types::limits::{
     ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX,
@@ -89,8 +89,8 @@ const RUNTIME_THREADS_DEFAULT_MAX: usize = 8;
 /// The least log growth that is worth a snapshot.
 const SNAPSHOT_LOG_BYTES_MIN: Size = Size(64 * 1024);
 
-/// The default rate limit for sending snapshots: about half of a gigabit link.
-const CATCHUP_LIMIT_DEFAULT: Rate = Rate(Size::mib(50));
+/// The rate limit for sending snapshots that stands for none.
+const CATCHUP_UNLIMITED: Rate = Rate(Size(u64::MAX));
 
 /// The lowest rate limit for sending snapshots: one snapshot chunk of the minimum size per second.
 const CATCHUP_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
@@ -99,7 +99,7 @@ const CATCHUP_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
 const SNAPSHOT_LOG_PARTS: u64 = 4;
 
 /// The largest log file, in bytes: the newest one is in memory too.
-const LOG_CHUNK_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const LOG_CHUNK_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The smallest write buffer, in bytes: it must hold what the largest transactions write.
 const WRITE_BUFFER_BYTES_MIN: Size = Size(16 * 1024 * 1024);
@@ -150,7 +150,7 @@ pub(crate) struct ResourceLimits {
 }
 
 impl ResourceLimits {
-    /// The size of a log file in bytes: a quarter of [`Self::snapshot_log_bytes`], and at most 64 MiB. The log is
+    /// The size of a log file in bytes: a quarter of [`Self::snapshot_log_bytes`], and at most 16 MiB. The log is
     /// purged in whole files, so larger ones would keep more log than that setting promises.
     #[must_use]
     pub(crate) fn log_chunk_bytes(&self) -> u64 {
@@ -317,7 +317,7 @@ impl ResolvedConfig {
             log_format: settings.log_format.unwrap_or_default(),
             log_level: settings.log_level.unwrap_or_default(),
             bootstrap_delay: bootstrap_delay(&settings)?,
-            tuning: tuning(&settings, rtt, memory.shares())?,
+            tuning: tuning(&settings, rtt, &memory)?,
             memory,
             response_memory: settings.in_flight_bytes_max.unwrap_or(memory.shares().responses),
             archive: archive::archive(&settings)?,
@@ -464,17 +464,19 @@ fn slow_request_threshold(settings: &NodeSettings, rtt: Duration) -> Result<Dura
 }
 
 /// Applies the defaults and bounds of the tuning settings.
-fn tuning(settings: &NodeSettings, rtt: Duration, shares: MemoryShares) -> Result<ResourceLimits, ConfigError> {
+fn tuning(settings: &NodeSettings, rtt: Duration, memory: &MemoryBudget) -> Result<ResourceLimits, ConfigError> {
+    let shares = memory.shares();
     let bytes = |size: Size| usize::try_from(size.0).unwrap_or(usize::MAX);
     let (api, any, cache) = (ApiConfig::default(), Size(u64::MAX), CACHE_BYTES_MIN);
     let (value, value_most) = (Size(VALUE_BYTES_MAX as u64), Size((TXN_BYTES_MAX - KEY_BYTES_MAX) as u64));
     let (bodies, buffer, per_ip) = (shares.in_flight, shares.write_buffer, api.connections_per_ip_max);
+    let connections = (memory.client_bytes() / CONNECTION_BYTES).clamp(api.connections_max, CONNECTIONS_MAX);
     // A write through a follower takes two round trips at best, whatever the load.
     let write_time = Span(api.write_time_target + WRITE_ROUND_TRIPS * rtt);
     let (quick, slow) = (Span(Duration::from_millis(100)), Span(Duration::from_secs(60)));
     Ok(ResourceLimits {
         value_bytes_max: bytes(checked!(settings.value_bytes_max, value, Size(1), value_most, size)?),
-        connections_max: checked!(settings.connections_max, api.connections_max, 1, CONNECTIONS_MAX, between)?,
+        connections_max: checked!(settings.connections_max, connections, 1, CONNECTIONS_MAX, between)?,
         connections_per_ip_max: checked!(settings.connections_per_ip_max, per_ip, 1, CONNECTIONS_MAX, between)?,
         in_flight_bytes_max: bytes(checked!(settings.in_flight_bytes_max, bodies, IN_FLIGHT_BYTES_MIN, any, size)?),
         write_time_target: checked!(settings.write_time_target, write_time, quick, slow, between)?.0,
@@ -528,11 +530,10 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
 }
 
 fn catchup_limit(settings: &NodeSettings) -> Result<u64, ConfigError> {
-    let limit = settings.catchup_limit.unwrap_or(CATCHUP_LIMIT_DEFAULT);
+    let limit = settings.catchup_limit.unwrap_or(CATCHUP_UNLIMITED);
     if limit < CATCHUP_LIMIT_MIN {
         return invalid(format!(
-            "--catchup-limit is {limit}; it must be at least {CATCHUP_LIMIT_MIN}; to have no limit, give more than the \
-             network carries"
+            "--catchup-limit is {limit}; it must be at least {CATCHUP_LIMIT_MIN}; to have no limit, remove it"
         ));
     }
     Ok(limit.0.0)

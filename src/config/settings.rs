@@ -406,7 +406,7 @@ pub(crate) struct NodeSettings {
     /// At most 8MiB minus 4KiB. Use the same value on every node
     #[arg(long, env = "QUORATE_VALUE_BYTES_MAX", hide_env_values = true, value_name = "SIZE", help_heading = "Tuning")]
     pub value_bytes_max: Option<Size>,
-    /// Maximum number of client connections [default: 4096]
+    /// Maximum number of client connections [default: one for each 256KiB of --memory, at least 4096]
     ///
     /// A low open file limit reduces it. A connection over the limit is served for a single request
     #[arg(
@@ -476,9 +476,9 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub snapshot_log_bytes: Option<Size>,
-    /// Total throughput limit for snapshots that this node sends to lagging members [default: 50MiB/s]
+    /// Total throughput limit for snapshots that this node sends to lagging members
     ///
-    /// At least 64KiB/s. For no limit, give more than the network's bandwidth
+    /// At least 64KiB/s. Without it, a transfer adapts to the link
     #[arg(long, env = "QUORATE_CATCHUP_LIMIT", hide_env_values = true, value_name = "SIZE/s", help_heading = "Tuning")]
     pub catchup_limit: Option<Rate>,
     /// Cache size for recent log entries [default: 1/16 of --memory, at most 64MiB]

@@ -113,6 +113,10 @@ fn own(code: Code, error: &impl ToString) -> Error {
 
 fn of_service(error: &ServiceError) -> Error {
     match error {
+        // A retry does not help here, so the client's operator needs the reason.
+        ServiceError::Busy(reason @ (OverloadReason::Watches | OverloadReason::Leases)) => {
+            Error::new(Code::ResourceExhausted, format!("{}: {reason}", Error::TOO_MANY_REQUESTS.message))
+        }
         ServiceError::Busy(_) => Error::TOO_MANY_REQUESTS,
         ServiceError::DeadlinePassed => Error::TIMEOUT,
         ServiceError::Internal(_) => own(Code::Internal, error),

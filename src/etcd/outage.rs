@@ -73,10 +73,11 @@ impl LeaderWait {
 
     /// Returns whether this member got a leader in time.
     pub(super) async fn wait(self, service: &Service) -> bool {
-        let Ok(_permit) = service.admission().leader_waits.enter(1) else { return false };
+        let waits = &service.admission().leader_waits;
         while clock::now() + CHECK_INTERVAL < self.until && !service.monitoring.is_removed() {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            waits.pause(CHECK_INTERVAL, self.until).await;
             if service.monitoring.has_leader() {
+                waits.open();
                 return true;
             }
         }

@@ -46,12 +46,14 @@ const SPARE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Closing at once would leave the client without the outcome of a write.
 pub(super) const LAST_REQUEST_TIME: Duration = Duration::from_millis(250);
 
-/// What the accept loop needs for gRPC. The default suits a listener that does not serve it.
+/// What the accept loop needs of the service. The default suits a listener that serves only probes.
 #[derive(Default)]
-pub(super) struct GrpcSettings {
+pub(super) struct ServiceSettings {
     /// Cancelled once this member was removed from its cluster.
     pub(super) removal: CancellationToken,
     pub(super) message_bytes_max: usize,
+    /// Counts the memory of connections.
+    pub(super) memory: Option<Limiter>,
 }
 
 fn count_rejection(metrics: &ApiMetrics, full: ExceededLimit) {
@@ -69,13 +71,13 @@ pub(super) async fn run<H, F>(
     config: &ApiConfig,
     metrics: &ApiMetrics,
     is_memory_short: impl Fn() -> bool + Send + 'static,
-    GrpcSettings { removal, message_bytes_max }: GrpcSettings,
+    ServiceSettings { removal, message_bytes_max, memory }: ServiceSettings,
     shutdown: CancellationToken,
 ) where
     H: Fn(Request, SlotKind, IpAddr) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let slots = SlotPool::new(config);
+    let slots = SlotPool::new(config, memory);
     let connections = slots.tasks.clone();
     let refusal = too_many_connections();
     let sweeper = Sweeper::new(config.header_timeout, config.idle_timeout);

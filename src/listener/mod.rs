@@ -67,7 +67,9 @@ pub(crate) async fn serve_front_ends(
     let (http, etcd) = (FrontEnd::new(api.clone()), etcd::FrontEnd::new(api.shared_service(), settings, metrics));
     let service = api.shared_service();
     let removal = service.monitoring.removal().clone();
-    let grpc = accept::GrpcSettings { removal, message_bytes_max: service.etcd_config().message_bytes_limit() };
+    let memory = Some(service.client_memory().connections.clone());
+    let of_service =
+        accept::ServiceSettings { removal, message_bytes_max: service.etcd_config().message_bytes_limit(), memory };
     let health = etcd::HealthChecks { prefers_etcd: service.etcd_config().health_checks, service: Ok(service) };
     let handler = move |mut request: Request, slot: SlotKind, ip: IpAddr| {
         let has_cors = etcd::FrontEnd::is_gateway(&request) || request.uri().path() == "/health";
@@ -84,7 +86,7 @@ pub(crate) async fn serve_front_ends(
         let api = api.clone();
         move || api.admission().is_memory_short()
     };
-    accept::run((listeners, tls), handler, api.config(), api.metrics(), is_memory_short, grpc, shutdown).await;
+    accept::run((listeners, tls), handler, api.config(), api.metrics(), is_memory_short, of_service, shutdown).await;
 }
 
 /// Passes a request to its front end. The future is boxed, so that it is not as large as the largest front end's.

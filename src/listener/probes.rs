@@ -125,7 +125,7 @@ async fn serve(
     // Not exported: the `http_` series describe the client port.
     let metrics = ApiMetrics::register(&mut Registry::default());
     let handler = move |request: Request, slot: SlotKind, _| respond(front_end.clone(), routes, request, slot);
-    accept::run(sockets, handler, &config, &metrics, || false, accept::GrpcSettings::default(), shutdown).await;
+    accept::run(sockets, handler, &config, &metrics, || false, accept::ServiceSettings::default(), shutdown).await;
 }
 
 async fn respond(front_end: ProbeFrontEnd, routes: Routes, request: Request, slot: SlotKind) -> Response {

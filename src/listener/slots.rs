@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 use crate::api::ApiConfig;
 use crate::host::files::{Connection, ConnectionKind};
 use crate::net::{ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit};
+use crate::service::CONNECTION_BYTES;
 
 /// How many gRPC calls share one slot. A connection's first calls use the connection's own slot.
 const CALLS_PER_SLOT: usize = 16;
@@ -30,7 +31,7 @@ pub(super) enum SlotKind {
 
 /// Holds a slot, and releases it on drop.
 pub(super) enum SlotGuard {
-    Regular(#[expect(dead_code, reason = "held for its drop")] ConnectionSlot),
+    Regular(#[expect(dead_code, reason = "held for its drop")] (ConnectionSlot, Option<Permit>)),
     Spare(#[expect(dead_code, reason = "held for its drop")] (Permit, Connection)),
 }
 
@@ -39,12 +40,14 @@ pub(super) enum SlotGuard {
 pub(super) struct SlotPool {
     regular: Arc<ConnectionSlots>,
     spare: Limiter,
+    /// Counts the memory of the regular slots.
+    memory: Option<Limiter>,
     /// The tasks that shutdown waits for.
     pub(super) tasks: TaskTracker,
 }
 
 impl SlotPool {
-    pub(super) fn new(config: &ApiConfig) -> Self {
+    pub(super) fn new(config: &ApiConfig, memory: Option<Limiter>) -> Self {
         Self {
             regular: ConnectionSlots::new(
                 ConnectionKind::Client,
@@ -52,6 +55,7 @@ impl SlotPool {
                 config.connections_per_ip_max,
             ),
             spare: Limiter::new(config.spare_connections, ()),
+            memory,
             tasks: TaskTracker::new(),
         }
     }
@@ -59,7 +63,10 @@ impl SlotPool {
     /// Takes a slot for a client at this address. If no regular slot is free, also returns the limit that was exceeded.
     pub(super) fn take(&self, ip: IpAddr) -> (Option<SlotGuard>, SlotKind, Option<ExceededLimit>) {
         let full = match self.regular.take(ip) {
-            Ok(slot) => return (Some(SlotGuard::Regular(slot)), SlotKind::Regular, None),
+            Ok(slot) => {
+                let memory = self.memory.as_ref().map(|memory| memory.enter_over_limit(CONNECTION_BYTES));
+                return (Some(SlotGuard::Regular((slot, memory))), SlotKind::Regular, None);
+            }
             Err(full) => full,
         };
         let permit = self.spare.enter(1).ok();

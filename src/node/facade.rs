@@ -106,6 +106,11 @@ impl Node {
         self.0.context.started().map_or(Revision::ZERO, |raft| raft.applied().borrow().revision)
     }
 
+    /// The number of leases in the state that this node has applied. Cheap.
+    pub(crate) fn lease_count(&self) -> u64 {
+        self.0.context.started().map_or(0, |raft| raft.reader().lease_count())
+    }
+
     /// Returns a view of the state that is as fresh as requested.
     ///
     /// # Errors

@@ -72,6 +72,8 @@ pub struct MemberConfig {
     pub slow_request_threshold: Option<Duration>,
     /// The size of the cache of changes for watches; `None` for the default.
     pub(crate) watch_cache_bytes: Option<usize>,
+    /// The memory for connections, watches and leases; `None` for the default.
+    pub(crate) client_memory_bytes: Option<usize>,
     /// The memory for each upload or download of a backup; `None` for the default.
     pub(crate) backup_buffer_bytes: Option<usize>,
     /// `--initial-cluster-token`.
@@ -106,7 +108,7 @@ impl MemberConfig {
                 state: Default::default(),
                 engine_cache_bytes: 16 << 20,
                 snapshot_log_bytes: 64 << 20,
-                catchup_bytes_per_second: 50 << 20,
+                catchup_bytes_per_second: u64::MAX,
                 engines: Default::default(),
             },
             archive: Default::default(),
@@ -142,6 +144,7 @@ impl MemberConfig {
             etcd_cors_origins: Vec::new(),
             slow_request_threshold: None,
             watch_cache_bytes: None,
+            client_memory_bytes: None,
             backup_buffer_bytes: None,
             cluster_token: None,
             search: SearchSettings::default(),

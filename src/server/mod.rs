@@ -224,6 +224,7 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
         jwt: config.jwt.clone(),
         setup_secret: config.setup_secret.clone(),
         client_rate_max: config.client_rate_max,
+        client_memory_bytes: config.client_memory_bytes,
         slow_request_threshold: config.slow_request_threshold,
         settings: config.settings.clone(),
         etcd: config.etcd,

@@ -12,12 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use super::limits::{Limits, WATCHES_MAX, queue_deadline};
+use super::limits::{Limits, queue_deadline};
 use super::overload::Limiter;
 pub(super) use super::overload::{OverloadReason, Permit};
 use super::response_memory::{ResponseBudget, ResponseMemory, ResponseReservation, Share, is_counted};
 use super::write_limit::WriteLimiter;
 use crate::clock::Instant;
+use crate::rate_limit::RetryGate;
 
 /// How often the first queued request checks for a free slot.
 const SLOT_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -52,12 +53,10 @@ pub(crate) struct Admission {
     responses: Arc<ResponseMemory>,
     /// Streamed responses.
     pub(crate) streams: Limiter,
-    /// Watches that are open.
-    pub(crate) watches: Limiter,
     /// Bytes of the requests that watch streams have read ahead.
     pub(crate) watch_requests: Limiter,
-    /// Calls that wait out an outage. They leave half of the requests in flight to reads that need no leader.
-    pub(crate) leader_waits: Limiter,
+    /// Calls that wait out an outage.
+    pub(crate) leader_waits: RetryGate,
     /// Writes in flight.
     pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
@@ -76,9 +75,8 @@ impl Admission {
             bytes: Limiter::new(limits.in_flight_bytes_max, OverloadReason::BodyBytes),
             responses: Arc::new(ResponseMemory::new(limits)),
             streams: Limiter::new(limits.streams_max, OverloadReason::Streams),
-            watches: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             watch_requests: Limiter::new(limits.in_flight_bytes_max / 8, OverloadReason::BodyBytes),
-            leader_waits: Limiter::new(limits.in_flight_max.div_ceil(2), OverloadReason::Requests),
+            leader_waits: RetryGate::default(),
             writes: WriteLimiter::new(limits),
             scans: Arc::new(Semaphore::new(limits.scans_max)),
             history_scans: Arc::new(Semaphore::new(limits.scans_max.div_ceil(2))),
@@ -93,12 +91,25 @@ impl Admission {
         if in_flight <= self.in_flight_max { Ok(permit) } else { Err(OverloadReason::Requests) }
     }
 
-    /// Waits for [`Self::request`] to succeed. The limit on connections bounds this queue.
-    pub(super) async fn await_request(&self, deadline: Instant) -> Result<Permit, OverloadReason> {
+    /// Like [`Self::request`], but needs no slot without a leader. The requests in flight then only wait, and must not
+    /// shut out those that need no leader. The limit on connections bounds them.
+    pub(super) fn request_unless_waiting(
+        &self,
+        has_leader: impl Fn() -> bool,
+    ) -> Result<Option<Permit>, OverloadReason> {
+        self.request().map(Some).or_else(|reason| if has_leader() { Err(reason) } else { Ok(None) })
+    }
+
+    /// Waits for [`Self::request_unless_waiting`] to succeed. The limit on connections bounds this queue.
+    pub(super) async fn await_request(
+        &self,
+        deadline: Instant,
+        has_leader: impl Fn() -> bool,
+    ) -> Result<Option<Permit>, OverloadReason> {
         let waiting = async {
             let _front = self.request_queue.lock().await;
             loop {
-                match self.request() {
+                match self.request_unless_waiting(&has_leader) {
                     Ok(permit) => return permit,
                     Err(_) => tokio::time::sleep(SLOT_CHECK_INTERVAL).await,
                 }
@@ -228,16 +239,26 @@ mod tests {
         let (admission, deadline) = (admission(), clock::now() + Duration::from_secs(10));
         let _writer = admission.request().unwrap();
         assert_eq!(
-            admission.await_request(clock::now() + Duration::from_secs(1)).await.err(),
+            admission.await_request(clock::now() + Duration::from_secs(1), || true).await.err(),
             Some(OverloadReason::Requests)
         );
-        let mut reader = pin!(admission.await_request(deadline));
+        let mut reader = pin!(admission.await_request(deadline, || true));
         assert!(poll!(&mut reader).is_pending());
         let begin_write = |bytes| admission.writes.begin(bytes, || 100, true, deadline);
         let _in_flight = begin_write(60_000).await.unwrap();
         let mut write = pin!(begin_write(10_000));
         assert!(poll!(&mut write).is_pending());
         assert!(reader.await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_wait_for_a_leader_shut_out_no_others() {
+        let (admission, has_leader) = (admission(), std::cell::Cell::new(true));
+        let _waiting = admission.request().unwrap();
+        let mut queued = pin!(admission.await_request(clock::now() + Duration::from_secs(10), || has_leader.get()));
+        assert!(poll!(&mut queued).is_pending() && admission.request_unless_waiting(|| true).is_err());
+        has_leader.set(false);
+        assert!(queued.await.is_ok() && admission.request_unless_waiting(|| false).is_ok());
     }
 
     #[tokio::test]

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use super::point_reads::PointReads;
 use super::{
-    Admission, Caller, Credentials, EtcdConfig, Freshness, Limits, Request, ServiceError, SetupSecret, TIMEOUT_MAX,
+    Admission, Caller, ClientMemory, Credentials, EtcdConfig, Freshness, Limits, Request, ServiceError, SetupSecret,
+    TIMEOUT_MAX,
 };
 use crate::clock::{self, Instant};
 use crate::host;
@@ -25,6 +26,7 @@ const ACKNOWLEDGED_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct Context {
     pub(super) node: Node,
     pub(super) admission: Admission,
+    pub(super) client_memory: ClientMemory,
     pub(super) point_reads: PointReads,
     pub(super) etcd: EtcdConfig,
     default_timeout: Duration,
@@ -32,8 +34,9 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(node: Node, limits: &Limits, etcd: EtcdConfig) -> Self {
+    pub(super) fn new(node: Node, limits: &Limits, client_memory_bytes: usize, etcd: EtcdConfig) -> Self {
         Self {
+            client_memory: ClientMemory::of_node(client_memory_bytes, node.clone()),
             node,
             admission: Admission::new(limits),
             point_reads: PointReads::new(),

@@ -14,6 +14,7 @@ use crate::types::{KeyRange, Revision};
 
 mod changes;
 mod delete;
+mod lease_limit;
 pub(super) mod queries;
 mod read_only;
 pub(super) mod undo;
@@ -56,6 +57,9 @@ impl KeyService {
         if txn.grants_large_lease_id() {
             // A member of an earlier release could neither renew nor revoke a lease with such a large id.
             self.context.node.require_level(Level::CHECKED_APPLY)?;
+        }
+        if txn.may_grant_lease() && !self.context.client_memory.has_space_for_lease() {
+            Box::pin(self.refuse_new_leases(&caller, &txn, deadline)).await?;
         }
         let offsite = offsite || self.context.node.must_be_offsite(&txn);
         if offsite {

@@ -12,9 +12,6 @@ use crate::types::limits::{
 /// The longest timeout that a caller may set for a request.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The most open watches on a node. Each takes some memory, and almost no CPU time while its keys do not change.
-pub(crate) const WATCHES_MAX: usize = 20_000;
-
 /// The limits of a service. `ApiConfig` documents each field.
 #[derive(Debug, Clone)]
 pub(crate) struct Limits {

@@ -22,11 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::keys::KeyService;
-use super::limits::WATCHES_MAX;
-use super::overload::Limiter;
 use super::stream_access::StreamAccess;
 use super::watch::WatchService;
-use super::{Caller, Freshness, OverloadReason, Request, ServiceError, Write};
+use super::{Caller, Freshness, Request, ServiceError, Write};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WatchError, WatchSpec, WriteError};
 use crate::state::{
@@ -200,13 +198,11 @@ pub(crate) struct LockService {
     context: Arc<Context>,
     keys: Arc<KeyService>,
     watches: Arc<WatchService>,
-    /// Limits the clients that wait for a lock.
-    waits: Limiter,
 }
 
 impl LockService {
     pub(super) fn new(context: Arc<Context>, keys: Arc<KeyService>, watches: Arc<WatchService>) -> Self {
-        Self { context, keys, watches, waits: Limiter::new(WATCHES_MAX, OverloadReason::Watches) }
+        Self { context, keys, watches }
     }
 
     async fn write_txn(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
@@ -216,7 +212,7 @@ impl LockService {
 
     /// Acquires a lock, after all earlier contenders have released it.
     pub(crate) async fn lock(&self, claim: Claim) -> Result<HeldLock, LockError> {
-        let _permit = self.waits.enter(1).map_err(ServiceError::from)?;
+        let _permit = self.context.client_memory.lock_wait().map_err(ServiceError::from)?;
         let until = clock::now() + claim.wait;
         // If a withdrawal below fails, the claim ends with its lease.
         let own = match self.enqueue(&claim, until + STEP_TIMEOUT).await {

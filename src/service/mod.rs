@@ -19,6 +19,7 @@ mod audit_trail;
 mod backups;
 mod bootstrap;
 mod caller;
+mod client_memory;
 mod context;
 mod credentials;
 mod error;
@@ -57,6 +58,7 @@ pub(crate) use audit::writers::WriterSearch;
 pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use backups::{SnapshotExport, SnapshotOptions};
 pub(crate) use caller::Caller;
+pub(crate) use client_memory::{CONNECTION_BYTES, ClientMemory};
 pub(crate) use credentials::Credentials;
 pub(crate) use error::ServiceError;
 pub use etcd_config::EtcdConfig;
@@ -114,6 +116,8 @@ pub(crate) struct ServiceOptions {
     pub(crate) jwt: Option<JwtKeys>,
     pub(crate) setup_secret: Option<SetupSecret>,
     pub(crate) client_rate_max: Option<u32>,
+    /// The memory for connections, watches and leases, in bytes; `None` for the default.
+    pub(crate) client_memory_bytes: Option<usize>,
     pub(crate) slow_request_threshold: Option<Duration>,
     pub(crate) settings: SettingValues,
     pub(crate) etcd: EtcdConfig,
@@ -148,7 +152,8 @@ impl Service {
             // Otherwise the largest request would always be refused as overload.
             limits.in_flight_bytes_max = limits.in_flight_bytes_max.max(2 * options.etcd.message_bytes_limit());
         }
-        let context = Arc::new(Context::new(node, &limits, options.etcd));
+        let client_memory_bytes = options.client_memory_bytes.unwrap_or(client_memory::BYTES_DEFAULT);
+        let context = Arc::new(Context::new(node, &limits, client_memory_bytes, options.etcd));
         let authenticator = Arc::new(Authenticator::new(context.clone()));
         let keys = Arc::new(KeyService::new(context.clone(), limits.scans_max));
         let watches = Arc::new(WatchService::new(context.clone()));
@@ -192,6 +197,10 @@ impl Service {
 
     pub(crate) fn admission(&self) -> &Admission {
         &self.context.admission
+    }
+
+    pub(crate) fn client_memory(&self) -> &ClientMemory {
+        &self.context.client_memory
     }
 
     /// The newest revision applied here. Every response carries it.

@@ -16,10 +16,11 @@ pub(crate) enum OverloadReason {
     Watches,
     SignIns,
     Rate,
+    Leases,
 }
 
 impl OverloadReason {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Connections,
         Self::Requests,
         Self::BodyBytes,
@@ -29,6 +30,7 @@ impl OverloadReason {
         Self::Watches,
         Self::SignIns,
         Self::Rate,
+        Self::Leases,
     ];
 
     /// The `reason` label in the metric of rejected requests.
@@ -43,6 +45,7 @@ impl OverloadReason {
             Self::Watches => "watches",
             Self::SignIns => "sign_ins",
             Self::Rate => "rate",
+            Self::Leases => "leases",
         }
     }
 }
@@ -56,7 +59,10 @@ impl fmt::Display for OverloadReason {
             Self::AnswerBytes => "unsent responses use too much memory",
             Self::Streams => "too many responses are being streamed",
             Self::WriteTime => "too many writes are in flight to meet the write latency target",
-            Self::Watches => "too many watches are open, or too many clients wait for a lock",
+            Self::Watches => {
+                "watches and lock waiters fill this member's memory for clients; use another member, or raise --memory"
+            }
+            Self::Leases => "leases fill this member's memory for clients; share leases among keys, or raise --memory",
             Self::SignIns => "too many sign-ins are in progress, or too many have failed for this user or address",
             Self::Rate => "this client exceeded its rate limit (--client-rate-max)",
         })

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::admission::Permit;
+use super::client_memory::WatchPermit;
 use super::context::Context;
 use super::stream_access::StreamAccess;
 use super::{Request, ServiceError};
@@ -65,7 +65,7 @@ pub(crate) struct Watcher {
     is_first: bool,
     closing: CancellationToken,
     access: StreamAccess,
-    _permit: Permit,
+    _permit: WatchPermit,
 }
 
 /// Opens watches and watch streams.
@@ -85,7 +85,7 @@ impl WatchService {
         closing: CancellationToken,
     ) -> Result<Watcher, ServiceError> {
         let Watch { selector, permissions, after_revision, previous, deletes, progress } = request.operation;
-        let permit = self.context.admission.watches.enter(1)?;
+        let permit = self.context.client_memory.watch(&selector)?;
         // Resuming from a revision that this node has applied needs no leader. Any other start takes a linearizable
         // read, which rejects a revision that does not exist yet.
         let after_revision =

@@ -18,7 +18,7 @@ use super::scan::{ChangeScan, LiveScan};
 use super::schema::{Applied, stored_key};
 use super::space::RecordSpace;
 use crate::storage::{Error, Order};
-use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId};
+use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId, Revision};
 
 /// The key prefix of internal records in the engine.
 pub(super) const SECTION: &[u8] = &[0, 0];
@@ -93,6 +93,17 @@ pub(super) fn page(
     at: InternalRevision,
     limit: usize,
 ) -> Result<Vec<(Bytes, Bytes)>, Error> {
+    Ok(dated_page(space, prefix, after, at, limit)?.into_iter().map(|(key, value, _)| (key, value)).collect())
+}
+
+/// Like [`page`], with the revision at which each record was written.
+pub(super) fn dated_page(
+    space: &RecordSpace,
+    prefix: &[u8],
+    after: Option<InternalKey<'_>>,
+    at: InternalRevision,
+    limit: usize,
+) -> Result<Vec<(Bytes, Bytes, Revision)>, Error> {
     let corrupt = |error: InvalidRange| Error::Damaged(error.to_string());
     let mut range = KeyRange::prefix(prefix.to_vec()).map_err(corrupt)?;
     if let Some(after) = after {
@@ -104,8 +115,9 @@ pub(super) fn page(
     while found.len() < limit
         && let Some((key, live)) = scan.next()?
     {
+        let written_at = live.meta.mod_revision;
         let value = space.value(&key, live)?;
-        found.push((key, value));
+        found.push((key, value, written_at));
     }
     Ok(found)
 }
@@ -117,14 +129,22 @@ pub(super) fn has_more_than(
     at: InternalRevision,
     count: usize,
 ) -> Result<bool, Error> {
+    Ok(count_up_to(space, prefix, at, count.saturating_add(1))? > count)
+}
+
+/// The number of records with a key prefix at an internal revision, or `limit` if there are more.
+pub(super) fn count_up_to(
+    space: &RecordSpace,
+    prefix: &[u8],
+    at: InternalRevision,
+    limit: usize,
+) -> Result<usize, Error> {
     let range = KeyRange::prefix(prefix.to_vec()).map_err(|error| Error::Damaged(error.to_string()))?;
-    let mut scan = LiveScan::new(space, &range, revision_of(at), Order::Ascending, count);
-    for _ in 0..=count {
-        if scan.next()?.is_none() {
-            return Ok(false);
-        }
+    let (mut scan, mut count) = (LiveScan::new(space, &range, revision_of(at), Order::Ascending, limit), 0);
+    while count < limit && scan.next()?.is_some() {
+        count += 1;
     }
-    Ok(true)
+    Ok(count)
 }
 
 /// The changes to records of one kind after `after`, up to and including `to`. The newest change of each record is

@@ -289,6 +289,11 @@ impl Txn {
         })
     }
 
+    /// Whether the transaction grants a lease, or puts a key with a TTL.
+    pub(crate) fn may_grant_lease(&self) -> bool {
+        self.has(&|op| matches!(op, TxnOp::Grant { .. } | TxnOp::PutFor { .. }))
+    }
+
     /// Whether the transaction grants a lease whose id is negative, or at least 2^53.
     pub(crate) fn grants_large_lease_id(&self) -> bool {
         self.has(&|op| matches!(op, TxnOp::Grant { lease, .. } if lease.get() > JSON_INTEGER_MAX))
@@ -302,13 +307,6 @@ impl StateView {
     /// The local disk failed.
     pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, Error> {
         stored(&self.store.internal, id, self.internal_revision)
-    }
-
-    /// A number that orders leases by the time of their grant. Blocks on the disk.
-    pub(crate) fn lease_sequence(&self, id: LeaseId) -> Result<u64, Error> {
-        let at = internal_keys::revision_of(self.internal_revision);
-        let live = self.store.internal.find(&InternalKey::Lease(id).encode(), at)?;
-        Ok(live.map_or(0, |live| live.meta.mod_revision.get()))
     }
 
     /// Up to `limit` keys of a lease, sorted. If it has more, the selection is arbitrary. Blocks on the disk.
@@ -326,11 +324,20 @@ impl StateView {
     /// # Errors
     /// The local disk failed.
     pub fn leases(&self, after: LeaseId, limit: usize) -> Result<Vec<(LeaseId, Lease)>, Error> {
-        let after = Some(InternalKey::Lease(after));
-        let found =
-            internal::page(&self.store.internal, &[internal_keys::LEASE], after, self.internal_revision, limit)?;
-        found.into_iter().map(|(key, lease)| Ok((lease_id(&key)?, Lease::decode(&lease)?))).collect()
+        Ok(self.numbered_leases(after, limit)?.into_iter().map(|(id, lease, _)| (id, lease)).collect())
     }
+
+    /// Like [`Self::leases`], each with a number that orders leases by the time of their grant.
+    pub(crate) fn numbered_leases(&self, after: LeaseId, limit: usize) -> Result<Vec<(LeaseId, Lease, u64)>, Error> {
+        let (space, after) = (&self.store.internal, Some(InternalKey::Lease(after)));
+        let found = internal::dated_page(space, &[internal_keys::LEASE], after, self.internal_revision, limit)?;
+        found.into_iter().map(|(key, lease, at)| Ok((lease_id(&key)?, Lease::decode(&lease)?, at.get()))).collect()
+    }
+}
+
+/// The number of leases at an internal revision. Reads all their keys.
+pub(super) fn count(space: &RecordSpace, at: InternalRevision) -> Result<u64, Error> {
+    Ok(internal::count_up_to(space, &[internal_keys::LEASE], at, usize::MAX)? as u64)
 }
 
 /// The leases that were granted, renewed or ended after `after`, up to and including `to`. The newest state of each is

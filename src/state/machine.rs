@@ -235,8 +235,10 @@ impl StateMachine {
         if applied.level >= Level::MIRRORS {
             applied.mirrors = mirrors::load(&spaces[1], applied.internal.turn)?;
         }
+        let lease_count = leases::count(&spaces[1], applied.internal.turn)?;
         let compaction = CompactionState::open(&spaces, &applied)?;
         let store = Arc::new_cyclic(|own| Store::new(spaces, config, &applied, compaction, own.clone()));
+        store.lease_count.store(lease_count, Ordering::Relaxed);
         Ok(Self { store, applied, interrupted: None })
     }
 

@@ -27,6 +27,10 @@ const CHUNK_BYTES: usize = 4 * 1024 * 1024;
 /// The most versions that are read through version chains.
 const CHAINED_VERSIONS_MAX: usize = if cfg!(test) { 8 } else { 4_096 };
 
+/// The most keys, and the most changes of one key, that are read to skip the history that a watch does not need.
+const SKIP_KEYS_MAX: usize = if cfg!(test) { 2 } else { 32 };
+const SKIP_VERSIONS_MAX: usize = 8;
+
 /// A scan ends with the revision in which it exceeds one of these.
 const SCANNED_ROWS_MAX: usize = if cfg!(test) { 5 } else { 100_000 };
 const SCANNED_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -64,20 +68,30 @@ impl RecordSpace {
         range: &KeyRange,
         after: Revision,
     ) -> Result<(Vec<Bytes>, Option<KeyRange>), Error> {
+        self.first_keys_changed_after(range, after, CHUNK_ROWS)
+    }
+
+    /// Like [`Self::keys_changed_after`], for a chunk of `chunk_rows`.
+    fn first_keys_changed_after(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        chunk_rows: usize,
+    ) -> Result<(Vec<Bytes>, Option<KeyRange>), Error> {
         // Each source is complete only before the first key that its chunk lacks.
         let (mut keys, mut cuts) = (Vec::new(), Vec::new());
         for layer in self.layers().newest_first() {
             let mut rows = layer.range(&Interval::from(range), Order::Ascending);
-            let changed = rows.by_ref().take(CHUNK_ROWS).filter(|(_, versions)| versions.newest().revision > after);
+            let changed = rows.by_ref().take(chunk_rows).filter(|(_, versions)| versions.newest().revision > after);
             keys.extend(changed.map(|(key, _)| key.clone()));
             cuts.extend(rows.next().map(|(key, _)| key.clone()));
         }
         let start = StorageKey::Latest { key: range.start() }.encode();
         let end = range.end().map_or(StorageKey::LatestEnd, |key| StorageKey::Latest { key }).encode();
         let (start, end) = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
-        let scan = Scan { start, end, order: Order::Ascending, limit: CHUNK_ROWS + 1, bytes_max: usize::MAX };
+        let scan = Scan { start, end, order: Order::Ascending, limit: chunk_rows + 1, bytes_max: usize::MAX };
         for (index, (key, pointer)) in self.engine.scan(scan)?.iter().enumerate() {
-            if index == CHUNK_ROWS {
+            if index == chunk_rows {
                 cuts.push(decode_latest_key(key)?);
             } else if Pointer::decode(pointer)?.meta.mod_revision > after {
                 keys.push(decode_latest_key(key)?);
@@ -175,6 +189,28 @@ impl StateView {
     /// The oldest revision that can be read now. It stays readable while this view exists.
     pub(crate) fn oldest_revision(&self) -> Revision {
         self.store.published.load().compacted.min(self.revision())
+    }
+
+    /// A revision up to which a range has had no change since `after`. It is `after` itself if that is compacted, or if
+    /// the range has many keys or changes. Blocks on the disk.
+    pub(crate) fn unchanged_until(&self, range: &KeyRange, after: Revision) -> Result<Revision, Error> {
+        if self.check_readable(after).is_err() {
+            return Ok(after);
+        }
+        let space = &self.store.users;
+        let (keys, None) = space.first_keys_changed_after(range, after, SKIP_KEYS_MAX)? else { return Ok(after) };
+        let mut until = self.revision();
+        for key in keys {
+            let mut versions = 0;
+            while let Some(id) = space.last_change(&key, until)?.filter(|id| id.revision > after) {
+                versions += 1;
+                if versions > SKIP_VERSIONS_MAX {
+                    return Ok(after);
+                }
+                until = Revision::new(id.revision.get() - 1);
+            }
+        }
+        Ok(until)
     }
 
     /// Checks that this view can read a revision.

@@ -1,12 +1,28 @@
-//! Reads the counts of keys and writes for the metrics.
+//! The counts of keys, leases and writes, for the metrics and the memory budget.
+
+use std::sync::atomic::Ordering;
 
 use super::reader::StateReader;
 use super::scan::LiveScan;
-use super::write_counts::WriteCounts;
+use super::store::Store;
+use super::write_counts::{LeaseCounts, WriteCounts};
 use crate::storage::{Error, Order};
 use crate::types::KeyRange;
 
+impl Store {
+    /// Only the writer calls it.
+    pub(super) fn count_leases(&self, LeaseCounts { grants, revocations }: LeaseCounts) {
+        let count = self.lease_count.load(Ordering::Relaxed) + grants;
+        self.lease_count.store(count.saturating_sub(revocations), Ordering::Relaxed);
+    }
+}
+
 impl StateReader {
+    /// The number of leases. Does not read the disk.
+    pub(crate) fn lease_count(&self) -> u64 {
+        self.store.lease_count.load(Ordering::Relaxed)
+    }
+
     /// The writes that were applied since the last call.
     pub(crate) fn take_write_counts(&self) -> WriteCounts {
         std::mem::take(&mut *self.store.write_counts.lock())

@@ -53,6 +53,8 @@ pub(super) struct Store {
     pub(super) copied_bytes: AtomicU64,
     /// Only the writer locks it.
     pub(super) write_counts: Mutex<WriteCounts>,
+    /// The number of leases. No result of `apply` depends on it.
+    pub(super) lease_count: AtomicU64,
     /// Never held together with another lock of a reader.
     pub(super) recent_times: Mutex<RecentTimes>,
     /// Readers take the epoch before they read `published`.
@@ -113,6 +115,7 @@ impl Store {
             recent_times: Mutex::new(RecentTimes::new(&applied.timeline, applied.revision)),
             copied_bytes: AtomicU64::new(0),
             write_counts: Mutex::default(),
+            lease_count: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),
             read_epoch: ArcSwap::from_pointee(ReadEpoch(own)),

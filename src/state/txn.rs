@@ -107,6 +107,7 @@ pub(super) fn commit_effects(
 ) -> Result<TxnReply, Error> {
     let TxnEffects { reply, records, replaced, internal, usage, lease_counts } = effects;
     store.write_counts.lock().note(&reply.responses, &records, lease_counts);
+    store.count_leases(lease_counts);
     applied.revision = reply.revision;
     applied.quotas.note(&usage);
     if applied.level >= Level::COMPACTION && !records.is_empty() {

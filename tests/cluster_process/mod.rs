@@ -31,6 +31,7 @@ mod etcd_outage;
 mod failover;
 #[cfg(target_os = "linux")]
 mod far;
+mod fleets;
 mod forming;
 #[cfg(target_os = "linux")]
 mod full_disk;

@@ -36,7 +36,7 @@ impl Watches {
         Self { requests, responses: client.stream("/etcdserverpb.Watch/Watch", sent).await.unwrap() }
     }
 
-    fn send(&self, request: RequestUnion) {
+    pub(crate) fn send(&self, request: RequestUnion) {
         self.requests.unbounded_send(WatchRequest { request_union: Some(request) }).unwrap();
     }
 
@@ -434,19 +434,18 @@ async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order()
 
 #[apply(long_tier!)]
 #[apply(one_worker_test!)]
-async fn a_stream_refuses_watches_beyond_the_limit_of_the_node_and_goes_on() {
+async fn a_stream_holds_30_000_watches() {
     let node = support::single_node().await;
     let client = connect(&node.url);
     let mut watches = Watches::open(&client).await;
-    for number in 0..20_000 {
+    for number in 0..30_000 {
         watches.send(RequestUnion::CreateRequest(WatchCreateRequest { start_revision: 2, ..key(&number.to_string()) }));
     }
-    for id in 0..20_000 {
+    for id in 0..30_000 {
         assert_eq!(watches.next().await.watch_id, id);
     }
-    assert_eq!(watches.refusal(key("a")).await, "etcdserver: too many requests");
-    put(&client, "19999", "v").await.unwrap();
-    assert_eq!(watches.next().await.watch_id, 19_999);
+    put(&client, "29999", "v").await.unwrap();
+    assert_eq!(watches.next().await.watch_id, 29_999);
 }
 
 #[apply(one_worker_test!)]

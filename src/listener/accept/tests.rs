@@ -83,7 +83,8 @@ where
         let (shutdown, metrics) = (shutdown.clone(), Arc::clone(&metrics));
         let handler = move |request: Request, slot: SlotKind, _| handler(request, slot);
         async move {
-            run((listener.into(), None), handler, &config, &metrics, || false, GrpcSettings::default(), shutdown).await;
+            run((listener.into(), None), handler, &config, &metrics, || false, ServiceSettings::default(), shutdown)
+                .await;
         }
     });
     Server { address, shutdown, running, metrics }

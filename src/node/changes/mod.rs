@@ -283,10 +283,23 @@ impl Changes {
         }
         let segment = match self.cached_segment(key.after) {
             Some(segment) => segment,
+            None if self.skip_unchanged(&range, key).await? => return Ok(()),
             None => self.read_older(key.after).await?,
         };
         let _turn = self.0.selecting.lock().await;
         if is_done() { Ok(()) } else { self.select(segment, range, key).await }
+    }
+
+    /// Caches an empty selection if the range's own keys show that it has no change right after `key.after`. Otherwise
+    /// each of the watches that resume after a failover would read the history of all other keys.
+    async fn skip_unchanged(&self, range: &KeyRange, key: SelectionKey) -> Result<bool, WatchError> {
+        let (reader, range) = ((self.0.reader)(), range.clone());
+        let read = move || Ok(reader.view().unchanged_until(&range, key.after).map_err(ReadError::from)?);
+        let until = blocking(read).await?.min(key.until);
+        if until > key.after {
+            self.0.selections.insert(Selection::empty(SelectionKey { until, ..key }));
+        }
+        Ok(until > key.after)
     }
 
     async fn read_older(&self, after: Revision) -> Result<Arc<Segment>, WatchError> {

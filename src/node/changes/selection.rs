@@ -102,6 +102,12 @@ impl Selection {
         Self::of_positions(segment, &positions(segment, segment.positions_in(range), &key), key, read_previous)
     }
 
+    /// The selection for revisions in which the range has no change.
+    pub(super) fn empty(key: SelectionKey) -> Self {
+        let encodings = Encodings::default();
+        Self { key, changes: Vec::new(), payload_bytes: 0, first_missing_previous: None, encodings }
+    }
+
     /// As [`Self::new`], but only if the selection is cheap to build and needs no disk read.
     pub(super) fn inline(segment: &Segment, range: &KeyRange, key: SelectionKey) -> Option<Self> {
         let candidates = Some(segment.positions_in(range)).filter(|all| all.len() <= INLINE_CANDIDATES_MAX)?;

@@ -212,6 +212,22 @@ fn previous_lengths(found: &ChangeBatch) -> Vec<(Option<usize>, bool)> {
 }
 
 #[tokio::test]
+async fn a_resumed_watch_reads_no_history_before_the_first_change_of_its_key() {
+    let mut source = Source::new();
+    for number in [0, 1, 2, 2, 2, 1, 2] {
+        source.write(vec![put(number, 1)]);
+    }
+    let changes = source.changes();
+    let resumed = |number| changes.watch(WatchSpec { selector: Selector::Key(key(number)), ..everything(2, false) });
+    let was_read = |after| changes.cached_segment(Revision::new(after)).is_some();
+    assert!(read_all(&mut resumed(0), source.revision()).await.is_empty());
+    assert!(!(0..7).any(was_read));
+    let received = read_all(&mut resumed(1), source.revision()).await;
+    assert_eq!(Vec::from_iter(received.iter().map(|(record, _)| record.revision.get())), [6]);
+    assert_eq!(Vec::from_iter((0..7).filter(|after| was_read(*after))), [5, 6]);
+}
+
+#[tokio::test]
 async fn a_new_watch_does_not_replay_compacted_changes_from_the_cache() {
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);

@@ -33,6 +33,7 @@ use crate::host;
 use crate::node::peer_call::Address as _;
 use crate::node::tasks::Tasks;
 use crate::raft::{Leader, RaftNode, bulk_pause};
+use crate::rate_limit::RetryGate;
 use crate::state::command::Operation;
 use crate::state::{Lease, Level};
 use crate::storage;
@@ -247,6 +248,7 @@ pub(in crate::node) struct LeaseManager {
     callers: mpsc::Sender<PendingQueries>,
     table: Arc<Mutex<LeaseTable>>,
     reducing_backlog: Arc<tokio::sync::Mutex<()>>,
+    retries: Arc<RetryGate>,
     renewals: Counter,
     expiries: Counter,
 }
@@ -267,6 +269,7 @@ impl LeaseManager {
             callers,
             table: Arc::default(),
             reducing_backlog: Arc::default(),
+            retries: Arc::default(),
             renewals: Counter::default(),
             expiries: Counter::default(),
         };

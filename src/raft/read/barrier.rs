@@ -37,6 +37,7 @@ use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
 use crate::raft::replication::peers::{PeerError, Peers};
 use crate::raft::store::state_store::{AppliedTo, StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
+use crate::rate_limit::RetryGate;
 use crate::replica::integrity::Integrity;
 use crate::transport::Channel;
 use crate::types::LogIndex;
@@ -123,6 +124,7 @@ pub(in crate::raft) struct ReadBarrier {
     leadership: Leadership,
     freshness: Freshness,
     contacts: Contacts,
+    retries: Arc<RetryGate>,
 }
 
 impl ReadBarrier {
@@ -147,6 +149,7 @@ impl ReadBarrier {
                 leadership,
                 freshness: Freshness::new(),
                 contacts,
+                retries: Arc::default(),
             },
             driver,
         )
@@ -176,6 +179,9 @@ impl ReadBarrier {
             let leader = self.leadership.vote().leader_id;
             let error = match tokio::time::timeout_at(deadline, self.round(allows_local)).await {
                 Ok(Ok(barrier)) => {
+                    if last.is_some() {
+                        self.retries.open();
+                    }
                     // A new leader may return the index of its uncommitted first entry. If it is replaced, the next
                     // leader's log may be shorter, and stay so until the next write.
                     let leader_replaced = self.leadership.replaced(leader);
@@ -203,7 +209,7 @@ impl ReadBarrier {
             tokio::select! {
                 biased;
                 () = changes.changed() => {}
-                () = tokio::time::sleep(RETRY_PAUSE) => {}
+                () = self.retries.pause(RETRY_PAUSE, deadline) => {}
             }
         }
     }

@@ -22,14 +22,14 @@ fn authorize(
     view: &StateView,
     users: &Users,
     caller: &Caller,
-    leases: &[(LeaseId, Lease)],
+    leases: &[(LeaseId, Lease, u64)],
     deadline: Instant,
 ) -> Result<(), ServiceError> {
     let may_read = |keys: KeySpan<'_>| users.check(&caller.principal, Permission::Read, keys).is_ok();
     if !caller.principal.shares_leases() || may_read((&KeyRange::all()).into()) {
         return Ok(());
     }
-    for (id, lease) in leases.iter().filter(|(_, lease)| lease.owner.as_deref() != caller.user()) {
+    for (id, lease, _) in leases.iter().filter(|(_, lease, _)| lease.owner.as_deref() != caller.user()) {
         if clock::now() >= deadline {
             return Err(ServiceError::DeadlinePassed);
         }
@@ -42,6 +42,30 @@ fn authorize(
     Ok(())
 }
 
+/// The caller's leases among [`PAGE`] of all.
+struct Page {
+    leases: Vec<(LeaseId, Lease, u64)>,
+    /// The id after which the next page begins.
+    next: Option<LeaseId>,
+}
+
+/// Blocks on the disk.
+fn read_page(
+    view: &StateView,
+    users: &Users,
+    caller: &Caller,
+    after: LeaseId,
+    deadline: Instant,
+) -> Result<Page, ServiceError> {
+    let mut leases = view.numbered_leases(after, PAGE).map_err(ReadError::from)?;
+    let next = leases.get(PAGE - 1).map(|(id, ..)| *id);
+    leases.retain(|(id, lease, _)| {
+        !lease.is_ending() && users.check_lease(&caller.principal, *id, lease.owner.as_deref()).is_ok()
+    });
+    authorize(view, users, caller, &leases, deadline)?;
+    Ok(Page { leases, next })
+}
+
 impl LeaseService {
     /// The ids of the leases, and the revision that was read. A lease whose remaining time the leader does not report
     /// counts with its full TTL, which a new leader gives it.
@@ -50,32 +74,26 @@ impl LeaseService {
         let view = self.newest_view(&caller, deadline).await?;
         let (mut next, mut all, mut asks_leader) = (Some(LeaseId::ZERO), Vec::new(), true);
         while let Some(after) = next {
-            let request = Request { caller: caller.clone(), deadline, operation: (after, PAGE) };
-            let mut page = self.leases_in(&view, request).await?;
-            next = page.leases.last().filter(|_| page.more).map(|(id, _)| *id);
-            page.leases.retain(|(_, lease)| !lease.is_ending());
-            let ids: Vec<LeaseId> = page.leases.iter().map(|(id, _)| *id).collect();
+            let (view, users, caller) = (view.clone(), self.context.node.applied_users()?, caller.clone());
+            let read = move || read_page(&view, &users, &caller, after, deadline);
+            let page = self.context.scan(Some(deadline), read).await?;
+            let ids: Vec<LeaseId> = page.leases.iter().map(|(id, ..)| *id).collect();
             let times = match asks_leader {
                 true => self.context.node.peer_queries()?.lease_times(&ids, deadline).await,
                 false => BTreeMap::new(),
             };
-            asks_leader = ids.is_empty() || !times.is_empty();
-            let (now, view) = (clock::now(), view.clone());
-            let (users, caller) = (self.context.node.applied_users()?, caller.clone());
-            let add = move || {
-                authorize(&view, &users, &caller, &page.leases, deadline)?;
-                for (id, lease) in page.leases {
-                    let left = times.get(&id).copied().unwrap_or(Duration::from_millis(lease.ttl_ms));
-                    // The leader may start the timers of consecutive grants at the same instant.
-                    all.push((now + left, view.lease_sequence(id).map_err(ReadError::from)?, id));
-                }
-                if next.is_none() {
-                    all.sort_unstable();
-                }
-                Ok::<_, ServiceError>(all)
-            };
-            all = self.context.scan(Some(deadline), add).await?;
+            (next, asks_leader) = (page.next, ids.is_empty() || !times.is_empty());
+            let now = clock::now();
+            for (id, lease, sequence) in page.leases {
+                let left = times.get(&id).copied().unwrap_or(Duration::from_millis(lease.ttl_ms));
+                // The leader may start the timers of consecutive grants at the same instant.
+                all.push((now + left, sequence, id));
+            }
         }
-        Ok((all.into_iter().map(|(.., id)| id).collect(), view.revision()))
+        let sort = move || {
+            all.sort_unstable();
+            Ok::<_, ServiceError>(all.into_iter().map(|(.., id)| id).collect())
+        };
+        Ok((self.context.scan(Some(deadline), sort).await?, view.revision()))
     }
 }

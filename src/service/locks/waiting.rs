@@ -70,7 +70,7 @@ impl LockService {
         outage_wait: Duration,
         abandoned: CancellationToken,
     ) -> Result<Option<HeldLock>, LockError> {
-        let _permit = self.waits.enter(1).map_err(ServiceError::from)?;
+        let _permit = self.context.client_memory.lock_wait().map_err(ServiceError::from)?;
         let began = self.context.node.revision();
         let mut queued: Option<HeldLock> = None;
         let mut unknown = UnknownPut::default();

@@ -15,8 +15,9 @@ use super::WatchService;
 use crate::clock;
 use crate::latest_value;
 use crate::node::{ChangeBatch, Node, SetUpdate, WatchError, WatchSet, WatchSpec};
+use crate::service::client_memory::WatchPermit;
 use crate::service::stream_access::authorize;
-use crate::service::{Caller, Permit, ServiceError};
+use crate::service::{Caller, ServiceError};
 use crate::state::{Denial, Permission, Users};
 use crate::types::{Revision, Selector};
 
@@ -105,7 +106,7 @@ struct OpenWatch {
     /// Whether the watch delivered changes in the current progress interval.
     was_active: bool,
     is_progress_due: bool,
-    _permit: Permit,
+    _permit: WatchPermit,
 }
 
 /// The watches of one client stream. Updates must be sent in order, and before the result of a later call.
@@ -159,7 +160,7 @@ impl WatchService {
         if id.is_some_and(|id| stream.watches.contains_key(&id)) {
             return Err(CreateError::DuplicateId);
         }
-        let permit = self.context.admission.watches.enter(1)?;
+        let permit = self.context.client_memory.watch(&selector)?;
         let (id, mut current) = (id.unwrap_or_else(|| stream.free_id()), self.context.node.revision());
         let behind = start.map_or(current, |start| Revision::new(start.get().saturating_sub(1)));
         let only = (!puts || !deletes).then_some(!puts);

@@ -397,6 +397,7 @@ fn check(
     prop_assert_eq!(reader.view_at(newest.next()).unwrap_err(), ViewError::Future { requested: newest.next(), newest });
     check_internal(&reader.view(), &model.internal())?;
     check_leases(&reader.view(), model)?;
+    prop_assert_eq!(reader.lease_count(), model.leases.len() as u64);
     prop_assert_eq!(&harness.machine.applied().targets.declarations_only(), &model.targets);
     let pinned = harness.machine.pin();
     let found = records(&pinned);

@@ -75,6 +75,7 @@ impl LeaseManager {
         if leases.is_empty() || raft.reader().applied().level < Level::LEASES {
             return Ok(vec![None; leases.len()]);
         }
+        let mut has_paused = false;
         loop {
             let queries = leases.iter().map(|lease| LeaseQuery { lease: *lease, keep }).collect();
             let results = tokio::time::timeout_at(deadline, self.next_round(queries, deadline)).await;
@@ -83,10 +84,16 @@ impl LeaseManager {
                 // This caller's queries were merged into a round, and a leader of an earlier release answered only the
                 // first.
                 Ok(times) if times.is_empty() => {}
-                Ok(times) => return Ok(times),
+                Ok(times) => {
+                    if has_paused {
+                        self.retries.open();
+                    }
+                    return Ok(times);
+                }
                 Err(Refusal::NoQuorum) => return Err(WriteError::NoQuorum),
                 Err(Refusal::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !raft.is_cut_off() => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    self.retries.pause(RETRY_PAUSE, deadline).await;
+                    has_paused = true;
                 }
                 Err(Refusal::NotLeader) => return Err(WriteError::NoLeader),
             }

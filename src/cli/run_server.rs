@@ -424,7 +424,7 @@ fn node_config(config: &ResolvedConfig) -> NodeConfig {
         data_dir: config.data_dir.clone(),
         timers: Timers::for_rtt(config.rtt),
         log: LogConfig {
-            chunk_bytes: config.log_chunk_bytes(),
+            chunk_bytes: tuning.log_chunk_bytes(),
             cache_bytes: tuning.log_cache_bytes,
             ..LogConfig::default()
         },

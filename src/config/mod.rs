@@ -98,7 +98,7 @@ const CATCHUP_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
 /// How many log files make up `snapshot_log_bytes`.
 const SNAPSHOT_LOG_PARTS: u64 = 4;
 
-/// The largest log file, in bytes: the newest one is in memory too.
+/// The largest log file, in bytes: the newest one stays in memory, also in a small store.
 const LOG_CHUNK_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The smallest write buffer, in bytes: it must hold what the largest transactions write.
@@ -344,18 +344,13 @@ impl ResolvedConfig {
         all.map(ToString::to_string).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The size of a log file, in bytes. The newest one stays in memory, so it must fit the log cache's share.
-    pub(crate) fn log_chunk_bytes(&self) -> u64 {
-        self.tuning.log_chunk_bytes().min(self.memory.shares().log_cache.0)
-    }
-
     /// Why this node may run out of memory.
     pub(crate) fn memory_warnings(&self) -> Vec<String> {
         self.memory.warnings(MemoryShares {
             state_cache: Size(self.tuning.state_cache_bytes),
             value_cache: Size(self.tuning.value_cache_bytes),
             write_buffer: Size(self.tuning.write_buffer_bytes),
-            log_cache: Size(self.tuning.log_cache_bytes.max(self.log_chunk_bytes())),
+            log_cache: Size(self.tuning.log_cache_bytes.max(self.tuning.log_chunk_bytes())),
             in_flight: Size(self.tuning.in_flight_bytes_max as u64),
             responses: self.response_memory,
         })

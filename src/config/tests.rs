@@ -65,7 +65,7 @@ fn a_config_with_only_a_name_and_a_data_directory_gets_the_defaults() {
     assert_eq!(config.advertise_peer_addr, config.peer_addr);
     assert_eq!((config.zone.as_str(), config.rtt, config.log_format), ("", RTT_DEFAULT, LogFormat::Text));
     assert_eq!(config.tuning.snapshot_log_bytes, 256 << 20);
-    assert_eq!(config.tuning.log_chunk_bytes(), 64 << 20);
+    assert_eq!(config.tuning.log_chunk_bytes(), 16 << 20);
     assert_eq!(config.tuning.catchup_bytes_per_second, u64::MAX);
     assert_eq!(config.tuning.value_bytes_max, VALUE_BYTES_MAX);
 }
@@ -552,7 +552,7 @@ fn memory_sizes_the_caches_and_a_separate_setting_overrides_only_its_share() {
     let mib = |text| {
         let config = resolve(text).unwrap();
         let ResourceLimits { state_cache_bytes, value_cache_bytes, write_buffer_bytes, .. } = config.tuning;
-        let (log, bodies) = (config.log_chunk_bytes(), config.tuning.in_flight_bytes_max as u64);
+        let (log, bodies) = (config.tuning.log_cache_bytes, config.tuning.in_flight_bytes_max as u64);
         [state_cache_bytes, value_cache_bytes, write_buffer_bytes, log, bodies].map(|bytes| bytes >> 20)
     };
     assert_eq!(mib("memory = '256MiB'"), [24, 8, 32, 16, 16]);

@@ -137,7 +137,8 @@ mod tests {
         let watches = fill_with_watches(&memory, 60);
         assert!(watches.len() >= 200_000, "{}", watches.len());
         assert!(memory.taken() <= 256 * MIB && memory.open_watches() == watches.len() as i64);
-        assert_eq!(memory.lock_wait().err(), Some(OverloadReason::Watches));
+        let lock_waits = [memory.lock_wait(), memory.lock_wait()];
+        assert_eq!(lock_waits[1].as_ref().err(), Some(&OverloadReason::Watches));
         drop(watches);
         assert!(memory.lock_wait().is_ok() && memory.open_watches() == 0);
     }

@@ -2,12 +2,12 @@
 
 mod auth;
 mod authority;
-mod client;
+pub(crate) mod client;
 pub(crate) mod cluster;
 mod differential;
 mod gateway;
 mod kv;
-mod lease;
+pub(crate) mod lease;
 mod lock;
 mod maintenance;
 mod migrate;
@@ -15,4 +15,4 @@ mod outage;
 mod permissions;
 mod range_stream;
 mod transport;
-mod watch;
+pub(crate) mod watch;

@@ -177,6 +177,9 @@ async fn a_leader_finds_the_end_of_a_short_log_without_a_binary_search() {
     cluster.barrier(next).await;
     cluster.stop(old).await;
     cluster.stop(next).await;
+    cluster.open(lagging).await;
+    // Its vote would show the next leader where its log ends.
+    cluster.gate(lagging).lose(Channel::Control);
     // Only pipelined appends carry the hint.
     let mut leaders = BTreeMap::new();
     for id in [old, next] {
@@ -186,9 +189,7 @@ async fn a_leader_finds_the_end_of_a_short_log_without_a_binary_search() {
         leaders.insert(id, held);
     }
     let leader = cluster.leader_among(&[old, next]).await;
-    cluster.write_after_outage(leader, "last").await;
-    cluster.open(lagging).await;
-    until("it has caught up", || cluster.value(lagging, "last").is_some()).await;
+    until("it has caught up", || cluster.value(lagging, "255").is_some()).await;
     // The conflict, the entries, and commit notices. A binary search has eight steps.
     let appends = leaders[&leader].counted(lagging)[1];
     assert!(appends <= 5, "{appends} appends");

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 
-/// The window holds at least this many parts, so that the link is busy while the member writes one.
-const PARTS_MIN: usize = 4;
+/// A part is the window divided by this, so that its own transmission adds little to its latency.
+const PARTS: usize = 16;
 
-const BYTES_MIN: usize = PARTS_MIN * PART_BYTES_MIN;
+/// Several parts, so that the link is busy while the member writes one.
+const BYTES_MIN: usize = 4 * PART_BYTES_MIN;
 const BYTES_INITIAL: usize = 1024 * 1024;
 
 /// The sender keeps these bytes in memory. They carry 2.5 Gbit/s at a round trip of 100 ms.
@@ -37,7 +38,7 @@ impl Window {
     }
 
     pub(super) fn part_bytes(&self) -> usize {
-        (self.bytes / PARTS_MIN).min(PART_BYTES_MAX)
+        (self.bytes / PARTS).clamp(PART_BYTES_MIN, PART_BYTES_MAX)
     }
 
     pub(super) fn sent(&mut self, bytes: usize) {

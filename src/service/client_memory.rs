@@ -17,7 +17,7 @@ pub(super) const BYTES_DEFAULT: usize = 1024 * 1024 * 1024;
 pub(crate) const CONNECTION_BYTES: usize = 64 * 1024;
 
 /// A watch beside its keys.
-const WATCH_BYTES: usize = 900;
+const WATCH_BYTES: usize = 768;
 
 /// A request that waits for a lock, with its watch.
 const LOCK_WAIT_BYTES: usize = WATCH_BYTES;
@@ -133,7 +133,7 @@ mod tests {
     fn a_quarter_of_a_gibibyte_holds_100_000_leases_and_200_000_watches() {
         let (memory, leases) = memory(256 * MIB);
         leases.store(100_000, Ordering::Relaxed);
-        let _connections = memory.connections.enter_over_limit(256 * CONNECTION_BYTES);
+        let _connections = memory.connections.enter_over_limit(1_000 * CONNECTION_BYTES);
         let watches = fill_with_watches(&memory, 60);
         assert!(watches.len() >= 200_000, "{}", watches.len());
         assert!(memory.taken() <= 256 * MIB && memory.open_watches() == watches.len() as i64);
@@ -154,7 +154,7 @@ mod tests {
         let (memory, leases) = memory(64 * MIB);
         let _connections = memory.connections.enter_over_limit(4_096 * CONNECTION_BYTES);
         let watches = fill_with_watches(&memory, 60);
-        assert!((20_000..25_000).contains(&watches.len()), "{}", watches.len());
+        assert!((20_000..26_000).contains(&watches.len()), "{}", watches.len());
         leases.store(100_000, Ordering::Relaxed);
         assert!(memory.has_space_for_lease());
         leases.store(120_000, Ordering::Relaxed);

@@ -91,8 +91,8 @@ impl Admission {
         if in_flight <= self.in_flight_max { Ok(permit) } else { Err(OverloadReason::Requests) }
     }
 
-    /// Like [`Self::request`], but needs no slot without a leader. The requests in flight then only wait, and must not
-    /// shut out those that need no leader. The limit on connections bounds them.
+    /// Like [`Self::request`], but needs no slot without a leader. The requests that wait for one must not shut out
+    /// those that need none. The limits on connections, bodies, scans and responses still bound them all.
     pub(super) fn request_unless_waiting(
         &self,
         has_leader: impl Fn() -> bool,

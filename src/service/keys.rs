@@ -59,7 +59,7 @@ impl KeyService {
             self.context.node.require_level(Level::CHECKED_APPLY)?;
         }
         if txn.may_grant_lease() && !self.context.client_memory.has_space_for_lease() {
-            Box::pin(self.refuse_new_leases(&caller, &txn, deadline)).await?;
+            Box::pin(self.refuse_new_leases(&caller, &txn, idempotency_key.clone(), deadline)).await?;
         }
         let offsite = offsite || self.context.node.must_be_offsite(&txn);
         if offsite {

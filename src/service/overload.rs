@@ -60,9 +60,9 @@ impl fmt::Display for OverloadReason {
             Self::Streams => "too many responses are being streamed",
             Self::WriteTime => "too many writes are in flight to meet the write latency target",
             Self::Watches => {
-                "watches and lock waiters fill this member's memory for clients; use another member, or raise --memory"
+                "this member has no memory for another watch or lock waiter; use another member, or raise --memory"
             }
-            Self::Leases => "leases fill this member's memory for clients; share leases among keys, or raise --memory",
+            Self::Leases => "this member has no memory for another lease; share leases among keys, or raise --memory",
             Self::SignIns => "too many sign-ins are in progress, or too many have failed for this user or address",
             Self::Rate => "this client exceeded its rate limit (--client-rate-max)",
         })

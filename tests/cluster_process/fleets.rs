@@ -35,7 +35,10 @@ async fn watches_beyond_the_memory_for_clients_are_refused_and_the_others_go_on(
     let mut watches = Watches::open(&client).await;
     let (created, reason) = fill(&mut watches).await;
     assert!((7_000..8_000).contains(&created), "{created} watches of 8 KiB in 64 MiB");
-    assert!(reason.starts_with("etcdserver: too many requests: watches") && reason.ends_with("--memory"), "{reason}");
+    assert!(
+        reason.starts_with("etcdserver: too many requests: this member has no memory for another watch"),
+        "{reason}"
+    );
     grant(&client, 1, 60).await.unwrap();
     put(&client, &format!("{:04000}", 7), "v").await.unwrap();
     assert_eq!(watches.next().await.watch_id, 7);
@@ -47,18 +50,23 @@ async fn leases_beyond_the_memory_for_clients_are_refused_but_renewed_and_counte
     let mut cluster = smallest_node().await;
     let (client, url) = (connect(&cluster.nodes[0].url("")), cluster.nodes[0].url("/v1/kv"));
     let put_for_an_hour = async |key: &str| {
-        let response = http().put(format!("{url}/{key}?ttl=1h")).timeout(PATIENCE).send().await.unwrap();
+        let request = http().put(format!("{url}/{key}?ttl=1h")).timeout(PATIENCE);
+        let request = if key == "repeated" { request.header("Idempotency-Key", "once") } else { request };
+        let response = request.send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     };
     assert_eq!(put_for_an_hour("old").await.0, 201);
+    assert_eq!(put_for_an_hour("repeated").await.0, 201);
+    http().delete(format!("{url}/repeated")).timeout(PATIENCE).send().await.unwrap().error_for_status().unwrap();
     let mut watches = Watches::open(&client).await;
     fill(&mut watches).await;
     // A third of 64 MiB holds 111,848 leases.
     let grants = stream::iter(1..111_848).map(|_| grant(&client, 0, 3_600)).buffer_unordered(256);
     grants.for_each(async |granted| drop(granted.unwrap())).await;
     let (status, body) = put_for_an_hour("new").await;
-    assert!(status == 429 && body.contains("leases fill this member's memory"), "{status} {body}");
+    assert!(status == 429 && body.contains("no memory for another lease"), "{status} {body}");
     assert_eq!(put_for_an_hour("old").await.0, 200, "a renewal takes no memory");
+    assert_eq!(put_for_an_hour("repeated").await.0, 201, "a retry gets its stored response");
 
     cluster.nodes[0].kill();
     cluster.nodes[0].start();

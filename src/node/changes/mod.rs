@@ -41,6 +41,7 @@ use self::watcher::Start;
 pub use self::watcher::{WatchSpec, Watcher};
 use super::request::ReadError;
 use super::tasks::Tasks;
+use crate::host::page_cache;
 use crate::raft::{AppliedTo, IntegrityStatus, RaftNode};
 use crate::state::{HistoryHold, StateReader};
 use crate::types::{KeyRange, Revision};
@@ -290,8 +291,14 @@ impl Changes {
         if is_done() { Ok(()) } else { self.select(segment, range, key).await }
     }
 
-    /// Caches an empty selection if the range's own keys show that it has no change right after `key.after`. Otherwise
+    /// A revision up to which the range has no change after `after`, as far as its own keys in memory show. Otherwise
     /// each of the watches that resume after a failover would read the history of all other keys.
+    fn unchanged_until_cached(&self, range: &KeyRange, after: Revision) -> Revision {
+        let read = || (self.0.reader)().view().unchanged_until(range, after).ok();
+        page_cache::without_waiting(read).flatten().unwrap_or(after)
+    }
+
+    /// As [`Self::unchanged_until_cached`], but reads the disk. Caches an empty selection, if there is one to skip.
     async fn skip_unchanged(&self, range: &KeyRange, key: SelectionKey) -> Result<bool, WatchError> {
         let (reader, range) = ((self.0.reader)(), range.clone());
         let read = move || Ok(reader.view().unchanged_until(&range, key.after).map_err(ReadError::from)?);

@@ -86,10 +86,14 @@ impl Watcher {
         if dispatch.watchers.is_empty() {
             changes.resume(&mut dispatch);
         }
-        let cursor = Arc::new(Cursor::new(after, dispatch.to, queue));
+        let offered = dispatch.to;
+        let cursor = Arc::new(Cursor::new(after, offered, queue));
         let registration = dispatch.watchers.add(range, previous, Arc::clone(&cursor));
         let audience = Audience { resets: changes.resets(), group: registration.group, previous, deletes };
         drop(dispatch);
+        if after < offered {
+            cursor.set_delivered(changes.unchanged_until_cached(&registration.range, after).min(offered));
+        }
         let reread_until = Revision::ZERO;
         Self { changes, registration, audience, cursor, compacted, is_too_late, reread_until, loading: None }
     }

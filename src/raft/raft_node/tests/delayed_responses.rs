@@ -166,32 +166,24 @@ async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_finds_the_end_of_a_short_log_without_a_binary_search() {
-    let mut cluster = Cluster::start(3).await;
-    let (old, lagging) = (cluster.leader().await, cluster.follower().await);
-    let next = 6 - old - lagging;
-    cluster.stop(lagging).await;
-    for number in 0..256 {
-        cluster.write(old, &number.to_string()).await;
-    }
-    cluster.barrier(next).await;
-    cluster.stop(old).await;
-    cluster.stop(next).await;
-    cluster.open(lagging).await;
-    // Its vote would show the next leader where its log ends.
-    cluster.gate(lagging).lose(Channel::Control);
+async fn a_leader_needs_no_binary_search_for_a_member_with_an_empty_log() {
+    let mut cluster = Cluster::empty(steady());
     // Only pipelined appends carry the hint.
-    let mut leaders = BTreeMap::new();
-    for id in [old, next] {
-        let calls = cluster.network.endpoint(&address(id));
-        let held = HoldingTransport { calls, held_peers: Arc::default(), counted: Arc::default() };
-        cluster.open_as(id, cluster.config(id), Arc::new(held.clone())).await;
-        leaders.insert(id, held);
+    let calls = cluster.network.endpoint(&address(1));
+    let held = HoldingTransport { calls, held_peers: Arc::default(), counted: Arc::default() };
+    cluster.open_as(1, cluster.config(1), Arc::new(held.clone())).await;
+    cluster.initialize().await;
+    cluster.leader().await;
+    for number in 0..256 {
+        cluster.write(1, &number.to_string()).await;
     }
-    let leader = cluster.leader_among(&[old, next]).await;
-    until("it has caught up", || cluster.value(lagging, "255").is_some()).await;
+    cluster.open(2).await;
+    let members = [1, 2].map(|id| (NodeId::new(id), member(id))).into();
+    let seen = cluster.node(1).status().metrics.membership_config.log_id().map(LogPosition::from);
+    cluster.node(1).change_members(seen, members, [NodeId::new(1)].into(), soon(20_000)).await.unwrap();
+    until("it has caught up", || cluster.value(2, "255").is_some()).await;
     // The conflict, the entries, and commit notices. A binary search has eight steps.
-    let appends = leaders[&leader].counted(lagging)[1];
+    let appends = held.counted(2)[1];
     assert!(appends <= 5, "{appends} appends");
     cluster.stop_all().await;
 }

@@ -240,7 +240,7 @@ pub(super) fn raise_file_limit(nodes: &[ResolvedConfig]) -> Result<(), Failure> 
     let allowed = files::raise_limit();
     let reserved: Vec<_> = nodes.iter().map(|_| OpenFiles::at_startup()).collect();
     let capacity = files::client_connection_capacity();
-    let wanted: usize = nodes.iter().map(|node| node.tuning.connections_max).sum();
+    let wanted: usize = nodes.iter().map(ResolvedConfig::connections_needed).sum();
     drop(reserved);
     if capacity < CONNECTIONS_MIN {
         return Err(Failure::usage(format!(

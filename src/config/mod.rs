@@ -344,6 +344,15 @@ impl ResolvedConfig {
         all.map(ToString::to_string).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
+    /// The client connections that the open file limit should allow. A default that is high because of much memory
+    /// does not show that so many are needed.
+    pub(crate) fn connections_needed(&self) -> usize {
+        match self.tuning.connections_max == default_connections(&self.memory) {
+            true => ApiConfig::default().connections_max,
+            false => self.tuning.connections_max,
+        }
+    }
+
     /// Why this node may run out of memory.
     pub(crate) fn memory_warnings(&self) -> Vec<String> {
         self.memory.warnings(MemoryShares {
@@ -458,6 +467,11 @@ fn slow_request_threshold(settings: &NodeSettings, rtt: Duration) -> Result<Dura
     Ok(checked!(settings.slow_request_threshold, default, Span(Duration::ZERO), Span(TIMEOUT_MAX), between)?.0)
 }
 
+/// The default of `--connections-max`: as many as fit into the memory for clients.
+fn default_connections(memory: &MemoryBudget) -> usize {
+    (memory.client_bytes() / CONNECTION_BYTES).clamp(ApiConfig::default().connections_max, CONNECTIONS_MAX)
+}
+
 /// Applies the defaults and bounds of the tuning settings.
 fn tuning(settings: &NodeSettings, rtt: Duration, memory: &MemoryBudget) -> Result<ResourceLimits, ConfigError> {
     let shares = memory.shares();
@@ -465,7 +479,7 @@ fn tuning(settings: &NodeSettings, rtt: Duration, memory: &MemoryBudget) -> Resu
     let (api, any, cache) = (ApiConfig::default(), Size(u64::MAX), CACHE_BYTES_MIN);
     let (value, value_most) = (Size(VALUE_BYTES_MAX as u64), Size((TXN_BYTES_MAX - KEY_BYTES_MAX) as u64));
     let (bodies, buffer, per_ip) = (shares.in_flight, shares.write_buffer, api.connections_per_ip_max);
-    let connections = (memory.client_bytes() / CONNECTION_BYTES).clamp(api.connections_max, CONNECTIONS_MAX);
+    let connections = default_connections(memory);
     // A write through a follower takes two round trips at best, whatever the load.
     let write_time = Span(api.write_time_target + WRITE_ROUND_TRIPS * rtt);
     let (quick, slow) = (Span(Duration::from_millis(100)), Span(Duration::from_secs(60)));

@@ -19,6 +19,9 @@ use crate::raft::log_store::READ_BYTES_MAX;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload};
 use crate::types::{LogIndex, LogPosition};
 
+/// With more unapplied entries, a member sends no hint, because the leader would resend them all.
+const HINT_UNAPPLIED_MAX: u64 = 64;
+
 fn rejection(entry: LogPosition) -> io::Error {
     io::Error::other(format!("the leader lacks or has purged committed entry {entry}; see 'quorate alarms'"))
 }
@@ -45,8 +48,19 @@ fn is_trusted(commit: LogId, sender: LeaderId, own_vote: LeaderId) -> bool {
     commit.leader_id == sender && sender >= own_vote
 }
 
+/// The log ids that a member reports with a conflict. They save the leader a binary search, in which each step takes a
+/// round trip. No id stands for an empty log.
+///
+/// The hint ends before the last applied entry. So the leader resends that entry and all later ones, and they are
+/// compared.
+pub(super) fn conflict_hint(last: Option<LogId>, applied: Option<LogId>) -> Option<Vec<LogId>> {
+    let Some(last) = last else { return Some(Vec::new()) };
+    let applied = applied.filter(|applied| last.index <= applied.index + HINT_UNAPPLIED_MAX)?;
+    Some(vec![LogId { index: applied.index.checked_sub(1)?, ..applied }])
+}
+
 impl PeerServer {
-    fn last_applied(&self) -> Option<LogId> {
+    pub(super) fn last_applied(&self) -> Option<LogId> {
         self.state.applied().borrow().position.map(LogId::from)
     }
 
@@ -147,6 +161,18 @@ impl PeerServer {
 mod tests {
     use super::*;
     use crate::types::{NodeId, Term};
+
+    #[test]
+    fn a_hint_makes_the_leader_resend_the_last_applied_entry() {
+        let id = |index| Some(LogId { leader_id: LeaderId { term: Term::new(2), node_id: NodeId::new(1) }, index });
+        assert_eq!(conflict_hint(None, None), Some(Vec::new()));
+        for last in [7, 71] {
+            assert_eq!(conflict_hint(id(last), id(7)), Some(Vec::from_iter(id(6))));
+        }
+        for (last, applied) in [(id(72), id(7)), (id(7), None), (id(0), id(0))] {
+            assert_eq!(conflict_hint(last, applied), None);
+        }
+    }
 
     #[test]
     fn only_a_leader_that_is_not_deposed_commits_and_only_with_its_own_entry() {

@@ -394,17 +394,14 @@ pub(in crate::raft) fn encode_timed_response(response: &Response, times: LeaderT
     encode(&(response, times), 0)
 }
 
-/// Encodes the conflict of a member without any log. That saves the leader a binary search, in which each step takes a
-/// round trip. Releases up to 0.3.0 see an ordinary conflict.
-///
-/// Other members send no hint. The search resends some of their entries, and so they notice a reused log id.
-pub(in crate::raft) fn encode_empty_log() -> Result<Bytes, MessageError> {
-    encode(&(Response::Append(AppendResponse::Conflict), true), 0)
+/// Encodes a conflict, followed by a hint for the leader's next append. Releases up to 0.3.0 ignore the hint.
+pub(in crate::raft) fn encode_conflict(hint: &[LogId]) -> Result<Bytes, MessageError> {
+    encode(&(Response::Append(AppendResponse::Conflict), hint), 0)
 }
 
-/// Whether a conflict was encoded by [`encode_empty_log`].
-pub(in crate::raft) fn reports_empty_log(conflict: &[u8]) -> bool {
-    matches!(decode::<(Response, bool)>(conflict), Ok((_, true)))
+/// The log ids of [`encode_conflict`], if the member has sent them.
+pub(in crate::raft) fn decode_conflict_hint(bytes: &[u8]) -> Option<Vec<LogId>> {
+    decode::<(Response, Vec<LogId>)>(bytes).ok().map(|(_, hint)| hint)
 }
 
 /// Decodes a response, and the leader's times if they follow it.

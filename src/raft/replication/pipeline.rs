@@ -16,7 +16,7 @@ use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
 use super::lost_entries::PendingAppend;
-use super::messages::{Request, Response, reports_empty_log};
+use super::messages::{Request, Response, decode_conflict_hint};
 use super::network::{PeerClient, last_of};
 use super::peers::{PeerError, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
@@ -167,7 +167,7 @@ where
         }
         let mut result = response.result(prev, last).ok_or_else(|| unexpected(&Response::Append(response)))?;
         if let Err(AppendError::Conflict { hint, .. }) = &mut result {
-            *hint = reports_empty_log(answer).then(|| ConflictHint::new(Vec::new()));
+            *hint = decode_conflict_hint(answer).map(ConflictHint::new);
         }
         // After a partial success, openraft resends the rest in a new stream.
         let ends = result != Ok(last);

@@ -17,8 +17,9 @@ use tokio_util::task::TaskTracker;
 use super::compression::MessageDecompressor;
 use super::forked_leader::ForkedLeader;
 use super::heartbeat;
+use super::history_check::conflict_hint;
 use super::messages::{
-    FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_empty_log,
+    FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_conflict,
     encode_response, encode_timed_response,
 };
 use super::rejections::Rejections;
@@ -34,7 +35,7 @@ use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
 use crate::raft::store::state_store::{StateAccess, StateStore};
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::state::{Batch, Level, Outcome};
 use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, OLD_FRAME_BYTES_MAX, PeerHandler};
@@ -84,7 +85,7 @@ impl PeerHandler for PeerServer {
 impl PeerServer {
     /// `caller` is the name in the peer's certificate, if it has one.
     async fn respond(&self, caller: Option<String>, channel: Channel, request: Bytes) -> Option<Bytes> {
-        let mut is_log_empty = false;
+        let mut hint = None;
         let answer = async {
             // The request holds its share of the memory limit until it is answered.
             let request = self.decompressor.decompress(request).await.map_err(io::Error::other)?;
@@ -124,30 +125,30 @@ impl PeerServer {
                 if let Some(response) = self.check_history(&mut decoded).await? {
                     return Ok((response, None));
                 }
-                return Ok((self.answer(envelope.from, channel, decoded, &mut is_log_empty).await?, None));
+                return Ok((self.answer(envelope.from, channel, decoded, &mut hint).await?, None));
             }
             // Return this leader's stage times, for the follower's slow-request log.
             let timed = async {
-                let response = self.answer(envelope.from, channel, decoded, &mut is_log_empty).await?;
+                let response = self.answer(envelope.from, channel, decoded, &mut hint).await?;
                 Ok((response, Some(stages::times_at(clock::now()))))
             };
             stages::scope(Stage::Queue, clock::now(), timed).await
         };
         let (response, times) = answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string()), None));
-        match times {
-            Some(times) => encode_timed_response(&response, times.into()).ok(),
-            None if is_log_empty => encode_empty_log().ok(),
-            None => encode_response(&response).ok(),
+        match (times, hint) {
+            (Some(times), _) => encode_timed_response(&response, times.into()).ok(),
+            (None, Some(hint)) => encode_conflict(&hint).ok(),
+            (None, None) => encode_response(&response).ok(),
         }
     }
 
-    /// Sets `is_log_empty` if the response is a conflict of a member without any log.
+    /// May set `hint` if the response is a conflict.
     async fn answer(
         &self,
         from: NodeId,
         channel: Channel,
         request: Request,
-        is_log_empty: &mut bool,
+        hint: &mut Option<Vec<LogId>>,
     ) -> io::Result<Response> {
         let (detector, witness) = (self.leadership.detector(), &self.read_index.peers.witness);
         Ok(match request {
@@ -159,8 +160,8 @@ impl PeerServer {
                     self.raft.append_entries(rpc).await
                 };
                 let result = result.map_err(io::Error::other)?;
-                if let Err(AppendError::Conflict { hint: Some(hint), .. }) = &result {
-                    *is_log_empty = hint.log_ids.is_empty();
+                if let Err(AppendError::Conflict { hint: Some(found), .. }) = &result {
+                    *hint = conflict_hint(found.log_ids.last().copied(), self.last_applied());
                 }
                 let response = AppendResponse::from(result.inspect(|last| self.note_match(*last)));
                 // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.

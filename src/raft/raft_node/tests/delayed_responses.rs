@@ -187,3 +187,34 @@ async fn a_leader_needs_no_binary_search_for_a_member_with_an_empty_log() {
     assert!(appends <= 5, "{appends} appends");
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_finds_the_end_of_a_short_log_without_a_binary_search() {
+    let mut cluster = Cluster::start(3).await;
+    let (old, lagging) = (cluster.leader().await, cluster.follower().await);
+    let next = 6 - old - lagging;
+    cluster.stop(lagging).await;
+    for number in 0..256 {
+        cluster.write(old, &number.to_string()).await;
+    }
+    cluster.barrier(next).await;
+    cluster.stop(old).await;
+    cluster.stop(next).await;
+    cluster.open(lagging).await;
+    // Its vote would show the next leader where its log ends.
+    cluster.gate(lagging).lose(Channel::Control);
+    // Only pipelined appends carry the hint.
+    let mut leaders = BTreeMap::new();
+    for id in [old, next] {
+        let calls = cluster.network.endpoint(&address(id));
+        let held = HoldingTransport { calls, held_peers: Arc::default(), counted: Arc::default() };
+        cluster.open_as(id, cluster.config(id), Arc::new(held.clone())).await;
+        leaders.insert(id, held);
+    }
+    let leader = cluster.leader_among(&[old, next]).await;
+    until("it has caught up", || cluster.value(lagging, "255").is_some()).await;
+    // The conflict, the entries, and commit notices. A binary search has eight steps.
+    let appends = leaders[&leader].counted(lagging)[1];
+    assert!(appends <= 5, "{appends} appends");
+    cluster.stop_all().await;
+}

@@ -23,7 +23,7 @@ use super::routes::Route;
 use super::{audit, credentials, guard, ops, request_log};
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
-use crate::service::{Credentials, OverloadReason, ServiceError};
+use crate::service::{Credentials, LockError, OverloadReason, ServiceError};
 use crate::telemetry::stages::{self, Stage};
 
 /// The HTTP front end as the listener sees it.
@@ -141,7 +141,9 @@ impl Api {
             Box::pin(pending.finish()).await;
         }
         let took = clock::now().saturating_duration_since(started);
-        if let Some(Failure::Service(ServiceError::Busy(what))) = &finished.failure {
+        if let Some(Failure::Service(error) | Failure::Lock(LockError::Service(error))) = &finished.failure
+            && let ServiceError::Busy(what) = error
+        {
             metrics.refused(*what);
         }
         if let Some(timer) = timer {

@@ -52,9 +52,10 @@ use self::memory::{IN_FLIGHT_BYTES_MIN, MemoryBudget, MemoryShares};
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
 use crate::host::memory::MemoryLimits;
+use crate::net::CONNECTION_BYTES;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
 use crate::server::AuditConfig;
-use crate::service::{CONNECTION_BYTES, EtcdConfig, SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
+use crate::service::{EtcdConfig, SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
 use crate::tls::TlsSettings;
 use crate::types::limits::{
     ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX,

@@ -476,7 +476,7 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub snapshot_log_bytes: Option<Size>,
-    /// Total throughput limit for snapshots that this node sends to lagging members
+    /// Total throughput limit for snapshots that this node sends to lagging members [default: no limit]
     ///
     /// At least 64KiB/s. Without it, a transfer adapts to the link
     #[arg(long, env = "QUORATE_CATCHUP_LIMIT", hide_env_values = true, value_name = "SIZE/s", help_heading = "Tuning")]

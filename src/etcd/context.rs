@@ -24,7 +24,7 @@ pub(crate) struct Settings {
     pub(crate) http_credentials: fn(&Parts) -> Credentials,
     pub(crate) in_flight: Gauge,
     /// Counts a request that was rejected because of overload.
-    pub(crate) count_overload: Box<dyn Fn(OverloadReason) + Send + Sync>,
+    pub(crate) count_overload: Arc<dyn Fn(OverloadReason) + Send + Sync>,
     /// Cancelled once the node stops.
     pub(crate) shutdown: CancellationToken,
 }

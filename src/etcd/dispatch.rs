@@ -260,6 +260,7 @@ impl Dispatcher {
                 path: method.path,
                 kind: method.kind,
                 value_bytes_max: service.etcd_config().value_bytes_limit(settings.value_bytes_max),
+                count_overload: Arc::clone(&settings.count_overload),
                 budget: budget.clone(),
             })
         };

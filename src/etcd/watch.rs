@@ -22,7 +22,7 @@ use crate::etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use crate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use crate::etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::node::ChangeBatch;
-use crate::service::{CreateError, EndReason, NewWatch, Permit, RequestKind, StreamUpdate, WatchStream};
+use crate::service::{CreateError, EndReason, NewWatch, Permit, RequestKind, ServiceError, StreamUpdate, WatchStream};
 use crate::state::Permission;
 use crate::types::{Key, KeyRange, Revision, Selector};
 
@@ -237,6 +237,10 @@ impl Session {
         let (id, revision) =
             self.call.service.watches.add_watch(&mut self.watches, watch).await.map_err(|error| match error {
                 CreateError::DuplicateId => Refusal::Reason(DUPLICATE_ID.to_owned()),
+                CreateError::Service(ServiceError::Busy(reason)) => {
+                    (self.call.count_overload)(reason);
+                    Error::from(reason).into()
+                }
                 CreateError::Service(error) => Error::from(error).into(),
             })?;
         self.forget_compacted(id);

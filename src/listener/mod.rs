@@ -14,6 +14,7 @@ mod streams;
 mod unread;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -58,7 +59,7 @@ pub(crate) async fn serve_front_ends(
         body_timeout: api.config().body_timeout,
         http_credentials: FrontEnd::credentials,
         in_flight: api.metrics().in_flight.clone(),
-        count_overload: Box::new({
+        count_overload: Arc::new({
             let api = api.clone();
             move |reason| api.metrics().refused(reason)
         }),

@@ -11,8 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::api::ApiConfig;
 use crate::host::files::{Connection, ConnectionKind};
-use crate::net::{ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit};
-use crate::service::CONNECTION_BYTES;
+use crate::net::{CONNECTION_BYTES, ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit};
 
 /// How many gRPC calls share one slot. A connection's first calls use the connection's own slot.
 const CALLS_PER_SLOT: usize = 16;

@@ -18,7 +18,7 @@ pub(crate) use limiter::{Limiter, Permit};
 pub(crate) use listener::{
     Accepted, Listeners, Schemes, limit_unsent, listen, listen_on_all_addresses, listen_preferring_ipv4,
 };
-pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, GaugeGuard};
+pub(crate) use slots::{CONNECTION_BYTES, ConnectionSlot, ConnectionSlots, ExceededLimit, GaugeGuard};
 pub(crate) use stalls::Unsent;
 pub(crate) use unix::connect as connect_to_socket_file;
 pub(crate) use when_woken::WhenWoken;

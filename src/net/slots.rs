@@ -33,6 +33,9 @@ struct Counts {
     by_ip: HashMap<IpAddr, usize>,
 }
 
+/// The estimated memory of a client's slot: one connection, or 16 more gRPC calls on one.
+pub(crate) const CONNECTION_BYTES: usize = 64 * 1024;
+
 /// A connection's slot, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {

@@ -1,7 +1,7 @@
 //! The share of the memory budget for what clients keep open: connections, watches and leases.
 //!
 //! All three count. `--connections-max` limits the connections, so that no client's watches can lock others out.
-//! Watches and leases each get what the others leave, and a third of the share in any case.
+//! Watches, lock waiters and leases each get what the others leave, and a third of the share in any case.
 
 use prometheus_client::metrics::gauge::Gauge;
 
@@ -13,9 +13,6 @@ use crate::types::Selector;
 /// The share of a node whose program sets none: that of the largest default budget.
 pub(super) const BYTES_DEFAULT: usize = 1024 * 1024 * 1024;
 
-/// A connection slot: one connection, or 16 more gRPC calls on one.
-pub(crate) const CONNECTION_BYTES: usize = 64 * 1024;
-
 /// A watch beside its keys.
 const WATCH_BYTES: usize = 768;
 
@@ -25,7 +22,7 @@ const LOCK_WAIT_BYTES: usize = WATCH_BYTES;
 /// The timer of a lease. Only the leader has it, but any member can become the leader.
 const LEASE_BYTES: usize = 200;
 
-/// Watches and leases each get at least the share divided by this.
+/// Watches, lock waiters and leases each get at least the share divided by this.
 const GUARANTEED_DIVISOR: usize = 3;
 
 /// Counts the memory of connections, watches and leases, by estimate.
@@ -34,6 +31,7 @@ pub(crate) struct ClientMemory {
     /// The listener counts its slots here. It has no limit.
     pub(crate) connections: crate::net::Limiter,
     watches: Limiter,
+    lock_waits: Limiter,
     open_watches: Gauge,
     lease_count: Box<dyn Fn() -> u64 + Send + Sync>,
 }
@@ -54,14 +52,15 @@ impl ClientMemory {
             bytes_max,
             connections: crate::net::Limiter::new(usize::MAX, ()),
             watches: Limiter::new(usize::MAX, OverloadReason::Watches),
+            lock_waits: Limiter::new(usize::MAX, OverloadReason::Watches),
             open_watches: Gauge::default(),
             lease_count: Box::new(lease_count),
         }
     }
 
-    /// The memory of all three kinds, in bytes.
+    /// The memory of all kinds, in bytes.
     pub(crate) fn taken(&self) -> usize {
-        self.connections.taken() + self.watches.taken() + self.lease_bytes()
+        self.connections.taken() + self.watches.taken() + self.lock_waits.taken() + self.lease_bytes()
     }
 
     pub(crate) fn bytes_max(&self) -> usize {
@@ -81,9 +80,9 @@ impl ClientMemory {
         own + more <= self.bytes_max / GUARANTEED_DIVISOR || self.taken() + more <= self.bytes_max
     }
 
-    fn enter_watches(&self, bytes: usize) -> Result<Permit, OverloadReason> {
-        match self.fits(self.watches.taken(), bytes) {
-            true => Ok(self.watches.enter_over_limit(bytes)),
+    fn enter(&self, kind: &Limiter, bytes: usize) -> Result<Permit, OverloadReason> {
+        match self.fits(kind.taken(), bytes) {
+            true => Ok(kind.enter_over_limit(bytes)),
             false => Err(OverloadReason::Watches),
         }
     }
@@ -94,12 +93,12 @@ impl ClientMemory {
             Selector::Key(key) => 2 * key.as_bytes().len(),
             Selector::Range(range) => range.start().len() + range.end().map_or(0, |end| end.len()),
         };
-        let memory = self.enter_watches(WATCH_BYTES + key_bytes)?;
+        let memory = self.enter(&self.watches, WATCH_BYTES + key_bytes)?;
         Ok(WatchPermit { _memory: memory, _counted: GaugeGuard::new(self.open_watches.clone()) })
     }
 
     pub(super) fn lock_wait(&self) -> Result<Permit, OverloadReason> {
-        self.enter_watches(LOCK_WAIT_BYTES)
+        self.enter(&self.lock_waits, LOCK_WAIT_BYTES)
     }
 
     /// Whether this member may propose another lease. Writes in flight can exceed the share by their leases.
@@ -114,6 +113,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
+    use crate::net::CONNECTION_BYTES;
     use crate::types::Key;
 
     const MIB: usize = 1024 * 1024;
@@ -137,10 +137,8 @@ mod tests {
         let watches = fill_with_watches(&memory, 60);
         assert!(watches.len() >= 200_000, "{}", watches.len());
         assert!(memory.taken() <= 256 * MIB && memory.open_watches() == watches.len() as i64);
-        let lock_waits = [memory.lock_wait(), memory.lock_wait()];
-        assert_eq!(lock_waits[1].as_ref().err(), Some(&OverloadReason::Watches));
         drop(watches);
-        assert!(memory.lock_wait().is_ok() && memory.open_watches() == 0);
+        assert_eq!(memory.open_watches(), 0);
     }
 
     #[test]
@@ -155,6 +153,8 @@ mod tests {
         let _connections = memory.connections.enter_over_limit(4_096 * CONNECTION_BYTES);
         let watches = fill_with_watches(&memory, 60);
         assert!((20_000..26_000).contains(&watches.len()), "{}", watches.len());
+        let lock_waits = Vec::from_iter(std::iter::from_fn(|| memory.lock_wait().ok()));
+        assert!((20_000..30_000).contains(&lock_waits.len()), "{}", lock_waits.len());
         leases.store(100_000, Ordering::Relaxed);
         assert!(memory.has_space_for_lease());
         leases.store(120_000, Ordering::Relaxed);

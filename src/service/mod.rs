@@ -58,7 +58,7 @@ pub(crate) use audit::writers::WriterSearch;
 pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use backups::{SnapshotExport, SnapshotOptions};
 pub(crate) use caller::Caller;
-pub(crate) use client_memory::{CONNECTION_BYTES, ClientMemory};
+pub(crate) use client_memory::ClientMemory;
 pub(crate) use credentials::Credentials;
 pub(crate) use error::ServiceError;
 pub use etcd_config::EtcdConfig;

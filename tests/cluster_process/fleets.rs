@@ -39,6 +39,8 @@ async fn watches_beyond_the_memory_for_clients_are_refused_and_the_others_go_on(
         reason.starts_with("etcdserver: too many requests: this member has no memory for another watch"),
         "{reason}"
     );
+    let metrics = http().get(cluster.nodes[0].url("/metrics")).send().await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("quorate_http_requests_refused_total{reason=\"watches\"} 1\n"), "{metrics}");
     grant(&client, 1, 60).await.unwrap();
     put(&client, &format!("{:04000}", 7), "v").await.unwrap();
     assert_eq!(watches.next().await.watch_id, 7);

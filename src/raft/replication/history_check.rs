@@ -10,13 +10,14 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::{AppendError, AppendResult};
 
 use super::forked_leader::{FILE, Fork};
 use super::messages::{Request, Response};
 use super::server::PeerServer;
 use super::wire::AppendResponse;
 use crate::raft::log_store::READ_BYTES_MAX;
-use crate::raft::types::{Entry, LeaderId, LogId, Payload};
+use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig};
 use crate::types::{LogIndex, LogPosition};
 
 /// With more unapplied entries, a member sends no hint, because the leader would resend them all.
@@ -52,15 +53,21 @@ fn is_trusted(commit: LogId, sender: LeaderId, own_vote: LeaderId) -> bool {
 /// round trip. No id stands for an empty log.
 ///
 /// The hint ends before the last applied entry. So the leader resends that entry and all later ones, and they are
-/// compared.
-pub(super) fn conflict_hint(last: Option<LogId>, applied: Option<LogId>) -> Option<Vec<LogId>> {
+/// compared. If that entry is its leader's first, no log has the hinted id, and the leader searches as without a hint.
+fn conflict_hint(last: Option<LogId>, applied: Option<LogId>) -> Option<Vec<LogId>> {
     let Some(last) = last else { return Some(Vec::new()) };
     let applied = applied.filter(|applied| last.index <= applied.index + HINT_UNAPPLIED_MAX)?;
     Some(vec![LogId { index: applied.index.checked_sub(1)?, ..applied }])
 }
 
 impl PeerServer {
-    pub(super) fn last_applied(&self) -> Option<LogId> {
+    /// The hint to send with this result, if it is a conflict.
+    pub(super) fn hint_for(&self, result: &AppendResult<TypeConfig>) -> Option<Vec<LogId>> {
+        let Err(AppendError::Conflict { hint: Some(own), .. }) = result else { return None };
+        conflict_hint(own.log_ids.last().copied(), self.last_applied())
+    }
+
+    fn last_applied(&self) -> Option<LogId> {
         self.state.applied().borrow().position.map(LogId::from)
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{AppendError, TransferLeaderRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteResponse};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -17,7 +17,6 @@ use tokio_util::task::TaskTracker;
 use super::compression::MessageDecompressor;
 use super::forked_leader::ForkedLeader;
 use super::heartbeat;
-use super::history_check::conflict_hint;
 use super::messages::{
     FlushNotice, ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_conflict,
     encode_response, encode_timed_response,
@@ -142,6 +141,28 @@ impl PeerServer {
         }
     }
 
+    async fn append(
+        &self,
+        channel: Channel,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        hint: &mut Option<Vec<LogId>>,
+    ) -> io::Result<AppendResponse> {
+        self.check_disk_space(&rpc).await?;
+        let result = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
+            heartbeat::respond(&self.raft, rpc).await
+        } else {
+            self.raft.append_entries(rpc).await
+        };
+        let result = result.map_err(io::Error::other)?;
+        *hint = self.hint_for(&result);
+        let response = AppendResponse::from(result.inspect(|last| self.note_match(*last)));
+        // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            self.leadership.heard();
+        }
+        Ok(response)
+    }
+
     /// May set `hint` if the response is a conflict.
     async fn answer(
         &self,
@@ -152,24 +173,7 @@ impl PeerServer {
     ) -> io::Result<Response> {
         let (detector, witness) = (self.leadership.detector(), &self.read_index.peers.witness);
         Ok(match request {
-            Request::Append(rpc) => {
-                self.check_disk_space(&rpc).await?;
-                let result = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
-                    heartbeat::respond(&self.raft, rpc).await
-                } else {
-                    self.raft.append_entries(rpc).await
-                };
-                let result = result.map_err(io::Error::other)?;
-                if let Err(AppendError::Conflict { hint: Some(found), .. }) = &result {
-                    *hint = conflict_hint(found.log_ids.last().copied(), self.last_applied());
-                }
-                let response = AppendResponse::from(result.inspect(|last| self.note_match(*last)));
-                // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
-                if !matches!(response, AppendResponse::HigherVote(_)) {
-                    self.leadership.heard();
-                }
-                Response::Append(response)
-            }
+            Request::Append(rpc) => Response::Append(self.append(channel, rpc, hint).await?),
             Request::Vote(rpc) | Request::PreVote(rpc) if witness.bars_vote(&rpc, &self.leadership.membership()) => {
                 Response::Vote(VoteResponse { vote: self.leadership.vote(), vote_granted: false, last_log_id: None })
             }

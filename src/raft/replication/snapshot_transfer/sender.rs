@@ -12,10 +12,10 @@ use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::ALREADY_APPLIED;
 use super::OutgoingTransfers;
 use super::holds::Hold;
 use super::parts::{PART_TIMEOUT, PartPipeline, progress};
-use super::{ALREADY_APPLIED, PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::host::background;
@@ -152,10 +152,6 @@ struct Transfer<'a> {
     sent_to: u64,
     /// When the transfer last made progress.
     progressed_at: Instant,
-    /// The largest part size. It is halved when the same part fails twice.
-    part_bytes_max: usize,
-    /// The offset of the last part that failed.
-    failed_at: Option<u64>,
     /// Whether the member was notified that the file is complete, and may be installing it.
     ended: bool,
 }
@@ -183,8 +179,6 @@ impl<'a> Transfer<'a> {
             hold: None,
             sent_to: 0,
             progressed_at: clock::now(),
-            part_bytes_max: PART_BYTES_MAX,
-            failed_at: None,
             ended: false,
         })
     }
@@ -226,7 +220,8 @@ impl<'a> Transfer<'a> {
 
     /// Sends the file from an offset to its end, and returns its length.
     async fn send_parts(&mut self, mut received: u64) -> Result<u64, SendError> {
-        let mut pipeline = PartPipeline::open(self.peer).await?;
+        let peer = self.peer;
+        let mut pipeline = PartPipeline::new(peer.pipe(Channel::Snapshot, clock::now() + PART_TIMEOUT).await?);
         let (part_bytes, stored) = (AtomicUsize::new(self.part_bytes(&pipeline)), AtomicU64::new(received));
         let (sender, mut parts) = mpsc::channel(1);
         let source = PartSource { outgoing: self.outgoing, file: Arc::clone(&self.file), offer: self.offer.clone() };
@@ -240,7 +235,7 @@ impl<'a> Transfer<'a> {
                 let may_send = !is_read && pipeline.window.is_open();
                 tokio::select! {
                     biased;
-                    acknowledged = pipeline.acknowledged() => {
+                    acknowledged = pipeline.acknowledged(|error| peer.note_rejection(error)) => {
                         (received, self.progressed_at) = (acknowledged?, clock::now());
                         stored.store(received, Ordering::Relaxed);
                         part_bytes.store(self.part_bytes(&pipeline), Ordering::Relaxed);
@@ -248,7 +243,8 @@ impl<'a> Transfer<'a> {
                     part = parts.recv(), if may_send => match part {
                         Some(part) => {
                             self.count(&part);
-                            pipeline.send(part).await?;
+                            let (offset, bytes) = (part.offset, part.bytes.len());
+                            pipeline.send(peer.encode(&Request::SnapshotPart(part)).await?, offset, bytes).await?;
                         }
                         None => is_read = true,
                     },
@@ -256,15 +252,12 @@ impl<'a> Transfer<'a> {
             }
             Ok(())
         };
-        let sent = futures::future::try_join(reading, sending).await;
-        if matches!(sent, Err(SendError::Peer(_))) && self.failed_at.replace(received) == Some(received) {
-            self.part_bytes_max = (self.part_bytes(&pipeline) / 2).max(PART_BYTES_MIN);
-        }
-        sent.map(|_| received)
+        futures::future::try_join(reading, sending).await?;
+        Ok(received)
     }
 
-    fn part_bytes(&self, pipeline: &PartPipeline<'_>) -> usize {
-        pipeline.window.part_bytes().min(self.outgoing.throttle.part_bytes()).min(self.part_bytes_max)
+    fn part_bytes(&self, pipeline: &PartPipeline) -> usize {
+        pipeline.window.part_bytes().min(self.outgoing.throttle.part_bytes())
     }
 
     async fn end(&mut self, file_bytes: u64) -> Result<SnapshotResponse<TypeConfig>, SendError> {

@@ -10,9 +10,8 @@ use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 /// A part is the window divided by this, so that its own transmission adds little to its latency.
 const PARTS: usize = 16;
 
-/// Several parts, so that the link is busy while the member writes one.
+/// Several parts, so that the link is busy while the member writes one. Each connection starts with this window.
 const BYTES_MIN: usize = 4 * PART_BYTES_MIN;
-const BYTES_INITIAL: usize = 1024 * 1024;
 
 /// The sender keeps these bytes in memory. They carry 2.5 Gbit/s at a round trip of 100 ms.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -30,7 +29,7 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new() -> Self {
-        Self { bytes: BYTES_INITIAL, in_flight: 0, lowest_latency: Duration::MAX }
+        Self { bytes: BYTES_MIN, in_flight: 0, lowest_latency: Duration::MAX }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -105,6 +104,6 @@ mod tests {
             window.sent(PART_BYTES_MIN);
             window.acknowledged(PART_BYTES_MIN, Duration::from_millis(1));
         }
-        assert_eq!(window.bytes, BYTES_INITIAL);
+        assert_eq!(window.bytes, BYTES_MIN);
     }
 }

@@ -27,7 +27,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryFutureExt as _};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 

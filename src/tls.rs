@@ -50,7 +50,7 @@ pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:/
 /// Selects ring as the crypto provider of the process. Idempotent.
 pub fn install() {
     // An error means that a provider is already installed. Nothing else in this program installs one, so it is ring.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crypto::default_provider().install_default();
 }
 
 /// Whether the system has root certificates. Without them, a client needs its own CA file.

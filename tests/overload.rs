@@ -177,7 +177,7 @@ async fn request_bodies_over_the_memory_limit_are_refused_before_they_are_read()
 #[apply(current_thread_test!)]
 async fn unread_responses_use_bounded_memory() {
     // With this idle timeout the reader below never counts as stalled.
-    let limits = (MIB, Duration::from_secs(3_600));
+    let limits = (MIB, Duration::from_hours(1));
     let node = support::single_node_with(|api| (api.answer_bytes_max, api.idle_timeout) = limits).await;
     let http = Http::new(&node.url);
     http.put("large", vec![b'x'; 4 * MIB]).await;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::encryption::{self, Keyring, MasterKeys};
 use quorate::storage::{self, Engine, Order, Scan, SledConfig, Write};
-use rand::Rng;
+use rand::RngExt;
 use tempfile::TempDir;
 
 /// Tells the child where to write; its absence makes this process the parent.

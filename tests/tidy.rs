@@ -56,7 +56,7 @@ const MODULES: &[Module] = &[
     Module { name: "test_support", may_use: &[], crates: &[] },
     Module { name: "types", may_use: &[], crates: &[] },
     Module { name: "codec", may_use: &["types"], crates: &[] },
-    Module { name: "host", may_use: &["types"], crates: &[] },
+    Module { name: "host", may_use: &["types"], crates: &["mimalloc"] },
     Module { name: "latest_value", may_use: &[], crates: &[] },
     Module { name: "clock", may_use: &["types", "host"], crates: &[] },
     Module { name: "net", may_use: &["host", "clock"], crates: &["dns_lookup", "reqwest"] },

@@ -207,7 +207,7 @@ impl Call {
         let location = format!("{}{path}", leader.client_url.trim_end_matches('/'));
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-        response.headers_mut().insert(header::LOCATION, HeaderValue::try_from(location).ok()?);
+        response.headers_mut().insert(header::LOCATION, HeaderValue::from_bytes(location.as_bytes()).ok()?);
         Some(response)
     }
 
@@ -252,11 +252,11 @@ impl Call {
         set("quorate-term", status.term.get().into());
         set("quorate-cluster", status.cluster_id.get().into());
         set("quorate-consistency", HeaderValue::from_static(self.consistency.unwrap_or("linearizable")));
-        if let Ok(name) = HeaderValue::try_from(status.member.name) {
+        if let Ok(name) = HeaderValue::from_bytes(status.member.name.as_bytes()) {
             set("quorate-served-by", name);
         }
         let leader = status.leader.map_or_else(|| "none".to_owned(), |(_, leader)| leader.name);
-        if let Ok(name) = HeaderValue::try_from(leader) {
+        if let Ok(name) = HeaderValue::from_bytes(leader.as_bytes()) {
             set("quorate-leader", name);
         }
     }
@@ -394,7 +394,7 @@ mod tests {
     fn call(headers: &[(&str, &str)]) -> Call {
         let mut request = http::Request::builder().uri("/");
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         Call::new(request.body(()).unwrap().into_parts().0)
     }

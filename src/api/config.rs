@@ -136,7 +136,7 @@ impl ApiConfig {
                 return Err(InvalidConfig { name, value: value.to_string(), allowed: format!("{least} to {most}") });
             }
         }
-        let hour = Duration::from_secs(3_600);
+        let hour = Duration::from_hours(1);
         let least = Duration::from_millis(100);
         let times = [
             ("header_timeout", self.header_timeout, hour),

@@ -8,7 +8,7 @@ use crate::service::Freshness;
 use crate::wire::Invalid;
 
 /// The largest allowed `max_staleness`.
-const STALENESS_MAX: Duration = Duration::from_secs(24 * 3_600);
+const STALENESS_MAX: Duration = Duration::from_hours(24);
 
 /// The query parameters that [`parse`] reads.
 pub(super) const PARAMETERS: [&str; 4] = ["consistency", "max_staleness", "min_revision", "revision"];

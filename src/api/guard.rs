@@ -101,7 +101,7 @@ mod tests {
     fn checked(method: &str, headers: &[(&str, &str)], config: &ApiConfig) -> Result<(), (u16, String)> {
         let mut request = http::Request::builder().method(method).uri("/v1/kv/k");
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         let (head, ()) = request.body(()).unwrap().into_parts();
         check(&head, config, &AllowedOrigins::default())

@@ -11,7 +11,7 @@ use super::problem::Failure;
 use crate::wire::{Problem, SeriesReply};
 
 /// How long nodes keep their samples.
-const WINDOW_MAX: Duration = Duration::from_secs(60 * 60);
+const WINDOW_MAX: Duration = Duration::from_hours(1);
 
 /// Get the last hour of all members
 ///

@@ -25,8 +25,8 @@ const CURSOR_MAGIC: [u8; 4] = *b"qusg";
 const DELIMITER_BYTES_MAX: usize = 16;
 const DEPTH_MAX: u64 = 16;
 const ROWS_MAX: u64 = 50_000;
-const WINDOW_DEFAULT: Duration = Duration::from_secs(60 * 60);
-const WINDOW_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+const WINDOW_DEFAULT: Duration = Duration::from_hours(1);
+const WINDOW_MAX: Duration = Duration::from_hours(366 * 24);
 
 /// The start of the next page.
 #[derive(Serialize, Deserialize)]

@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout of one request, long enough to upload one part over a slow link. `repository` detects an unresponsive
 /// store earlier. There is no read timeout, because it would also run while a part is being sent.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How many times a request is retried after a transient error.
 const RETRIES_MAX: usize = 5;

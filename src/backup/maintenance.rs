@@ -37,11 +37,11 @@ const REPORTS_MAX: usize = 1_000;
 
 /// A missed run starts only after this node has been the archiver for this long, so that a node in a crash loop does
 /// not start it every time.
-const LATE_AFTER: Duration = Duration::from_secs(5 * 60);
+const LATE_AFTER: Duration = Duration::from_mins(5);
 
 /// How often superseded manifests are removed, and how often that is retried without the permission to delete.
-const TRIM_INTERVAL: Duration = Duration::from_secs(60 * 60);
-const TRIM_RETRY_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const TRIM_INTERVAL: Duration = Duration::from_hours(1);
+const TRIM_RETRY_INTERVAL: Duration = Duration::from_hours(24);
 
 /// A missing permission to delete is reported once the chain has more manifests than this, which is a few days' worth.
 const MANIFESTS_MAX: usize = if cfg!(test) { 250 } else { 250_000 };

@@ -11,7 +11,7 @@ use super::report;
 use super::repository::{ObjectInfo, Repository, StoreError};
 
 /// How long before the start of an archive an abandoned first snapshot can have been uploaded.
-const FIRST_UPLOAD_WINDOW: Duration = Duration::from_secs(60 * 60);
+const FIRST_UPLOAD_WINDOW: Duration = Duration::from_hours(1);
 
 /// The unlisted objects that were stored before the archive began, by name.
 #[derive(Default)]

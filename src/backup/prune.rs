@@ -29,10 +29,10 @@ use crate::clock;
 use crate::types::{ClusterId, WallTime};
 
 /// How long an unlisted object is kept: longer than any restore or upload should take.
-pub const GRACE: Duration = Duration::from_secs(24 * 60 * 60);
+pub const GRACE: Duration = Duration::from_hours(24);
 
 /// How long after its upload an object may still be listed in a manifest. Also the shortest grace period.
-pub const NAME_WITHIN: Duration = Duration::from_secs(60 * 60);
+pub const NAME_WITHIN: Duration = Duration::from_hours(1);
 
 /// How many passed reports of each kind are kept, and how many failed ones.
 const REPORTS_MAX: usize = 100;

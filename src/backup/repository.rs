@@ -64,7 +64,7 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The base timeout for completing a multipart upload, which takes minutes on some stores and disks. The time for the
 /// object's size at `JOINING_RATE_MIN` is added.
-pub const JOINING_TIMEOUT: Duration = Duration::from_secs(300);
+pub const JOINING_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The slowest supported rate at which a store assembles parts, in bytes per second.
 const JOINING_RATE_MIN: u64 = 4 * 1024 * 1024;
@@ -121,10 +121,11 @@ async fn write_with_retries<T, F: Future<Output = object_store::Result<T>>>(
 fn with_item_timeout<T: Send + 'static>(
     name: &str,
     pieces: BoxStream<'static, object_store::Result<T>>,
+    classify: fn(&str, &object_store::Error) -> StoreError,
 ) -> BoxStream<'static, Result<T, StoreError>> {
-    let next = |(mut pieces, name): (BoxStream<'static, object_store::Result<T>>, String)| async move {
+    let next = move |(mut pieces, name): (BoxStream<'static, object_store::Result<T>>, String)| async move {
         let piece = match with_timeout(ANSWER_TIMEOUT, async { pieces.next().await.transpose() }).await {
-            Ok(piece) => piece.map_err(|error| StoreError::of(&name, &error)),
+            Ok(piece) => piece.map_err(|error| classify(&name, &error)),
             Err(silent) => Err(silent),
         };
         Ok::<_, StoreError>(piece?.map(|piece| (piece, (pieces, name))))
@@ -147,7 +148,7 @@ fn content(name: &str, found: GetResult) -> BoxStream<'static, Result<Bytes, Sto
         }
         GetResultPayload::Stream(pieces) => pieces,
     };
-    with_item_timeout(name, pieces)
+    with_item_timeout(name, pieces, StoreError::of)
 }
 
 /// The name, size and upload time of a stored object.
@@ -369,7 +370,8 @@ impl Repository {
         // A listing starts after the given name.
         let mut before = name.to_owned();
         before.pop();
-        let mut listing = with_item_timeout(name, self.store.list_with_offset(Some(&folder), &self.path(&before)));
+        let listing = self.store.list_with_offset(Some(&folder), &self.path(&before));
+        let mut listing = with_item_timeout(name, listing, StoreError::of_listing);
         loop {
             match listing.try_next().await {
                 Ok(Some(meta)) if meta.location != path => {}
@@ -408,7 +410,7 @@ impl Repository {
             Some(after) => self.store.list_with_offset(Some(&path), &self.path(after)),
             None => self.store.list(Some(&path)),
         };
-        let listed = with_item_timeout(folder, stream).map_ok(|meta| self.listed(&meta));
+        let listed = with_item_timeout(folder, stream, StoreError::of_listing).map_ok(|meta| self.listed(&meta));
         let mut listed: Vec<ObjectInfo> = listed.try_collect().await?;
         // A bucket's console makes a folder as an empty object with the folder's name.
         listed.retain(|object| object.name != folder);
@@ -450,7 +452,7 @@ impl Repository {
 
     async fn list_children(&self, path: &Path) -> Result<(Vec<String>, Vec<String>), StoreError> {
         let listed = with_timeout(ANSWER_TIMEOUT, self.store.list_with_delimiter(Some(path))).await?;
-        let listed = listed.map_err(|error| StoreError::of("the repository", &error))?;
+        let listed = listed.map_err(|error| StoreError::of_listing("the repository", &error))?;
         let name = |path: &Path| path.filename().map(ToOwned::to_owned);
         let objects = listed
             .objects
@@ -704,7 +706,7 @@ mod tests {
         faults.set(Fault::Hang("part"));
         let begun = clock::now();
         silent(upload.part(vec![0; PART_BYTES].into()).await);
-        assert!(begun.elapsed() > limit && begun.elapsed() < Duration::from_secs(180), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() > limit && begun.elapsed() < Duration::from_mins(3), "{:?}", begun.elapsed());
         // Parts after the first get a longer timeout than the store client's, so that the client can resend them.
         let begun = clock::now();
         silent(upload.part(vec![0; PART_BYTES].into()).await);

@@ -17,7 +17,7 @@ use super::catalogue::Catalogue;
 use super::manifest::Object;
 use crate::types::WallTime;
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Which snapshots and how much of the log an archive retains.
 #[derive(Debug, Clone, PartialEq, Eq)]

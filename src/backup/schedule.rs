@@ -50,6 +50,15 @@ impl Schedule {
     }
 }
 
+/// Released versions accept `0 3, * * *`, which croner rejects.
+fn without_empty_entries(pattern: &str) -> String {
+    let trimmed = |field: &str| {
+        let entries: Vec<&str> = field.split(',').filter(|entry| !entry.is_empty()).collect();
+        if entries.is_empty() { field.to_owned() } else { entries.join(",") }
+    };
+    pattern.split_whitespace().map(trimmed).collect::<Vec<_>>().join(" ")
+}
+
 impl FromStr for Schedule {
     type Err = InvalidSchedule;
 
@@ -60,7 +69,7 @@ impl FromStr for Schedule {
         let parser =
             CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).dom_and_dow(by_star).build();
         let cron = parser
-            .parse(text)
+            .parse(&without_empty_entries(text))
             .map_err(|error| InvalidSchedule::Malformed { text: text.to_owned(), why: error.to_string() })?;
         let schedule = Self { text: text.to_owned(), cron };
         match schedule.next_after(SEARCH_START) {
@@ -107,6 +116,12 @@ mod tests {
         assert_eq!(next("*/5 * * * *", 1), HOUR / 12);
         // The epoch was a Thursday.
         assert_eq!(next("0 0 * * 0", 0), 72 * HOUR);
+    }
+
+    #[test]
+    fn an_empty_entry_of_a_list_is_ignored() {
+        assert_eq!(next("0, ,3,,5, * * *", 3 * HOUR), 5 * HOUR);
+        assert!("0 , 3 * * *".parse::<Schedule>().is_err(), "a field of commas still counts");
     }
 
     #[test]

@@ -20,9 +20,12 @@ const ZSTD_LEVEL: i32 = 3;
 /// The size limit for an identity file, in bytes.
 const IDENTITY_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
+#[expect(deprecated, reason = "not post-quantum, but users have such keys, and every age program reads them")]
+type Recipient = age::x25519::Recipient;
+
 /// Public keys to which objects are encrypted; none means plaintext.
 #[derive(Clone, Default)]
-pub struct Recipients(Vec<age::x25519::Recipient>);
+pub struct Recipients(Vec<Recipient>);
 
 /// Private keys that decrypt objects.
 #[derive(Clone, Default)]
@@ -88,7 +91,7 @@ impl Recipients {
             if text.to_ascii_uppercase().starts_with("AGE-SECRET-KEY-") {
                 return Err(KeyError::SecretAsRecipient);
             }
-            age::x25519::Recipient::from_str(text).map_err(|why| KeyError::Recipient { text: text.to_owned(), why })
+            Recipient::from_str(text).map_err(|why| KeyError::Recipient { text: text.to_owned(), why })
         };
         keys.iter().map(parse).collect::<Result<_, _>>().map(Self)
     }
@@ -139,6 +142,7 @@ impl Identities {
     /// A new key pair: the private key, and its public one as text.
     #[must_use]
     pub fn generate() -> (Self, String) {
+        #[expect(deprecated, reason = "its public key must be a `Recipient`")]
         let key = age::x25519::Identity::generate();
         let public = key.to_public().to_string();
         (Self(vec![key]), public)

@@ -17,7 +17,7 @@ use super::repository::{ObjectInfo, Repository, StoreError};
 use crate::types::{ClusterId, WallTime};
 
 /// How long manifests are kept after a base manifest supersedes them, so that concurrent readers can finish.
-pub const GRACE: Duration = Duration::from_secs(60 * 60);
+pub const GRACE: Duration = Duration::from_hours(1);
 
 /// The most manifests that are checked before the first is deleted. This bounds the wasted work of a node without the
 /// permission to delete.

@@ -322,9 +322,9 @@ impl RolePermissions {
     fn into_request(self) -> Result<RoleRights, Failure> {
         let on_key = |PermissionArg(info)| RangeRight { right: info.right, keys: Selector::Key(info.prefix) };
         let mut ranges: Vec<_> = self.keys.into_iter().map(on_key).collect();
-        for pair in self.ranges.chunks_exact(2) {
-            let PermissionArg(info) = pair[0].parse().map_err(|error| Failure::usage(format!("--range: {error}")))?;
-            let keys = Selector::Range { start: info.prefix, end: Some(pair[1].clone().into()) };
+        for [start, end] in self.ranges.as_chunks().0 {
+            let PermissionArg(info) = start.parse().map_err(|error| Failure::usage(format!("--range: {error}")))?;
+            let keys = Selector::Range { start: info.prefix, end: Some(end.clone().into()) };
             ranges.push(RangeRight { right: info.right, keys });
         }
         Ok(RoleRights { rights: self.rights.into_iter().map(|right| right.0).collect(), ranges })

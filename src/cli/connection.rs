@@ -16,7 +16,7 @@ use crate::workload;
 pub(super) struct Secret(String);
 
 impl std::str::FromStr for Secret {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self(text.to_owned()))

@@ -171,7 +171,6 @@ enum Command {
 }
 
 /// Runs the command that the process was started with and gives its exit code.
-#[must_use]
 pub fn run() -> ExitCode {
     // This comes first, because parsing the command line already allocates.
     let has_disabled_huge_pages = crate::host::memory::disable_huge_pages();

@@ -25,7 +25,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const DOWNLOADS_MAX: u32 = 3;
 
 /// For this long, the request is repeated if a node is lost while it builds the snapshot.
-const BUILD_RETRY_TIME: Duration = Duration::from_secs(300);
+const BUILD_RETRY_TIME: Duration = Duration::from_mins(5);
 
 /// How long the endpoints get to show that they are current.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -254,7 +254,7 @@ mod tests {
             async move {
                 assert!(!request.headers().contains_key("quorate-timeout"));
                 if request.url().path() == "/v1/snapshot" || !responds_to_probes {
-                    tokio::time::sleep(Duration::from_secs(7_200)).await;
+                    tokio::time::sleep(Duration::from_hours(2)).await;
                 }
                 let digest = format!("sha-256=:{}=:", "A".repeat(43));
                 let response = http::Response::builder().header("repr-digest", digest);

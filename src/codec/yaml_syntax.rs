@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use saphyr_parser::{Event, Marker, Parser};
+use saphyr_parser::{Event, Marker, ParseOptions, Parser};
 
 const DEPTH_MAX: usize = 256;
 /// The parser copies the prefix of a `%TAG` directive into each tag, which can take quadratic time.
@@ -46,7 +46,9 @@ pub(crate) fn check(text: &str) -> Result<(), YamlError> {
     let mut open: Vec<Option<Mapping<'_>>> = Vec::new();
     let (mut duplicate, mut tag_bytes) = (None, 0);
     let tabbed = tab_indented_lines(text);
-    for parsed in Parser::new_from_str(text) {
+    // The check below comes first, because its message names the limit.
+    let options = ParseOptions::default().max_block_depth(DEPTH_MAX + 1);
+    for parsed in Parser::new_from_str_with_options(text, options) {
         let (event, span) = parsed.map_err(|error| YamlError::new(error.marker(), error.info()))?;
         if matches!(event, Event::MappingEnd | Event::SequenceEnd) {
             open.pop();

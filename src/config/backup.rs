@@ -33,15 +33,15 @@ const VERIFY_LEVEL_DEFAULT: u8 = 2;
 const PRUNE_DEFAULT: &str = "0 4 * * *";
 
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const FLUSH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+const FLUSH_INTERVAL_MAX: Duration = Duration::from_hours(1);
 const FLUSH_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 
 const FLUSH_BYTES_MIN: Size = Size(64 * 1024);
 const FLUSH_BYTES_MAX: Size = Size::mib(64);
 const FLUSH_BYTES_DEFAULT: Size = Size::mib(4);
 
-const MERGE_INTERVAL_DEFAULT: Duration = Duration::from_secs(300);
-const MERGE_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3_600);
+const MERGE_INTERVAL_DEFAULT: Duration = Duration::from_mins(5);
+const MERGE_INTERVAL_MAX: Duration = Duration::from_hours(24);
 
 const BANDWIDTH_MIN: Rate = Rate(Size(64 * 1024));
 

@@ -437,7 +437,7 @@ fn jwt(settings: &NodeSettings) -> Result<Option<JwtSettings>, ConfigError> {
 const REMOVE_SILENT_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// The upper bound of `remove_silent_after`. A longer delay would have no practical use.
-const REMOVE_SILENT_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const REMOVE_SILENT_AFTER_MAX: Duration = Duration::from_hours(365 * 24);
 
 fn remove_silent_after(settings: &NodeSettings, rtt: Duration) -> Result<Option<Duration>, ConfigError> {
     let Some(after) = settings.remove_silent_after else { return Ok(None) };
@@ -456,7 +456,7 @@ fn witness_floor(text: &str) -> Result<LogPosition, ConfigError> {
     Ok(LogPosition { term: Term::new(term), leader: NodeId::new(leader), index: LogIndex::new(index) })
 }
 
-const BOOTSTRAP_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
+const BOOTSTRAP_DELAY_MAX: Duration = Duration::from_hours(1);
 
 fn bootstrap_delay(settings: &NodeSettings) -> Result<Duration, ConfigError> {
     let none = Span(Duration::ZERO);
@@ -504,7 +504,7 @@ fn tuning(settings: &NodeSettings, rtt: Duration, memory: &MemoryBudget) -> Resu
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The upper bound of `etcd_progress_interval` and `etcd_token_ttl`: ten years.
-const ETCD_DURATION_MAX: Duration = Duration::from_secs(10 * 31_557_600);
+const ETCD_DURATION_MAX: Duration = Duration::from_hours(87660);
 
 fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
     let duration = |key: &str, value: Option<Span>, least: Duration| {

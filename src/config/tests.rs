@@ -250,8 +250,8 @@ fn history_retention_is_a_nonzero_age_size_or_revision_count() {
     assert_eq!(resolve("").unwrap().history, History::Share);
     for (value, kept) in [
         ("'all'", History::All),
-        ("'7d'", History::Age(Duration::from_secs(7 * 86_400))),
-        ("'10m'", History::Age(Duration::from_secs(600))),
+        ("'7d'", History::Age(Duration::from_hours(7 * 24))),
+        ("'10m'", History::Age(Duration::from_mins(10))),
         ("'10GiB'", History::Bytes(10 << 30)),
         ("'10MB'", History::Bytes(10_000_000)),
         ("'1000'", History::Revisions(1_000)),
@@ -363,7 +363,7 @@ fn a_backup_target_needs_only_a_name_and_a_url() {
     let target = &config.archive.places[0];
     assert_eq!((target.name.as_str(), target.log, target.durable), ("main", true, true));
     assert_eq!((target.flush_interval, target.flush_bytes), (Duration::from_secs(1), 4 << 20));
-    assert_eq!((target.merge_interval, target.bandwidth), (Duration::from_secs(300), None));
+    assert_eq!((target.merge_interval, target.bandwidth), (Duration::from_mins(5), None));
     assert_eq!(target.full.to_string(), "0 3 * * *");
     assert_eq!(config.archive.offsite.min_copies, 1);
     assert_eq!(resolve("").unwrap().archive, crate::node::ArchiveConfig::default());
@@ -398,7 +398,7 @@ fn maintenance_settings_of_a_backup_target_are_applied() {
     let all = care("verify_level = 4\nprune = '0 1 * * *'\n[backup.keep]\nwindow = '30d'\nmonthly = 0");
     assert_eq!((all.level.number(), all.prune.to_string().as_str()), (4, "0 1 * * *"));
     let keep = all.keep.unwrap();
-    assert_eq!((keep.window, keep.daily, keep.monthly), (Duration::from_secs(30 * 86_400), 7, 0));
+    assert_eq!((keep.window, keep.daily, keep.monthly), (Duration::from_hours(30 * 24), 7, 0));
     let (_, public) = crate::backup::seal::Identities::generate();
     let sealed = backup_refusal(&format!("verify_level = 3\nrecipients = ['{public}']"));
     assert!(sealed.contains("can't be read without a private key; give identity_file"), "{sealed}");

@@ -463,10 +463,10 @@ mod tests {
         for (text, history) in [
             ("10G", History::Bytes(10_000_000_000)),
             ("10Gi", History::Bytes(10 << 30)),
-            ("7D", History::Age(Duration::from_secs(7 * 86_400))),
-            ("1week", History::Age(Duration::from_secs(7 * 86_400))),
-            ("24H", History::Age(Duration::from_secs(86_400))),
-            ("30m", History::Age(Duration::from_secs(1_800))),
+            ("7D", History::Age(Duration::from_hours(7 * 24))),
+            ("1week", History::Age(Duration::from_hours(7 * 24))),
+            ("24H", History::Age(Duration::from_hours(24))),
+            ("30m", History::Age(Duration::from_mins(30))),
             ("ALL", History::All),
         ] {
             assert_eq!(text.parse(), Ok(HistoryRetention(history)), "{text}");
@@ -478,7 +478,7 @@ mod tests {
 
     #[test]
     fn a_timeout_in_months_is_rejected() {
-        assert_eq!(wait("10m"), Ok(Span(Duration::from_secs(600))));
+        assert_eq!(wait("10m"), Ok(Span(Duration::from_mins(10))));
         assert!(wait("10M").unwrap_err().to_string().contains("minutes are 'm'"));
         assert!(wait("soon").unwrap_err().to_string().contains("is not a duration"));
         // Retention periods may be given in months.

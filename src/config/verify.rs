@@ -10,7 +10,7 @@ use crate::node::VerifyConfig;
 
 /// The shortest and the longest interval.
 const INTERVAL_MIN: Span = Span(Duration::from_millis(100));
-const INTERVAL_MAX: Span = Span(Duration::from_secs(30 * 24 * 3_600));
+const INTERVAL_MAX: Span = Span(Duration::from_hours(30 * 24));
 
 /// The lowest scrub rate limit. At this rate, a scrub's largest step takes about four minutes.
 const SCRUB_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
@@ -67,7 +67,7 @@ mod tests {
     fn verification_is_on_by_default_and_each_part_can_be_turned_off() {
         assert_eq!(resolved(""), Ok(VerifyConfig::default()));
         let config = resolved("verify_interval = 'off'\nscrub_interval = '1h'\nverify_repair = false").unwrap();
-        assert_eq!((config.compare_interval, config.scrub_interval), (None, Some(Duration::from_secs(3_600))));
+        assert_eq!((config.compare_interval, config.scrub_interval), (None, Some(Duration::from_hours(1))));
         assert!(!config.repairs);
     }
 

@@ -8,7 +8,7 @@
 //! per key, which a busy node uses within days, and a counter would repeat after a disk is rolled back. A message
 //! decrypts only with its key and in the location it was written for.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Prk};
 

@@ -4,7 +4,6 @@
 //! chunk, because some clients parse chunks and not lines. Its memory is reserved first. A unary response is converted
 //! part by part as the client reads it, so it takes no memory beside its message.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 
 use axum::body::Body;
@@ -138,7 +137,7 @@ fn lines(dispatcher: Dispatcher, output: MessageDescriptor, messages: Messages<B
             Err(error) => Err(error),
         };
         Some(match line {
-            Ok(line) => (Ok::<_, Infallible>(line), Some((dispatcher, output, messages))),
+            Ok(line) => (Ok::<_, !>(line), Some((dispatcher, output, messages))),
             Err(error) => (Ok(format!("{}\n", stream_error(&error)).into()), None),
         })
     }))

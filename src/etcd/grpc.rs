@@ -3,7 +3,6 @@
 //! Small messages that are ready together share one data frame. Only the start of a large message is copied, so it
 //! stays counted against the memory for responses until the socket has taken it.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -148,9 +147,9 @@ impl ResponseBody {
 
 impl http_body::Body for ResponseBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         if let Some(data) = self.next_data(cx) {
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }

@@ -112,15 +112,11 @@ impl MemoryLimits {
     }
 }
 
-/// Makes the allocator return memory to the system that was freed at least a second ago. May block for milliseconds.
+/// Makes the allocator return memory to the system that has been free for its purge delay. May block for milliseconds.
 ///
-/// mimalloc has no background thread, and `mi_collect` has no safe binding. But it purges a quarter of its arenas
-/// whenever it frees a page, and a large block has a page to itself. The block is never written, so it costs no memory.
+/// mimalloc has no background thread, so an idle process would keep that memory.
 pub(crate) fn return_freed() {
-    const LARGE_BLOCK_BYTES: usize = 4 * 1024 * 1024;
-    for _ in 0..4 {
-        drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE_BLOCK_BYTES)));
-    }
+    mimalloc::collect(false);
 }
 
 /// Disables transparent huge pages for this process and its future children. Returns whether that changed the setting.

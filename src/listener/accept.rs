@@ -7,7 +7,6 @@
 //!
 //! On shutdown, no connection is accepted, and requests in flight can finish until the drain timeout.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::IpAddr;
@@ -316,7 +315,7 @@ where
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(active);
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::http1(body, Arc::clone(activity), is_long_call)))
+            Ok::<_, !>(response.map(|body| TrackedBody::http1(body, Arc::clone(activity), is_long_call)))
         }
     });
     let http = http1::Builder::new()

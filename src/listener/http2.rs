@@ -6,7 +6,6 @@
 //! gRPC differs: its calls share slots, and its streams can be silent for hours. A connection that has carried a call
 //! is kept for as long as the client answers pings.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::net::IpAddr;
 use std::pin::pin;
@@ -146,7 +145,7 @@ where
             if !is_grpc {
                 add_date(&mut response);
             }
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::http2(body, activity, taken)))
+            Ok::<_, !>(response.map(|body| TrackedBody::http2(body, activity, taken)))
         })
     });
     let (streams, open_requests) = (Streams::new(slots.tasks.clone()), || Arc::strong_count(&open) - 1);

@@ -4,7 +4,6 @@
 //! response is sent at once, and the rest of the body is read and dropped. This is limited in bytes, time and
 //! concurrency. A client that sent `Expect: 100-continue` is not asked for a body that would be dropped.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ impl UnreadBody {
 
     /// Discards the unread rest of each body, for at most `time` and within the concurrency of `limiter`. Registers no
     /// waker while idle, so the connection's task must poll it after each poll of the connection.
-    pub(super) async fn discard(&self, activity: &Arc<Activity>, time: Duration, limiter: &Limiter) -> Infallible {
+    pub(super) async fn discard(&self, activity: &Arc<Activity>, time: Duration, limiter: &Limiter) -> ! {
         loop {
             let mut body = poll_fn(|_| self.0.lock().take().map_or(Poll::Pending, Poll::Ready)).await;
             let Ok(_permit) = limiter.enter(1) else { continue };

@@ -47,7 +47,7 @@ impl<W: Copy> Count<W> {
 
     fn take_if(&self, share: usize, allowed: impl Fn(i64, i64) -> bool) -> Result<(), W> {
         let fits = |taken: i64| taken.checked_add(signed(share)).filter(|sum| allowed(taken, *sum));
-        let taken = self.taken.inner().fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
+        let taken = self.taken.inner().try_update(Ordering::Relaxed, Ordering::Relaxed, fits);
         taken.map(drop).map_err(|_| self.error)
     }
 }

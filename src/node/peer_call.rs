@@ -26,7 +26,7 @@ const RETURN_PART: u32 = 8;
 /// The upper limit of the time reserved for the response.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The upper limit for the timeout of a forwarded request.
-const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_mins(2);
 
 /// The first byte of a message. Raft's messages begin with their format version, which stays below 128.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

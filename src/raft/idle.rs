@@ -30,7 +30,7 @@ pub(super) fn spawn(log: LogStore, state: StateAccess, tasks: &TaskTracker, shut
 }
 
 async fn release_memory(log: LogStore, state: StateAccess) {
-    for check in 1_u64.. {
+    for check in 1..u64::MAX {
         let appended = log.metrics().appended_bytes.get();
         tokio::time::sleep(CHECK_INTERVAL).await;
         let is_idle = log.metrics().appended_bytes.get() - appended < IDLE_BYTES_MAX;

@@ -4,7 +4,6 @@
 //! are designed and modelled for joint consensus, and members of earlier releases expect it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::fmt;
 
 use openraft::error::MembershipError;
@@ -28,9 +27,9 @@ impl fmt::Display for MembershipStep {
 }
 
 impl RaftMembershipEdit<Membership> for MembershipStep {
-    type Error = Infallible;
+    type Error = !;
 
-    fn apply(self, current: &Membership, _retain: bool) -> Result<Membership, MembershipError<NodeId, Infallible>> {
+    fn apply(self, current: &Membership, _retain: bool) -> Result<Membership, MembershipError<NodeId, !>> {
         let configs = current.get_joint_config();
         let old = configs.last().filter(|_| !configs.contains(&self.voters)).cloned();
         Ok(Membership::new(old.into_iter().chain([self.voters]).collect(), self.members)?)

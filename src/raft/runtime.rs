@@ -3,7 +3,6 @@
 //! In a simulation, every choice of openraft therefore follows from the seed. Outside a simulation it behaves like
 //! openraft's Tokio runtime.
 
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::future::Future;
 use std::io;
@@ -24,19 +23,19 @@ pub struct HostRuntime(TokioRuntime);
 #[derive(Debug, Clone, Copy)]
 pub struct HostRng;
 
-impl rand_core::TryRng for HostRng {
-    type Error = Infallible;
+impl rand::TryRng for HostRng {
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         // In most generators, the upper bits are of better quality.
         Ok((host::random() >> 32) as u32)
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(host::random())
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         for chunk in bytes.chunks_mut(8) {
             chunk.copy_from_slice(&host::random().to_le_bytes()[..chunk.len()]);
         }

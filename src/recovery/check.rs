@@ -11,7 +11,7 @@ use crate::raft::WitnessLocation;
 use crate::types::{ClusterId, Revision};
 
 /// A large node takes minutes to start or to catch up. After this long the command ends, and the node goes on.
-const SERVE_TIMEOUT: Duration = Duration::from_secs(600);
+const SERVE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// How long the old leader may take to read the fence.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -14,7 +14,7 @@ use crate::types::ClusterId;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a store that responds may take to return an archive's manifests.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Why a store's contents can't be read.
 pub(crate) struct ReadFailure {

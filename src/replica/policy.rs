@@ -21,13 +21,13 @@ use crate::types::NodeId;
 const REPLACE_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(10) };
 
 /// The reserve for a catch-up is enforced once it has fitted for this long, which covers the cycles of compaction.
-const FITS_FOR: Duration = Duration::from_secs(24 * 3_600);
+const FITS_FOR: Duration = Duration::from_hours(24);
 
 /// It is enforced at once if the state is smaller than the disk divided by this.
 const SMALL_STATE_DIVISOR: u64 = 16;
 
 /// An archive or a backup may hold the space for a repair for this long without a warning.
-const REPAIR_WARNING_AFTER: Duration = Duration::from_secs(600);
+const REPAIR_WARNING_AFTER: Duration = Duration::from_mins(10);
 
 /// A disk that has lacked its reserve for this long is full, whatever work is still to free space.
 const FREEING_TIME_MAX: Duration = Duration::from_secs(30);

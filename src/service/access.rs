@@ -14,13 +14,12 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
-use argon2::Argon2;
-use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
+use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -69,7 +68,7 @@ const ADDRESS_FAILURE_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURES_MAX: usize = 10_000;
 
 /// How long a verified password is cached.
-pub(super) const CACHE_TTL: Duration = Duration::from_secs(300);
+pub(super) const CACHE_TTL: Duration = Duration::from_mins(5);
 
 /// The most verified passwords in the cache, which holds their digests.
 pub(super) const CACHE_ENTRIES_MAX: usize = 1_000;
@@ -114,7 +113,7 @@ impl NewToken {
         note: String,
     ) -> Result<Self, ServiceError> {
         let mut bytes = [0_u8; 40];
-        OsRng.try_fill_bytes(&mut bytes).map_err(|error| ServiceError::Internal(error.to_string()))?;
+        SysRng.try_fill_bytes(&mut bytes).map_err(|error| ServiceError::Internal(error.to_string()))?;
         let (id, secret) = bytes.split_at(8);
         let (id, secret) = (hex::encode(id), URL_SAFE_NO_PAD.encode(secret));
         let expires = ttl.map(|ttl| WallTime::new(clock::wall().get().saturating_add(ttl.as_millis() as u64)));
@@ -150,9 +149,9 @@ fn principal_of((id, token): (&str, &Token)) -> Option<Principal> {
 /// The hash of a password, in its stored form.
 fn hash(password: &str) -> Result<String, String> {
     let mut salt = [0_u8; 16];
-    OsRng.try_fill_bytes(&mut salt).map_err(|error| error.to_string())?;
-    let salt = SaltString::encode_b64(&salt).map_err(|error| error.to_string())?;
-    Ok(Argon2::default().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?.to_string())
+    SysRng.try_fill_bytes(&mut salt).map_err(|error| error.to_string())?;
+    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
+    Ok(hash.map_err(|error| error.to_string())?.to_string())
 }
 
 /// Like [`hash`], in etcd's form if bcrypt covers the whole password.
@@ -189,7 +188,7 @@ fn password_matches(password: &str, hash: &str) -> bool {
     if is_supported_bcrypt(hash) {
         return bcrypt::verify(password, hash).unwrap_or(false);
     }
-    PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
+    Argon2::default().verify_password(password.as_bytes(), hash).is_ok()
 }
 
 impl Passwords {
@@ -460,7 +459,7 @@ mod tests {
     }
 
     fn later() -> Instant {
-        clock::now() + Duration::from_secs(600)
+        clock::now() + Duration::from_mins(10)
     }
 
     #[tokio::test]

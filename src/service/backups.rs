@@ -13,7 +13,7 @@ use crate::node::{
 use crate::types::NodeId;
 
 /// How long a download waits for a new snapshot by default. The pass that computes its digest has no limit.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
+const BUILD_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// How long a download waits for a quorum to confirm that this node is current.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -28,7 +28,7 @@ const PASSWORD_CHARS_MIN: usize = 8;
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 /// The default lifetime of a token from a sign-in.
-pub(super) const SIGN_IN_TTL: Duration = Duration::from_secs(12 * 60 * 60);
+pub(super) const SIGN_IN_TTL: Duration = Duration::from_hours(12);
 
 /// The longest lifetime of a token that expires.
 const TOKEN_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;

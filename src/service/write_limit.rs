@@ -174,7 +174,7 @@ impl WriteLimiter {
         let lane = self.lane(bytes);
         let bytes = bytes.saturating_add(WRITE_OVERHEAD_BYTES);
         let fits = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= share || taken == 0 && left > 0);
-        let admitted = lane.taken.fetch_update(Relaxed, Relaxed, fits).ok();
+        let admitted = lane.taken.try_update(Relaxed, Relaxed, fits).ok();
         // Without capacity, the demand has reached the limit.
         self.window.peak.fetch_max(admitted.map_or(limit, |taken| other_lane + taken + bytes), Relaxed);
         admitted.map(|_| WritePermit { limiter: self, lane, bytes, began: clock::now() })

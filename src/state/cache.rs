@@ -72,10 +72,6 @@ impl Lifecycle<Bytes, CachedRecord> for SpillOnEviction {
     /// An evicted entry, which is freed after the lock is released.
     type RequestState = Option<(Bytes, CachedRecord)>;
 
-    fn begin_request(&self) -> Self::RequestState {
-        None
-    }
-
     fn before_evict(&self, _: &mut Self::RequestState, key: &Bytes, record: &mut CachedRecord) {
         let RecordMeta { create_revision, mod_revision, version, lease } = record.meta;
         let mut buffer = [0; META_BYTES_MAX];

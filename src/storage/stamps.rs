@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn a_changed_mtime_in_a_closed_store_is_accepted_only_if_the_file_checksum_matches() {
         for name in ["slabs/64", "metadata/log_0000000000000007"] {
-            let (_dir, store) = stamped(|store| close_within(store, Duration::from_secs(3_600)));
+            let (_dir, store) = stamped(|store| close_within(store, Duration::from_hours(1)));
             let path = store.join(name);
             set(&path, NOON + Duration::from_secs(1_000));
             check(&store).unwrap();

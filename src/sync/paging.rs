@@ -14,7 +14,7 @@ use crate::wire::{Code, Listing};
 /// The timeout for a page, which can have 24 MiB of JSON. An attempt on one source member gets half of it.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a page after a failure.
-const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
+const SLOW_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Each failure after the first divides the page size by this.
 const SHRINK_DIVISOR: u32 = 8;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The minimum number of inputs per target. Set `QUORATE_TEST_FUZZ_SECONDS` to run longer.
 const INPUTS_MIN: u64 = 1_000;

@@ -110,8 +110,11 @@ impl ClientTls {
 
     pub(super) fn build(trust: Option<TrustStore>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
         install();
-        let client =
-            ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(trust)));
+        let client = ClientConfig::builder_with_provider(Arc::new(super::crypto::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("the default provider has cipher suites for the default versions")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Verifier::new(trust)));
         let config = match identity {
             None => client.with_no_client_auth(),
             Some((certificate, key)) => client.with_client_cert_resolver(Identity::read(certificate, key)?.resolver()?),

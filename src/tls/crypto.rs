@@ -7,7 +7,6 @@ use std::sync::{Arc, LazyLock};
 
 use p256::ecdsa::signature::Signer as _;
 use p256::ecdsa::signature::hazmat::PrehashVerifier as _;
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{
     AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, alg_id,
@@ -21,6 +20,14 @@ use crate::types::InvalidValue;
 
 /// The size of a number of P-521.
 const P521_BYTES: usize = 66;
+
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc-rs is much larger and slower to build"
+)]
+pub(super) fn default_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// The algorithms that signatures are verified with.
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
@@ -68,12 +75,8 @@ impl Ecdsa {
                 .verify_prehash(hash, &p256::ecdsa::Signature::from_der(signature)?),
             Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                 .verify_prehash(hash, &p384::ecdsa::Signature::from_der(signature)?),
-            Curve::P521 => {
-                // The crate rejects a hash of 32 bytes as too short. Leading zeros do not change the number.
-                let padded = [&[0; P521_BYTES][hash.len()..], hash].concat();
-                p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
-                    .verify_prehash(&padded, &p521::ecdsa::Signature::from_der(signature)?)
-            }
+            Curve::P521 => p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(hash, &p521::ecdsa::Signature::from_der(signature)?),
         }
     }
 }
@@ -127,7 +130,7 @@ impl SigningKey for P521Key {
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
-        let point = p521::ecdsa::VerifyingKey::from(&*self.0).to_encoded_point(false);
+        let point = p521::ecdsa::VerifyingKey::from(&*self.0).to_sec1_point(false);
         Some(public_key_to_spki(&alg_id::ECDSA_P521, point.as_bytes()))
     }
 

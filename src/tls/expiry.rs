@@ -17,7 +17,7 @@ use super::trust::TrustStore;
 use crate::types::WallTime;
 
 /// A certificate expires soon once less than this time is left.
-const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+const EXPIRES_SOON: Duration = Duration::from_hours(14 * 24);
 
 /// The last second of the year 9999, up to which a certificate can be valid.
 const END_OF_TIME: u64 = 253_402_300_799;

@@ -18,7 +18,8 @@ pub(crate) async fn self_signed_server(response: String) -> (String, NamedTempFi
     let certificate = params.self_signed(&key).unwrap().der().clone();
     let file = NamedTempFile::new().unwrap();
     std::fs::write(file.path(), super::pem::encode_certificate(&certificate)).unwrap();
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(super::crypto::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate], key.serialize_der().try_into().unwrap()).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

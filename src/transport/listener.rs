@@ -64,7 +64,7 @@ impl Default for ListenerLimits {
             request_bytes_max: 256 * 1024 * 1024,
             hello_timeout: Duration::from_secs(5),
             first_request_timeout: Duration::from_secs(10),
-            idle_timeout: Duration::from_secs(120),
+            idle_timeout: Duration::from_mins(2),
             frame_timeout: Duration::from_secs(60),
         }
     }

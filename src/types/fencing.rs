@@ -36,7 +36,7 @@ impl Revision {
 mod tests {
     use rand::rngs::SmallRng;
     use rand::seq::IndexedRandom as _;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

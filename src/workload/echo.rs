@@ -2,8 +2,6 @@
 //!
 //! Every request gets status 200 and the same [`ECHO_BYTES`] bytes.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::Response;
 use http_body_util::{BodyExt, Full};
@@ -34,7 +32,7 @@ pub async fn serve_echo(listener: TcpListener) -> std::io::Result<()> {
             let service = service_fn(|request: http::Request<Incoming>| async move {
                 // Drain the body, so that the connection can serve the next request.
                 let _ = request.into_body().collect().await;
-                Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(&RESPONSE_BODY))))
+                Ok::<_, !>(Response::new(Full::new(Bytes::from_static(&RESPONSE_BODY))))
             });
             // Ignore the error: connections usually end because the client disconnects.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;

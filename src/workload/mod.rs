@@ -50,7 +50,7 @@ pub const RATE_MAX: u64 = 10_000_000;
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The timeout for writing all keys before a run that reads.
-const PRELOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const PRELOAD_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The workload of a load run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

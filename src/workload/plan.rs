@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::HeaderValue;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{CLIENTS_MAX, Credentials, Error, KEYS_MAX, LoadConfig, RATE_MAX};
 use crate::tls::ClientTls;
@@ -83,13 +83,13 @@ impl Plan {
     }
 
     /// A random value of the configured size, sliced from the pool without a copy.
-    pub(super) fn value(&self, random: &mut impl Rng) -> Bytes {
+    pub(super) fn value(&self, random: &mut impl RngExt) -> Bytes {
         let start = random.random_range(0..VALUE_POOL_BYTES);
         self.pool.slice(start..start + self.config.value_size)
     }
 
     /// A random key number.
-    pub(super) fn key(&self, random: &mut impl Rng) -> u64 {
+    pub(super) fn key(&self, random: &mut impl RngExt) -> u64 {
         random.random_range(0..self.config.keys)
     }
 

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, header};
 use http_body_util::Full;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::plan::{Endpoint, Plan};
@@ -46,7 +46,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    pub(super) fn choose(kind: Kind, random: &mut impl Rng) -> Self {
+    pub(super) fn choose(kind: Kind, random: &mut impl RngExt) -> Self {
         match kind {
             Kind::Put => Self::Put,
             Kind::Get => Self::Get,
@@ -75,7 +75,7 @@ impl Plan {
         operation: Operation,
         endpoint: &Endpoint,
         moment: Duration,
-        random: &mut impl Rng,
+        random: &mut impl RngExt,
     ) -> Result<Request<Full<Bytes>>, Error> {
         let key = self.key(random);
         let timestamped = |random| {
@@ -158,7 +158,7 @@ impl Plan {
         &self,
         keys: std::ops::Range<u64>,
         endpoint: &Endpoint,
-        random: &mut impl Rng,
+        random: &mut impl RngExt,
     ) -> Result<Request<Full<Bytes>>, Error> {
         let (path, body) = match self.config.protocol {
             Protocol::Quorate => {

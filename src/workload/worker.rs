@@ -11,7 +11,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::connection::{Connection, ExchangeError, HttpResponse};

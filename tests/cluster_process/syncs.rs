@@ -188,7 +188,7 @@ async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
     let (lock, expiring) = (Key::new("k/lock").unwrap(), Key::new("k/ttl").unwrap());
     let grant = async || LeaseId::new(client.grant_lease(600).await.unwrap().value.id);
     client.lock(&lock, grant().await, 0).await.unwrap();
-    client.put_expiring(&expiring, "1".into(), Expiry::Ttl(Duration::from_secs(900)), options).await.unwrap();
+    client.put_expiring(&expiring, "1".into(), Expiry::Ttl(Duration::from_mins(15)), options).await.unwrap();
     let snapshot = http().get(cluster.nodes[cluster.leader().await].url("/v1/snapshot")).timeout(PATIENCE);
     let [file, identity, archive] = ["snapshot", "identity", "archive"].map(|name| cluster.dir.path().join(name));
     std::fs::write(&file, snapshot.send().await.unwrap().bytes().await.unwrap()).unwrap();

@@ -34,7 +34,7 @@ async fn prefixes_are_ranked_by_bytes_and_by_writes_across_a_restart_and_a_compa
     let table = cli_output(&http, "usage --depth 2 --limit 1");
     assert!(table.contains("/big/a/") && !table.contains("/big/b/"), "{table}");
 
-    (query.writes_within, query.page_rows) = (Some(Duration::from_secs(3_600)), Some(2));
+    (query.writes_within, query.page_rows) = (Some(Duration::from_hours(1)), Some(2));
     let writes = client.usage(&query).await.unwrap();
     assert_eq!(rows(&writes), [("hot", 3, 12), ("/big/", 2, 5_026), ("gone/", 2, 16)]);
     assert_eq!((writes.total.deletes, writes.compacted, writes.approximate), (1, false, false));
@@ -59,7 +59,7 @@ async fn the_size_of_a_prefix_is_exact_although_a_page_leaves_out_small_groups()
     query.page_rows = Some(1_000);
     let usage = client.usage(&query).await.unwrap();
     assert_eq!((rows(&usage)[0], usage.total.count, usage.approximate), (("z/", 1_000, 6_000), 2_020, false));
-    query.writes_within = Some(Duration::from_secs(3_600));
+    query.writes_within = Some(Duration::from_hours(1));
     assert!(client.usage(&query).await.unwrap().approximate);
 
     let foreign = format!("prefix=other/&cursor={}", page["next_cursor"].as_str().unwrap());

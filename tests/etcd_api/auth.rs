@@ -289,8 +289,7 @@ async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
 
     // Exceed the per-user token limit with tokens that all expire later than the shared sign-in token.
     let node = &cluster.nodes[0].node;
-    let expires =
-        Some(WallTime::new(quorate::clock::wall().get() + Duration::from_secs(7 * 86_400).as_millis() as u64));
+    let expires = Some(WallTime::new(quorate::clock::wall().get() + Duration::from_hours(7 * 24).as_millis() as u64));
     let add = |number: u8| {
         let token = Token { user: "bob".into(), digest: [number; 32], expires, note: String::new() };
         node.change_users(UserChange::AddToken { id: format!("t{number}"), token }, Node::deadline_in(PATIENCE))

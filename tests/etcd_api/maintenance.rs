@@ -8,7 +8,7 @@ use quorate::etcd_proto::{Client, etcdserverpb as pb};
 use quorate::node::Node;
 use quorate::types::Revision;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use sha2::{Digest, Sha256};
 use tonic::Code::{FailedPrecondition, InvalidArgument, OutOfRange, PermissionDenied, Unimplemented};
 use tonic::Status;

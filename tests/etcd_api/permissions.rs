@@ -8,7 +8,7 @@ mod disclosure;
 use futures::{StreamExt, stream};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::etcd_api::differential::grpc::{JsonClient, next};

@@ -25,7 +25,7 @@ use crate::fake::{self, Reaction, Server};
 use crate::manual::pages::{self, Block, root};
 
 /// A scene that prints nothing for this long hangs. Its total time depends on how busy the machine is.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const SILENCE_MAX: Duration = Duration::from_mins(2);
 
 /// The environment variable with the path of the last release's binary, for a scene that upgrades from it.
 const OLD_PROGRAM: &str = "QUORATE_OLD_PROGRAM";

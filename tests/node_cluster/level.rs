@@ -19,7 +19,7 @@ const ECHO: u8 = 0xF8;
 /// The first byte of a query for data that only the other member has, such as its events.
 const QUERY: u8 = 0xFB;
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The first message that a member of the first version could not have read.
 type Unread = Arc<OnceLock<Bytes>>;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate::host::SimulatedDisk as _;
 use quorate::state::Txn;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 
 use crate::sim::disk::DISK_BYTES;
 use crate::sim::invariants::Violation;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate::types::Revision;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::sim::clients::{self, End, Op};
 use crate::sim::invariants::Violation;

@@ -16,7 +16,7 @@ use quorate::state::{
 };
 use quorate::storage::Order;
 use quorate::types::{Key, KeyRange, LeaseId, Revision, Selector};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::sim::machine::Machine;
@@ -204,7 +204,7 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, plan: &Plan, floor: Revision,
                 _ => Consistency::Stale,
             };
             let back = Revision::new(floor.get().saturating_sub(random.random_range(0..20)));
-            let at = Some(back).filter(|_| random.random_bool(0.15));
+            let at = random.random_bool(0.15).then_some(back);
             let of = if random.random_bool(0.8) { ReadScope::Key(one) } else { ReadScope::All };
             OpKind::Read { consistency, at, of }
         }

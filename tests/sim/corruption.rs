@@ -14,7 +14,7 @@ use quorate::node::{Node, ReplicaState};
 use quorate::state::{Compare, CompareOperator, CompareTarget, Principal, Txn, TxnOp};
 use quorate::storage::{Engine as _, MemoryEngine, Order, Scan, Write};
 use quorate::types::{Key, LeaseId};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::scale::short_or_long;

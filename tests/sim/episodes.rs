@@ -3,7 +3,7 @@
 //! Each such episode needs several faults at the right machines within a few hundred milliseconds, which independent
 //! random faults rarely achieve. `plan` gives episodes random roles and times, and `scenarios` uses fixed ones.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

@@ -1,6 +1,6 @@
 //! Where the machines are: their zones, the delay of each link, and the rates of their clocks.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::sim::plan::MACHINES;

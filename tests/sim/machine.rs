@@ -31,7 +31,7 @@ use quorate::telemetry::Metrics;
 use quorate::transport::PeerHandler;
 use quorate::types::{Member, WallTime};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;

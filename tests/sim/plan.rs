@@ -12,7 +12,7 @@ use quorate::raft::Timers;
 use quorate::state::Level;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::sim::episodes;
 use crate::sim::geography::Geography;

@@ -3,7 +3,7 @@
 //! A process that exits by itself is a violation, unless its disk has failed or is corrupt. `faults` decides when to
 //! stop one, and `repair` handles a node that rejects a corrupt disk.
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::sim::invariants::Violation;
 use crate::sim::machine::Crash;

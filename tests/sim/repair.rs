@@ -4,7 +4,7 @@
 //! engine files is tested in `raft::log_store` and `storage`. Quarantine (`node::datadir::quarantine`) needs real
 //! files, so the disk is emptied instead.
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::sim::invariants::Violation;
 use crate::sim::machine::{Crash, Damage};

@@ -3,7 +3,7 @@
 //! Leaves out: sending them (`users`), and checking the results (`invariants::access`).
 
 use quorate::state::{Grant, KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use serde_json::json;

@@ -15,7 +15,7 @@ use quorate::raft::Timers;
 use quorate::state::{Compare, CompareOperator, CompareTarget, Txn, TxnOp};
 use quorate::types::{Key, LeaseId, Selector};
 use rand::seq::SliceRandom as _;
-use rand::{Rng, RngCore as _};
+use rand::{Rng as _, RngExt};
 
 use crate::sim::disk::{DISK_BYTES, Disk};
 use crate::sim::invariants::Violation;

@@ -21,7 +21,7 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use quorate::types::{LogPosition, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::sim::network::MachineIndex;

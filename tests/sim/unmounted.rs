@@ -2,7 +2,7 @@
 
 use quorate::node::{Node, WriteError};
 use quorate::state::Principal;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::sim::invariants::Violation;
 use crate::sim::machine::{Archiving, Crash, Settings};

@@ -13,7 +13,7 @@ use futures::channel::oneshot;
 use quorate::node::Node;
 use quorate::state::{Grant, Level, MirrorChange, Token, UserChange, Users};
 use quorate::wire::SyncDeclaration;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};

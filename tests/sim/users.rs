@@ -21,7 +21,7 @@ use quorate::node::Node;
 use quorate::server::EtcdConfig;
 use quorate::state::{self, Level, Principal, Token, Txn, TxnOp, UserChange};
 use quorate::types::{Key, LeaseId, WallTime};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate::node::{KeyChange, Lost, Node, WatchSpec};
 use quorate::state::{Record, VersionedRecord};
 use quorate::types::{KeyRange, Revision, Selector};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio_util::sync::{CancellationToken, DropGuard};

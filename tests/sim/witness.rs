@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use quorate::node::{Change, ChangeOptions, MemberRef, NewMember, Node};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

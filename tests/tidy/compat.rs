@@ -8,6 +8,9 @@ use crate::names::{Names, declaration, has_attribute, is_public};
 use crate::surface::public_members;
 use crate::{Finding, Mention, Source};
 
+/// The files that need an item which a library has deprecated, and how many times (docs/internals/upstream.md).
+const LIBRARY_DEPRECATIONS: [(&str, usize); 2] = [("src/backup/seal.rs", 2), ("src/tls/crypto.rs", 1)];
+
 impl Source {
     /// Whether the mention is a glob re-export from `compat`, which only keeps old public paths working.
     pub(crate) fn re_exports_compat(&self, mention: &Mention) -> bool {
@@ -19,9 +22,12 @@ impl Source {
 fn uses(sources: &[Source]) -> Vec<Finding> {
     let (names, mut findings) = (Names::new(sources), Vec::new());
     for source in sources.iter().filter(|source| source.is_library() && source.module() != Some("compat")) {
+        let mut excused = LIBRARY_DEPRECATIONS.iter().find(|(path, _)| source.path == *path).map_or(0, |(_, n)| *n);
         for mention in source.mentions.iter().filter(|mention| !mention.in_test && !source.re_exports_compat(mention)) {
             let is_compat = || names.resolve_mention(source, mention).iter().any(|definition| definition.is_compat);
-            if mention.segments == ["deprecated"] {
+            if mention.segments == ["deprecated"] && excused > 0 {
+                excused -= 1;
+            } else if mention.segments == ["deprecated"] {
                 findings.push(source.finding(mention.line, "only src/compat/ may define or allow deprecated items"));
             } else if mention.segments.len() > 1 && is_compat() {
                 let path = mention.segments.join("::");

@@ -17,7 +17,6 @@ mod status;
 mod tests;
 mod worker;
 
-use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -191,14 +190,12 @@ impl<S: LogSource> Archiver<S> {
             tracing::info!(backup = self.context.settings.name, "this node is now the archiver");
             let archive = async {
                 self.check_for_rollback(&chain).await?;
-                Ok(Worker::new(Arc::clone(&self.context), &self.handle, chain, absent).run().await?)
+                let Err(error) = Worker::new(Arc::clone(&self.context), &self.handle, chain, absent).run().await;
+                Err::<!, _>(AttemptError::from(error))
             };
             tokio::select! {
                 biased;
-                stopped = archive => {
-                    let Err(error): Result<Infallible, AttemptError> = stopped;
-                    return Err(error);
-                }
+                Err(error) = archive => return Err(error),
                 other = async { active.wait_for(|active| !*active).await.is_ok() } => if !other { return Ok(()) },
             }
             tracing::info!(backup = self.context.settings.name, "another node is now the archiver");

@@ -7,7 +7,6 @@
 //! missing snapshot is replaced at once, before any other upload. If two nodes archive concurrently, each detects it at
 //! its next manifest and continues after the other.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -154,7 +153,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
     }
 
     /// Archives until something fails.
-    pub(super) async fn run(mut self) -> Result<Infallible, ArchiveError> {
+    pub(super) async fn run(mut self) -> Result<!, ArchiveError> {
         let mut polls = tokio::time::interval(POLL_INTERVAL.min(self.context.settings.flush_interval));
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -182,7 +182,7 @@ async fn a_copy_killed_at_any_point_is_restorable_and_resumable() {
         let recipients = if reencrypt { keys.1.clone() } else { Recipients::default() };
         let (none, scratch) = (Identities::default(), sample.folder.path());
         let reseal = ReencryptOptions { identities: &none, recipients: &recipients, scratch };
-        let reseal = Some(reseal).filter(|_| reencrypt);
+        let reseal = reencrypt.then_some(reseal);
         let (mut killed_after, mut done) = (0, false);
         while !done {
             let (to, faults) = Faults::repository();

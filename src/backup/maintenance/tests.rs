@@ -203,7 +203,7 @@ async fn superseded_manifests_are_trimmed_hourly_without_a_retention_policy() {
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "the grace period is not over");
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(62)).await.unwrap();
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "only this node's clock is ahead");
-    faults.set_ahead(Duration::from_secs(61 * 60));
+    faults.set_ahead(Duration::from_mins(61));
     lengthen(&mut archive, BASE_EVERY + 6).await;
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(121)).await.unwrap();
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 6, "the last trim was under an hour ago");
@@ -217,7 +217,7 @@ async fn a_denied_trim_is_reported_for_a_long_chain_and_retried_after_a_day() {
     let (repository, faults) = Faults::repository();
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 1).await;
-    faults.set_ahead(Duration::from_secs(61 * 60));
+    faults.set_ahead(Duration::from_mins(61));
     lengthen(&mut archive, BASE_EVERY + 2).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
     let (active, mut state) = (latest_value::Sender::new(true), long_active());
@@ -238,7 +238,7 @@ async fn a_broken_manifest_chain_is_not_trimmed_and_gets_one_verification_report
     let (repository, faults) = Faults::repository();
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 1).await;
-    faults.set_ahead(Duration::from_secs(61 * 60));
+    faults.set_ahead(Duration::from_mins(61));
     lengthen(&mut archive, BASE_EVERY + 2).await;
     let name = Layout::new(CLUSTER).manifest(99);
     let intact = archive.repository.get(&name, 1 << 20).await.unwrap();

@@ -15,7 +15,7 @@ const ONLY_NEWEST: RetentionPolicy =
     RetentionPolicy { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
 
 /// A window that is long enough for the sample, whose timestamps are years old.
-const ALL: RetentionPolicy = RetentionPolicy { window: Duration::from_secs(100 * 365 * 24 * 60 * 60), ..ONLY_NEWEST };
+const ALL: RetentionPolicy = RetentionPolicy { window: Duration::from_hours(36500 * 24), ..ONLY_NEWEST };
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -182,7 +182,7 @@ async fn locked_objects_are_neither_dropped_nor_deleted() {
     let (archive, sample, _) = archive().await;
     let repository = &archive.repository;
     let now = WallTime::new(BEGAN + sample.last() * 1000 + 10 * DAY_MS);
-    let keep = RetentionPolicy { object_lock: Duration::from_secs(11 * 24 * 3600), ..ONLY_NEWEST };
+    let keep = RetentionPolicy { object_lock: Duration::from_hours(11 * 24), ..ONLY_NEWEST };
     assert_eq!(run(repository, CLUSTER, options(&keep), now).await.unwrap().plan.drops, []);
     let orphan = Layout::new(CLUSTER).full(99, 1, true);
     repository.create(&orphan, "x".into()).await.unwrap();

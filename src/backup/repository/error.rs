@@ -131,6 +131,20 @@ impl StoreError {
         }
     }
 
+    /// Like [`Self::of`], for a listing. An empty folder is no error, so this is never [`Self::Missing`].
+    pub(super) fn of_listing(name: &str, error: &object_store::Error) -> Self {
+        match Self::of(name, error) {
+            Self::Missing { .. } => Self::Failed {
+                why: format!(
+                    "the store did not find the bucket to list ({}); check that the bucket exists, and remove the \
+                     bucket from the endpoint if it is there",
+                    shortened(&redact_urls(&describe(error)))
+                ),
+            },
+            error => error,
+        }
+    }
+
     pub(super) fn silent(after: Duration) -> Self {
         Self::Failed { why: format!("the store has not answered for {} s", after.as_secs()) }
     }
@@ -162,12 +176,6 @@ impl StoreError {
                      the option aws_virtual_hosted_style_request to true"
                 ),
             },
-            _ if mentions(&["list request"]) && mentions(&[NOT_FOUND]) => Self::Failed {
-                why: format!(
-                    "the store did not find the bucket to list ({why}); check that the bucket exists, and remove the \
-                     bucket from the endpoint if it is there"
-                ),
-            },
             _ if mentions(&NO_LINKS) => Self::Failed {
                 why: format!(
                     "the file system of the folder does not support hard links (exFAT and FAT do not); use one that \
@@ -180,7 +188,7 @@ impl StoreError {
                      option ca_bundle"
                 ),
             },
-            // For a denied listing, the client returns only a generic error with the store's text.
+            // For some requests, the client returns only a generic error with the store's text.
             _ if mentions(&FORBIDDEN) => Self::Forbidden { why },
             Error::NotFound { .. } => Self::Missing { name: name.to_owned() },
             Error::AlreadyExists { .. } | Error::Precondition { .. } => Self::Exists { name: name.to_owned() },

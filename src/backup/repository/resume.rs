@@ -18,7 +18,7 @@ use super::{ANSWER_TIMEOUT, StoreError, content, with_timeout};
 use crate::clock;
 
 /// A transfer fails once it has made no progress for this long.
-const OUTAGE_MAX: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(120) };
+const OUTAGE_MAX: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_mins(2) };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
 

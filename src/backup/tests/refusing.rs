@@ -238,6 +238,8 @@ async fn a_listing_that_is_taken_for_an_object_names_the_endpoint_as_the_cause()
     let (address, serving) = store("404 Not Found", &error_body("NoSuchKey", "no key")).await;
     let error = s3(&address).await.to_string();
     assert!(error.contains("remove the bucket from the endpoint"), "{error}");
+    let error = bucket(&address).list("folder", None).await.unwrap_err().to_string();
+    assert!(error.contains("remove the bucket from the endpoint"), "{error}");
     serving.abort();
 }
 

@@ -52,7 +52,7 @@ impl CheckArgs {
         let repeat = async {
             loop {
                 if let Err(error) = once().await {
-                    error.report();
+                    let _ = error.report();
                 }
                 tokio::time::sleep(pause).await;
             }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 
 use super::check::CheckArgs;
@@ -45,7 +45,7 @@ use crate::wire::Code;
 const SAMPLE_MAX: u32 = 1_000;
 
 /// How long the restored node may take to load its snapshot and become ready.
-const SERVE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const SERVE_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// The pause between readiness checks.
 const SERVE_PAUSE: Duration = Duration::from_millis(20);

@@ -238,7 +238,7 @@ impl Copy {
         let recipients = Recipients::parse(&self.recipient).map_err(|error| Failure::usage(error.to_string()))?;
         let folder = scratch(self.scratch.as_ref())?;
         let reseal = ReencryptOptions { identities: &identities, recipients: &recipients, scratch: folder.path() };
-        let reseal = Some(reseal).filter(|_| !recipients.is_empty());
+        let reseal = (!recipients.is_empty()).then_some(reseal);
         let bar = archive::bytes_bar("copying", 0);
         let seen = |done: CopySummary, bytes_total| {
             bar.set_length(bytes_total);

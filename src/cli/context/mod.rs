@@ -330,7 +330,7 @@ impl Show {
             None => value.to_string(),
         };
         print(global, &Value::Object(fields::object(shown.clone())), fields::lines(&shown, plain).trim_end())?;
-        warn_of_variables(global, Some(name).filter(|_| named.is_none()));
+        warn_of_variables(global, named.is_none().then_some(name));
         Ok(())
     }
 }

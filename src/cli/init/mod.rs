@@ -45,7 +45,7 @@ const UPDATES: [&str; 5] = ["update", "renew", "set", "unset", "unlink"];
 const NOT_ROTATING: [&str; 9] =
     ["nodes", "backup", "credentials_file", "retention", "rtt", "witness", "standby_of", "add", "replaces"];
 
-const RETENTION_DEFAULT: Span = Span(Duration::from_secs(7 * 24 * 60 * 60));
+const RETENTION_DEFAULT: Span = Span(Duration::from_hours(7 * 24));
 
 /// Prepare a secure cluster, its new members, and changes to its nodes
 ///

@@ -42,7 +42,7 @@ fn create(site: &Path, cluster: &str, backup: &str, mut primary: Option<Cluster>
         nodes: &nodes,
         backup,
         credentials: Some(credentials.as_path()).filter(|file| file.exists()),
-        retention: Span(Duration::from_secs(3_600)),
+        retention: Span(Duration::from_hours(1)),
         rtt: None,
         witness: None,
     };

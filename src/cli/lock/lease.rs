@@ -84,7 +84,7 @@ impl LockLease {
             let renewal = tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(deadline) => None,
-                renewal = self.renew(deadline) => Some(renewal).filter(|_| clock::now() < deadline),
+                renewal = self.renew(deadline) => (clock::now() < deadline).then_some(renewal),
             };
             match renewal {
                 None => return Self::expired(),

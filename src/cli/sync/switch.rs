@@ -14,7 +14,7 @@ use crate::state::Level;
 use crate::wire::{SyncInfo, SyncState};
 
 /// How long the command waits, apart from the comparison of all keys. The switchover continues without it.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_mins(2);
 
 /// Switch over without losing a write: this cluster accepts writes, and the other one mirrors it
 ///

@@ -15,8 +15,8 @@ const CONNECTIONS: u64 = 16_384;
 
 // etcd's defaults.
 const ELECTION_TIMEOUT_MILLIS: u64 = 1_000;
-const TOKEN_TTL: Duration = Duration::from_secs(300);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+const TOKEN_TTL: Duration = Duration::from_mins(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Returns warnings about values that may not mean what was intended.
 pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<String>, ConfigError> {

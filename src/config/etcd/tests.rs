@@ -67,7 +67,7 @@ fn without_flags_a_node_has_etcds_name_directory_and_ports() {
     assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("default", Some("default.etcd")));
     assert_eq!(config.advertise_client_url.as_str(), "http://localhost:2379");
     assert_eq!(config.initial_cluster.unwrap().to_string(), "default=localhost:2380");
-    assert_eq!((config.history, config.etcd.token_ttl), (History::All, Some(Duration::from_secs(300))));
+    assert_eq!((config.history, config.etcd.token_ttl), (History::All, Some(Duration::from_mins(5))));
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn the_printed_file_gives_the_same_configuration_including_quorates_own_settings
     let printed = NodeSettings::from_toml(&translation.into_toml(&settings), Path::new("printed")).unwrap();
     let config = ResolvedConfig::resolve(printed).unwrap();
     assert_eq!(config, resolve(&line));
-    assert_eq!((config.history, config.archive.places.len()), (History::Age(Duration::from_secs(7 * 86_400)), 1));
+    assert_eq!((config.history, config.archive.places.len()), (History::Age(Duration::from_hours(7 * 24)), 1));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn retention_timers_and_limits_keep_etcds_units() {
     }
     let line = "--election-timeout 5000 --max-txn-ops 999999 --quota-backend-bytes -1 --auth-token jwt,ttl=10m";
     let ResolvedConfig { rtt, etcd, .. } = resolve(line);
-    assert_eq!((rtt, etcd.token_ttl), (Duration::from_millis(500), Some(Duration::from_secs(600))));
+    assert_eq!((rtt, etcd.token_ttl), (Duration::from_millis(500), Some(Duration::from_mins(10))));
     assert_eq!((etcd.txn_ops_max, etcd.quota_bytes), (Some(65_536), None));
     assert_eq!(translate(line, &[]).unwrap().warnings, ["--max-txn-ops is 999999; using the maximum, 65536"]);
 }

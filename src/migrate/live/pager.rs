@@ -119,7 +119,7 @@ fn subtree_end(key: &[u8], bits: usize) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

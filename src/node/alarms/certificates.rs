@@ -23,7 +23,7 @@ const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a certificate rejection is remembered, unless a handshake succeeds. Later rejections may look like plain
 /// connection resets, which must not clear the alarm.
-const REJECTION_KEPT: Duration = Duration::from_secs(120);
+const REJECTION_KEPT: Duration = Duration::from_mins(2);
 
 /// Spawns the tasks that raise and clear the alarms `certificate_expiring` and `certificate_rejected`.
 pub(in crate::node) fn spawn(context: &Arc<Context>, board: Board, tls: NodeTls) {

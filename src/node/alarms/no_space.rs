@@ -11,7 +11,7 @@ use crate::clock::{self, Instant};
 use crate::state::{Quota, Quotas};
 
 /// How long a refusal by the store's quota counts, unless space is freed earlier.
-const QUOTA_EXPIRY: Duration = Duration::from_secs(10 * 60);
+const QUOTA_EXPIRY: Duration = Duration::from_mins(10);
 
 /// How long a refusal for disk space counts. A disk that stays full has the alarm `disk_nearly_full`.
 const DISK_EXPIRY: Duration = Duration::from_secs(60);

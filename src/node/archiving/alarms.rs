@@ -22,10 +22,10 @@ const FAILING_GRACE: Duration = Duration::from_secs(3);
 const SILENT_MAX: Duration = Duration::from_secs(60);
 
 /// How long the alarm for a gap stays active.
-const GAP_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
+const GAP_ALARM_FOR: Duration = Duration::from_hours(24);
 
 /// How long the alarm for lost objects stays active.
-const LOST_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
+const LOST_ALARM_FOR: Duration = Duration::from_hours(24);
 
 /// The alarm is raised once entries have been unarchived for this long, and for ten flush intervals.
 const BEHIND_MAX: Duration = Duration::from_secs(60);
@@ -33,8 +33,8 @@ const BEHIND_FLUSHES_MAX: u32 = 10;
 
 /// How long an archive may go without a verification (nightly by default) and without a restore drill (weekly).
 /// `unverified_max` extends the first limit for a less frequent schedule.
-const UNVERIFIED_MAX: Duration = Duration::from_secs(3 * 24 * 3_600);
-const UNDRILLED_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
+const UNVERIFIED_MAX: Duration = Duration::from_hours(3 * 24);
+const UNDRILLED_MAX: Duration = Duration::from_hours(8 * 24);
 
 /// The current alarm conditions. Each target comes with its RPO, if known, and with the peers that use its name for a
 /// different store. `idle` lists the declared targets that this node does not archive to.

@@ -18,7 +18,7 @@ use crate::backup::seal::{Recipients, SealWriter};
 use crate::host;
 
 /// How often new records are copied.
-const INTERVAL: Duration = Duration::from_secs(5 * 60);
+const INTERVAL: Duration = Duration::from_mins(5);
 
 /// The pause after an attempt that could not copy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

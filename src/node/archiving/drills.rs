@@ -34,7 +34,7 @@ use crate::latest_value;
 use crate::types::{ClusterId, WallTime};
 
 /// How long a drill may take: a state of a terabyte at 50 MB/s.
-const TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
+const TIME_MAX: Duration = Duration::from_hours(6);
 
 /// How often the schedule is checked. The clock may be set, and another machine may have run a drill.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);

@@ -18,7 +18,7 @@ use crate::state::LogEntry;
 use crate::types::{LogIndex, LogPosition};
 
 /// The timeout for creating a snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// How long to wait for a majority to confirm the state hash for a snapshot, and the pause between attempts.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);

@@ -28,7 +28,7 @@ const LISTED_MAX: usize = 1_000;
 const WAITING_MAX: usize = 64;
 
 /// The catalogue is dropped after this time without a request.
-const CATALOGUE_KEPT: Duration = Duration::from_secs(300);
+const CATALOGUE_KEPT: Duration = Duration::from_mins(5);
 
 /// The store options that a restore may need and that hold no secret, without the provider prefix (such as `aws_`).
 const SHOWN_OPTIONS: [&str; 16] = [

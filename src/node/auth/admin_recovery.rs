@@ -44,7 +44,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const REQUEST_BYTES_MAX: u64 = 4 * 1024;
 
 /// The longest time for which a request is valid.
-pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(5 * 60);
+pub(crate) const LIFETIME_MAX: Duration = Duration::from_mins(5);
 
 /// The operator's request for a token.
 #[derive(Debug, Clone, Serialize, Deserialize)]

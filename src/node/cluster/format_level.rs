@@ -27,7 +27,7 @@ use crate::types::NodeId;
 use crate::types::limits::FIRST_IDS;
 
 /// The leader raises the level automatically once all members have supported the new one for this long.
-const AUTO_RAISE_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
+const AUTO_RAISE_DELAY: Duration = Duration::from_hours(24);
 
 /// The timeout of an automatic raise.
 const TIMEOUT: Duration = Duration::from_secs(10);

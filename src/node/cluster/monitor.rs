@@ -40,7 +40,7 @@ impl Monitor {
         let Self { transfers, level, submitter, datadir } = self;
         let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
         let (mut warned, mut supported_since) = (false, None);
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             prober.measure_fsyncs(raft);
             datadir.refresh(raft);
             prober.probe_all(raft, None).await;

@@ -47,7 +47,7 @@ impl Neighbours {
                  it, or this node can't rejoin through --initial-cluster if it loses its data"
             );
         }
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             self.context.split_guard.save(|saved| self.current_lineage(&raft, saved)).await;
             tokio::time::sleep(INTERVAL).await;
             if raft.roster().members.len() == 1 || round.is_multiple_of(ROUNDS_PER_SURVEY) {

@@ -28,7 +28,7 @@ use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// The time allowed for a paged listing, whose cursor may be sent to any node.
-const RETENTION_MIN: Duration = Duration::from_secs(10 * 60);
+const RETENTION_MIN: Duration = Duration::from_mins(10);
 
 /// How often the leader checks whether to compact.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -293,8 +293,8 @@ mod tests {
         let compact_to = |history: History| history.compact_to(&input(None), |_| None).map(Revision::get);
         assert_eq!(compact_to(History::All), None);
         assert_eq!(compact_to(History::Share), None);
-        assert_eq!(compact_to(History::Age(Duration::from_secs(60 * 60))), Some(40));
-        assert_eq!(compact_to(History::Age(Duration::from_secs(200 * 60))), None);
+        assert_eq!(compact_to(History::Age(Duration::from_hours(1))), Some(40));
+        assert_eq!(compact_to(History::Age(Duration::from_mins(200))), None);
         assert_eq!(compact_to(History::Revisions(30)), Some(70));
         assert_eq!(compact_to(History::Revisions(1_000)), None);
         assert_eq!(compact_to(History::Bytes(20_000)), Some(80));

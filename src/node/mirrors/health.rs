@@ -18,7 +18,7 @@ use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRejection, Rejection};
 
 /// How long the alarms `sync_unconfirmed` and `sync_switch_failed` stay active. A new switchover clears the latter.
-const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
+const FAILURE_REPORTED_FOR: Duration = Duration::from_hours(1);
 
 /// A check ends this long before the request's deadline, so that the client receives the reason.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(250);

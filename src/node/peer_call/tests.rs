@@ -81,5 +81,5 @@ fn a_peer_message_address_matches_only_its_cluster_id_and_recipient_id() {
 async fn a_forwarded_request_leaves_time_for_its_response() {
     let timeout_ms = |left_ms| forwarded_timeout_ms(clock::now() + Duration::from_millis(left_ms));
     assert_eq!([0, 800, 60_000].map(timeout_ms), [0, 700, 59_000]);
-    assert_eq!(forwarded_deadline(u64::MAX), clock::now() + Duration::from_secs(120));
+    assert_eq!(forwarded_deadline(u64::MAX), clock::now() + Duration::from_mins(2));
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use crate::clock::Instant;
 
 /// A refill whose downloads fail for this long is retried less often.
-const BACK_OFF_AFTER: Duration = Duration::from_secs(120);
+const BACK_OFF_AFTER: Duration = Duration::from_mins(2);
 
 /// The size of an offer that did not fit is assumed for this long, because each offer costs its source a snapshot.
-const OFFER_VALID_FOR: Duration = Duration::from_secs(600);
+const OFFER_VALID_FOR: Duration = Duration::from_mins(10);
 
 /// The longest pause between attempts that cost their source little.
 const PAUSE_MAX: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ use crate::types::{LogIndex, NodeId, Revision};
 const STATE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
 /// Differing digests start scrubs at most this often, because any reader can repeat the request.
-const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(600);
+const SCRUB_INTERVAL_MIN: Duration = Duration::from_mins(10);
 
 /// Whether the other replicas confirm data of this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -30,7 +30,7 @@ const SLICE_READS_MAX: usize = 2;
 const PART_BYTES: (u64, u64) = (64 * 1024, 4 * 1024 * 1024);
 
 /// An offered snapshot is released once no part was requested for this long.
-const OFFER_KEPT: Duration = Duration::from_secs(120);
+const OFFER_KEPT: Duration = Duration::from_mins(2);
 
 /// The limits and the offered snapshots with which this member serves the verification of others.
 pub(super) struct Donor {

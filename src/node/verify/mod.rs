@@ -62,10 +62,10 @@ use crate::telemetry::Metrics;
 use crate::types::{LogIndex, NodeId, Revision};
 
 /// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
-const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
+const FIRST_SCRUB_AFTER: Duration = Duration::from_mins(5);
 
 /// If the keys differ and no majority decides which replica is right, the next scrub starts within this time.
-const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_secs(600);
+const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_mins(10);
 
 /// The most digests that are confirmed at a time.
 const DIGEST_CALLS_MAX: usize = 4;
@@ -88,7 +88,7 @@ impl Default for VerifyConfig {
     fn default() -> Self {
         Self {
             compare_interval: Some(Duration::from_secs(2)),
-            scrub_interval: Some(Duration::from_secs(6 * 3_600)),
+            scrub_interval: Some(Duration::from_hours(6)),
             scrub_bytes_per_second: 8 * 1024 * 1024,
             repairs: true,
         }

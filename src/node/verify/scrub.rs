@@ -38,7 +38,7 @@ const REST_MAX: Duration = Duration::from_secs(10);
 const BACKLOG_PERCENT_MAX: usize = 25;
 
 /// The timeout for the snapshot that replaces a corrupt file.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// How often a scrub checks whether its comparison of the state hash is done.
 const COMPARISON_POLL: Duration = Duration::from_millis(20);

@@ -1,7 +1,5 @@
 //! The leader's side of early commit: which entries get a flush notice, and the read index that covers them.
 
-use std::convert::Infallible;
-
 use parking_lot::Mutex;
 
 use super::notifier::Announcement;
@@ -66,7 +64,7 @@ impl EarlyCommit {
     }
 
     /// Offers an entry for early commit once it is appended. Never returns: drop it when the entry is committed.
-    pub(in crate::raft) async fn offer(&self, append: AppendWatch, forwarded: Vec<ForwardedCommands>) -> Infallible {
+    pub(in crate::raft) async fn offer(&self, append: AppendWatch, forwarded: Vec<ForwardedCommands>) -> ! {
         let Self(shared) = self;
         if let Some(entry) = append.log_id().await {
             if forwarded.is_empty() {

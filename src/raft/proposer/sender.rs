@@ -62,12 +62,13 @@ impl RoundSender {
         let batch = Batch::with_capacity(&commands, bytes_of(&groups));
         let is_offered = !forwarded.is_empty() || self.early_commit.has_distant_readers();
         let append = is_offered.then(|| self.log.appends.watch(&batch));
-        let offer = async { Some(self.early_commit.offer(append?, forwarded).await) };
+        // Ends only if there is nothing to offer.
+        let offer = async { self.early_commit.offer(append?, forwarded).await };
         let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
         let result = tokio::select! {
             biased;
             result = write => result,
-            Some(never) = offer => match never {},
+            Some::<!>(never) = offer => never,
             () = self.probe.leadership.cut_off() => {
                 let reason = "the leader lost its quorum while the write was in flight";
                 return refuse(groups, |_| true, &ProposeError::Unknown(reason.into()));

@@ -10,7 +10,7 @@ use crate::transport::BoxFuture;
 use crate::types::NodeId;
 
 /// An idle disk looks fast, so a member that has yielded the leadership is not preferred again for this long.
-const YIELD_MEMORY: Duration = Duration::from_secs(600);
+const YIELD_MEMORY: Duration = Duration::from_mins(10);
 
 impl RaftNode {
     /// Whether a member would probably yield the leadership if it were transferred there.

@@ -443,10 +443,10 @@ pub(in crate::raft) fn decode_response(bytes: &[u8]) -> Result<Response, Message
 pub fn vote_given(request: &[u8], response: &[u8]) -> Option<Vote> {
     let (_, request): (Envelope, Request) = decode(request).ok()?;
     match (request, decode_response(response).ok()?) {
-        (Request::Vote(asked), Response::Vote(answer)) => Some(asked.vote).filter(|_| answer.vote_granted),
+        (Request::Vote(asked), Response::Vote(answer)) => answer.vote_granted.then_some(asked.vote),
         (Request::Append(sent), Response::Append(answer)) => {
             let follows = matches!(answer, AppendResponse::Success | AppendResponse::PartialSuccess(_));
-            Some(sent.vote).filter(|_| follows)
+            follows.then_some(sent.vote)
         }
         _ => None,
     }

@@ -230,6 +230,7 @@ impl PeerClient {
         })
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     async fn request_vote(
         &self,
         rpc: wire::VoteRequest,
@@ -262,6 +263,7 @@ impl PeerClient {
         Ok(())
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     async fn ask_for_vote(
         &self,
         request: Request,

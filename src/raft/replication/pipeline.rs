@@ -52,7 +52,7 @@ where
     Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
         let mut pipeline = pipeline?;
         match pipeline.next().await {
-            Ok(Some((answer, last))) => Some((Ok(answer), Some(pipeline).filter(|_| !last))),
+            Ok(Some((answer, last))) => Some((Ok(answer), (!last).then_some(pipeline))),
             Ok(None) => None,
             Err(error) => Some((Err(error.into()), None)),
         }

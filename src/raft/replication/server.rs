@@ -41,7 +41,7 @@ use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, OLD_FRAME_BYTES_MAX,
 use crate::types::{ClusterId, NodeId};
 
 /// The upper limit for the timeout that a caller requests.
-const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT_MAX: Duration = Duration::from_mins(2);
 
 /// The most bytes of outcomes in the response to a forwarded round: a frame, less its overhead.
 fn outcomes_bytes_max(level: Level) -> usize {

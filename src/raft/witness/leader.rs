@@ -22,7 +22,7 @@ use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
 use crate::types::NodeId;
 
 /// How often the floor follows the log during an engagement. Each time adds an object.
-const FLOOR_INTERVAL: Duration = Duration::from_secs(600);
+const FLOOR_INTERVAL: Duration = Duration::from_mins(10);
 
 pub(super) struct WitnessLeader<'a> {
     pub(super) node: &'a Failover,

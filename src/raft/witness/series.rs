@@ -14,11 +14,11 @@ use crate::clock::{self, Instant};
 use crate::raft::types::LeaderId;
 
 /// How often the store is opened again, and the whole series is listed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+const CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
 /// How often writers race for a new object, and the limit to which that doubles while deletes fail.
 const RACE_INTERVAL: Duration = Duration::from_secs(60);
-const LONG_RACE_INTERVAL: Duration = Duration::from_secs(900);
+const LONG_RACE_INTERVAL: Duration = Duration::from_mins(15);
 
 const FENCED: &str = "the witness was fenced by 'quorate recover --fence-witness', and grants no vote; stop this \
                       member if the recovered cluster has replaced this one, and otherwise replace the witness";

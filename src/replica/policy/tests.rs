@@ -3,7 +3,7 @@
 //! The model counts bytes. A log index is the number of bytes written before it.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::host::DiskSpace;

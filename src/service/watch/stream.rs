@@ -26,7 +26,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The bounds of that time. The lower one is etcd's, and the upper one keeps the timer from overflowing.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_hours(365 * 24);
 
 /// How often an idle stream checks that its caller's credential is still valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

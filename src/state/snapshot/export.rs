@@ -4,7 +4,6 @@
 //! can resume, and a first pass can compute the length and SHA-256 that a download announces. Every value is verified
 //! in each pass.
 
-use std::convert::Infallible;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -82,7 +81,7 @@ pub(crate) fn export_summary(path: &Path) -> Result<SnapshotSummary, SnapshotErr
     Ok(encoder.finish(&meta, keys).map_err(unencodable)?.0)
 }
 
-fn unencodable(error: WriteError<Infallible>) -> SnapshotError {
+fn unencodable(error: WriteError<!>) -> SnapshotError {
     SnapshotError::Io { action: "export the snapshot".into(), source: io::Error::other(error) }
 }
 

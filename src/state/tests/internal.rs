@@ -147,7 +147,7 @@ fn load_rejects_user_records_after_internal_ones_and_a_future_internal_revision(
     let (applied, good) = (pinned.applied().clone(), records(&pinned));
     let refused = |applied: &Applied, records: Vec<VersionedRecord>| {
         let engine = MemoryEngine::new();
-        let records = records.into_iter().map(Ok::<_, std::convert::Infallible>);
+        let records = records.into_iter().map(Ok::<_, !>);
         let error = load(&engine, applied, records).unwrap_err();
         assert!(Applied::of(&engine).unwrap().is_none());
         error

@@ -1,6 +1,5 @@
 //! Tests of loading a copy of the state, and of rejecting an invalid copy.
 
-use std::convert::Infallible;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -23,7 +22,7 @@ fn source() -> Harness {
     harness
 }
 
-fn try_load(applied: &Applied, records: Vec<VersionedRecord>) -> Result<MemoryEngine, LoadError<Infallible>> {
+fn try_load(applied: &Applied, records: Vec<VersionedRecord>) -> Result<MemoryEngine, LoadError<!>> {
     let engine = MemoryEngine::new();
     let result = load(&engine, applied, records.into_iter().map(Ok));
     if result.is_err() {
@@ -153,7 +152,7 @@ fn the_empty_state_is_loaded_too() {
 fn an_engine_failure_stops_the_load_and_is_the_reported_error() {
     let pinned = source().machine.pin();
     // Enough records to fill the queue of chunks.
-    let many = || records(&pinned).into_iter().chain((0..200).map(later_record)).map(Ok::<_, Infallible>);
+    let many = || records(&pinned).into_iter().chain((0..200).map(later_record)).map(Ok::<_, !>);
     for nth in [1, 2, 7, 60] {
         let engine = MemoryEngine::new();
         engine.fail(FaultPoint::Commit, nth);

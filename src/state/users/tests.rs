@@ -266,7 +266,7 @@ impl LeaseLookup for NoClaims {
 }
 
 /// A caller with or without claim mappings, and the numbers of its user and its mappings.
-fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec<usize>) {
+fn random_caller(random: &mut impl rand::RngExt, numbers: usize) -> (Principal, Vec<usize>) {
     let subjects: Vec<usize> = (0..random.random_range(1..4)).map(|_| random.random_range(0..numbers)).collect();
     let user = format!("u{}", subjects[0]);
     if subjects.len() == 1 {
@@ -282,7 +282,7 @@ fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec
 #[test]
 fn no_request_accesses_a_key_outside_the_callers_permissions() {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const USERS: usize = 40;
     let requests: usize = crate::test_support::scale::short_or_long(100_000, 1_000_000);

@@ -26,7 +26,7 @@ const BATCH_TYPE: &str = "application/cloudevents-batch+json; charset=UTF-8";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The longest `Retry-After` that is honoured, so that a wrong header cannot stop a feed for days.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 
 /// The most concurrent requests, and the most bytes of events in one request.
 const REQUESTS_MAX: usize = 16;
@@ -99,7 +99,8 @@ impl Webhook {
             request = request.header("webhook-signature", signer.sign(id, seconds, &body));
         }
         if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            // As text, a header value may hold only ASCII.
+            request = request.header(AUTHORIZATION, format!("Bearer {token}").into_bytes());
         }
         let response = request.body(body).send().await.map_err(|error| {
             // The URL may contain a secret.

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Mix;
@@ -75,7 +75,7 @@ impl ActionGenerator {
     }
 
     /// The next action.
-    pub(super) fn choose(&mut self, mix: Mix, keys: &KeySpace, value_size: usize, random: &mut impl Rng) -> Action {
+    pub(super) fn choose(&mut self, mix: Mix, keys: &KeySpace, value_size: usize, random: &mut impl RngExt) -> Action {
         let table = match mix {
             Mix::Default => DEFAULT,
             Mix::Registers => REGISTERS,
@@ -124,7 +124,7 @@ impl ActionGenerator {
         }
     }
 
-    fn txn(&mut self, key_group: &KeyGroup, value_size: usize, random: &mut impl Rng) -> Txn {
+    fn txn(&mut self, key_group: &KeyGroup, value_size: usize, random: &mut impl RngExt) -> Txn {
         let keys = key_group.several(3, random);
         let put = |key: &String, value| TxnOp::Put { key: key.clone(), value };
         let gets: Vec<TxnOp> = keys.iter().map(|key| TxnOp::Get { key: key.clone() }).collect();
@@ -166,7 +166,7 @@ impl ActionGenerator {
     }
 
     /// A key and a mod revision that the client has seen for it. Keys of `key_group` are preferred.
-    fn remembered(&self, key_group: &KeyGroup, random: &mut impl Rng) -> (String, u64) {
+    fn remembered(&self, key_group: &KeyGroup, random: &mut impl RngExt) -> (String, u64) {
         let of_group = |record: &&(String, u64)| record.0.starts_with(&key_group.prefix);
         self.records.iter().rev().find(of_group).cloned().unwrap_or_else(|| (key_group.one(random), self.newest.max(1)))
     }

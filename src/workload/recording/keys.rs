@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::index::sample;
 
 /// The keys in a group, which is also the most that one listing returns.
@@ -50,7 +50,7 @@ impl KeySpace {
     }
 
     /// A group for the next operation.
-    pub(super) fn choose(&self, random: &mut impl Rng) -> KeyGroup {
+    pub(super) fn choose(&self, random: &mut impl RngExt) -> KeyGroup {
         let number = random.random_range(0..self.groups.len());
         let group = &self.groups[number];
         let chosen = group.chosen.fetch_add(1, Ordering::Relaxed);
@@ -82,12 +82,12 @@ impl KeyGroup {
     }
 
     /// A random key of the group.
-    pub(super) fn one(&self, random: &mut impl Rng) -> String {
+    pub(super) fn one(&self, random: &mut impl RngExt) -> String {
         self.key(random.random_range(0..self.keys))
     }
 
     /// Up to `wanted` distinct random keys of the group.
-    pub(super) fn several(&self, wanted: usize, random: &mut impl Rng) -> Vec<String> {
+    pub(super) fn several(&self, wanted: usize, random: &mut impl RngExt) -> Vec<String> {
         let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
         let chosen = sample(random, keys, wanted.min(keys));
         chosen.iter().map(|number| self.key(number as u64)).collect()

@@ -1,6 +1,6 @@
 //! Disks that are filled by value files, which the snapshots link.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::*;
 use crate::cluster_process::rebuilding::snapshot_files;

@@ -66,7 +66,7 @@ async fn a_renewed_token_is_sent_before_the_receiver_rejects_the_old_one() {
     let mut declared = changes_to(&receiver.url);
     declared["token_file"] = json!("token");
     add(&http, "/v1/syncs/hook", declared).await;
-    for token in ["first", "second"] {
+    for token in ["first", "sécond"] {
         std::fs::write(file.with_extension("new"), token).unwrap();
         std::fs::rename(file.with_extension("new"), &file).unwrap();
         let bearer = format!("Bearer {token}");

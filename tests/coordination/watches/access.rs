@@ -59,7 +59,7 @@ async fn a_watch_whose_token_expires_ends_at_the_last_change_it_delivered() {
 
 #[apply(current_thread_test!)]
 async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_as_delivered() {
-    let limits = (MIB, Duration::from_secs(3_600));
+    let limits = (MIB, Duration::from_hours(1));
     let node = support::single_node_with(|api| (api.answer_bytes_max, api.idle_timeout) = limits).await;
     let http = Http::new(&node.url);
     let root = enable_auth(&http).await;

@@ -1,7 +1,6 @@
 //! A model of etcd as the source of a migration: its gRPC methods, its snapshot file, and faults on demand.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -234,7 +233,7 @@ impl Source {
     async fn respond(
         self,
         request: Request<Incoming>,
-    ) -> Result<Response<StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>>, hyper::Error> {
+    ) -> Result<Response<StreamBody<BoxStream<'static, Result<Frame<Bytes>, !>>>>, hyper::Error> {
         let (head, mut body) = request.into_parts();
         let message = body.frame().await.transpose()?.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
         let method = head.uri.path().rsplit('/').next().unwrap_or_default();

@@ -34,7 +34,7 @@ impl Setup {
     async fn start(in_flight_max: usize) -> Self {
         let node = support::single_node_with(|api| {
             (api.answer_bytes_max, api.in_flight_max) = (MEMORY, in_flight_max);
-            (api.idle_timeout, api.default_timeout) = (Duration::from_secs(3_600), Duration::from_secs(60));
+            (api.idle_timeout, api.default_timeout) = (Duration::from_hours(1), Duration::from_secs(60));
         })
         .await;
         put(&connect(&node.url), "large", &"x".repeat(VALUE_BYTES)).await.unwrap();

@@ -24,7 +24,7 @@ use quorate::raft::types::Payload;
 use quorate::state::{LogContent, LogEntry, StateConfig};
 use quorate::storage::MemoryEngine;
 use quorate::types::{ClusterId, LogIndex, LogPosition};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::runtime::{Builder, Runtime};
 

@@ -8,7 +8,7 @@ use futures::FutureExt;
 use quorate::node::{Consistency, Node, ReadError, ReadOptions, WriteError};
 use quorate::state::{RangeRead, Record};
 use quorate::types::{KeyRange, Revision};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::Violation;

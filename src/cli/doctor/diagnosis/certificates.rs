@@ -8,7 +8,7 @@ use crate::cli::fields::time;
 use crate::types::WallTime;
 
 /// Earlier than the alarm, because `doctor` is run only now and then.
-const WARNING_TIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 
 pub(super) fn warnings(reports: &BTreeMap<u64, MemberReport>) -> Vec<Warning> {
     let renew = "run 'quorate init CLUSTER --renew', or see docs/operate/tls.md#renewing-a-certificate";

@@ -324,7 +324,7 @@ async fn responses_have_a_date_except_those_of_grpc() {
     let mut request = request("POST", "/", String::new());
     let response = sender.send_request(request.clone()).await.unwrap();
     let date = httpdate::parse_http_date(response.headers()["date"].to_str().unwrap()).unwrap();
-    assert!(date.elapsed().unwrap() < Duration::from_secs(3_600));
+    assert!(date.elapsed().unwrap() < Duration::from_hours(1));
     request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
     assert_eq!(sender.send_request(request).await.unwrap().headers().get("date"), None);
     drop((response, sender));

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::*;
 
@@ -31,7 +31,7 @@ async fn child_writes_until_it_is_killed() {
 }
 
 /// Writes entries and votes, and prints each once it is durable. Runs until a write fails or the parent kills it.
-async fn write_and_promise(store: &mut LogStore) -> io::Result<std::convert::Infallible> {
+async fn write_and_promise(store: &mut LogStore) -> io::Result<!> {
     let mut next = store.last().map_or(0, |last| last.index.get() + 1);
     let mut term = store.read_vote().await?.map_or(1, |vote| vote.leader_id.term.get());
     let mut out = std::io::stdout();

@@ -1,7 +1,5 @@
 //! Tests that waiting for openraft's metrics does not cause a busy loop: openraft republishes them after every request.
 
-use openraft::async_runtime::watch::WatchReceiver as _;
-
 use super::*;
 
 /// How long metrics updates are counted.

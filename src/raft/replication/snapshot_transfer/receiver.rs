@@ -20,7 +20,7 @@ use crate::replica::snapshot_store::Fingerprint;
 use crate::types::LogPosition;
 
 /// If no part arrives for this long, the preload is aborted to free its threads and memory. The next part restarts it.
-const STALL_MAX: Duration = Duration::from_secs(120);
+const STALL_MAX: Duration = Duration::from_mins(2);
 
 /// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
 /// that disk.
@@ -30,7 +30,7 @@ const SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
 /// limits. The size of a state is known only once it is loaded.
 const RETRY_PAUSE_TIMES: u32 = 4;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
+const RETRY_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 /// Why a part of a snapshot was rejected.
 #[derive(Debug, thiserror::Error)]

@@ -28,14 +28,14 @@ use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
 
 /// How long the member may take to verify and install the whole file.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const INSTALL_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The pause before resuming an interrupted transfer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A transfer is abandoned, and its hold on the log released, after this time without progress. The next transfer uses
 /// the newest file. It is long enough to restart a member.
-const STALLED_MAX: Duration = Duration::from_secs(120);
+const STALLED_MAX: Duration = Duration::from_mins(2);
 
 /// Why a transfer did not complete.
 enum SendError {

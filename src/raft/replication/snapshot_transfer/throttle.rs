@@ -73,7 +73,7 @@ mod tests {
     async fn idle_time_does_not_allow_a_burst() {
         let throttle = Throttle::new(MIB as u64);
         throttle.take(MIB).await;
-        tokio::time::sleep(Duration::from_secs(3_600)).await;
+        tokio::time::sleep(Duration::from_hours(1)).await;
         let started = clock::now();
         for _ in 0..11 {
             throttle.take(MIB).await;

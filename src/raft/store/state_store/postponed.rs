@@ -15,7 +15,7 @@ use crate::replica::load::{load_postponed, mark_if_corrupt};
 /// After a load that did not fit, the next one waits for this multiple of its duration, within these limits.
 const RETRY_PAUSE_TIMES: u32 = 4;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
+const RETRY_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 impl StateStore {
     /// Does nothing unless the state is a placeholder.

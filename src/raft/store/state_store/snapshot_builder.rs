@@ -31,10 +31,10 @@ const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } el
 
 /// While compaction runs, that pause can last this multiple of the failed attempt, up to a limit.
 const COMPACTION_WAIT_TIMES: u32 = 4;
-const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(300);
+const COMPACTION_WAIT_MAX: Duration = Duration::from_mins(5);
 
 /// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
-const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
+const MISMATCH_PAUSE: Duration = Duration::from_mins(10);
 
 /// The pause before retrying a snapshot that can't be written without a lost value, because it can't be shared.
 const LOST_VALUE_PAUSE: Duration = Duration::from_secs(10);

@@ -14,9 +14,9 @@ fn drafted(folder: &Path, old: &[u8], newer: &[VersionedRecord], meta: &Snapshot
     let mut draft = reader.into_draft().unwrap();
     let begin = draft.next_revision();
     for record in newer.iter().filter(|record| record.revision >= begin) {
-        draft.push::<Infallible>(record).unwrap();
+        draft.push::<!>(record).unwrap();
     }
-    let summary = draft.finish::<Infallible>(&path, meta, 3).unwrap();
+    let summary = draft.finish::<!>(&path, meta, 3).unwrap();
     assert!(!temporary(&path).exists());
     (path, summary)
 }
@@ -62,7 +62,7 @@ fn an_unfinished_incremental_snapshot_build_leaves_no_file() {
     let draft = || {
         let mut draft = Draft::create(&temporary(&path)).unwrap();
         for record in some_records() {
-            draft.push::<Infallible>(&record).unwrap();
+            draft.push::<!>(&record).unwrap();
         }
         draft
     };
@@ -77,20 +77,20 @@ fn an_unfinished_incremental_snapshot_build_leaves_no_file() {
     assert_eq!(names(), 0);
     // Records that do not match the header.
     let other = SnapshotMeta { hash: 1, ..meta_of(&some_records()) };
-    let refused = draft().finish::<Infallible>(&path, &other, 3).unwrap_err();
+    let refused = draft().finish::<!>(&path, &other, 3).unwrap_err();
     assert!(matches!(refused, WriteError::Mismatch(_)), "{refused}");
     let large = SnapshotMeta { membership: Bytes::from(vec![0; 1 << 19]), ..meta_of(&some_records()) };
-    let refused = draft().finish::<Infallible>(&path, &large, 3).unwrap_err();
+    let refused = draft().finish::<!>(&path, &large, 3).unwrap_err();
     assert!(matches!(refused, WriteError::HeaderTooLarge(_)), "{refused}");
     assert_eq!(names(), 0);
     // Records out of order.
-    let refused = draft().push::<Infallible>(&put("z", 6, "")).unwrap_err();
+    let refused = draft().push::<!>(&put("z", 6, "")).unwrap_err();
     assert!(matches!(refused, WriteError::Unsorted { .. }), "{refused}");
 }
 
 #[test]
 fn corruption_of_copied_blocks_is_detected_when_the_new_snapshot_is_read_back() {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     let (_folder, path) = folder_and_path();
     // Enough incompressible data that most of it has left the write buffer.
@@ -104,7 +104,7 @@ fn corruption_of_copied_blocks_is_detected_when_the_new_snapshot_is_read_back() 
     let at = written.len() - 1_000;
     written[at] ^= 1;
     fs::write(temporary(&path), written).unwrap();
-    let refused = reader.into_draft().unwrap().finish::<Infallible>(&path, &meta_of(&records), 1).unwrap_err();
+    let refused = reader.into_draft().unwrap().finish::<!>(&path, &meta_of(&records), 1).unwrap_err();
     assert!(matches!(refused, WriteError::ReadBack(_)), "{refused}");
     assert!(!path.exists());
 }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::state::command::{Command, Operation};
 use crate::state::users::{CopyBatch, CopyChange, CopyStep, EntryValue, UserCopy};

@@ -1,6 +1,6 @@
 //! Generates requests of the Auth service, and other requests by users with random permissions.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::super::session::{Action, FOREIGN_TOKEN};

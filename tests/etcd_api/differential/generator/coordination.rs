@@ -1,6 +1,6 @@
 //! Generates requests of the Lease, Watch, Lock and Election services.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::super::session::{Action, CHOSEN_LEASE};

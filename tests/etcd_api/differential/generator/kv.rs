@@ -1,6 +1,6 @@
 //! Generates requests of the KV service: puts, ranges, deletes, transactions and compactions, also at their limits.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::Generator;

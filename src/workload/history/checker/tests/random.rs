@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::super::*;
 use super::super::{Verdict, check_history};
@@ -23,12 +23,12 @@ struct Shape {
 }
 
 /// The response to a stale read, at a random past revision.
-fn stale_response(store: &Store, get: &Get, random: &mut impl Rng) -> Response {
+fn stale_response(store: &Store, get: &Get, random: &mut impl RngExt) -> Response {
     let revision = random.random_range(0..=store.revision);
     store.read(&Action::Get(get.clone()), revision, None)
 }
 
-fn action(shape: Shape, number: usize, store: &Store, random: &mut impl Rng) -> Action {
+fn action(shape: Shape, number: usize, store: &Store, random: &mut impl RngExt) -> Action {
     let key = |random: &mut SmallRng| format!("k{}", random.random_range(0..shape.keys));
     let mut own = SmallRng::seed_from_u64(random.random());
     let (first, second) = (key(&mut own), key(&mut own));
@@ -111,10 +111,10 @@ fn valid_history(shape: Shape, listings: bool, seed: u64) -> Vec<Operation> {
 }
 
 /// Mutates one field of a random response, or the timing of an operation.
-fn mutate(operations: &mut [Operation], random: &mut impl Rng) {
+fn mutate(operations: &mut [Operation], random: &mut impl RngExt) {
     let at = random.random_range(0..operations.len());
     let other = random.random_range(0..operations.len());
-    let step = |number: &mut Option<u64>, random: &mut dyn rand::RngCore| {
+    let step = |number: &mut Option<u64>, random: &mut dyn rand::Rng| {
         *number =
             number.map(|number| if random.random_bool(0.5) { number + 1 } else { number.saturating_sub(1).max(1) });
     };

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::super::*;
 use super::super::{Verdict, check_history};
@@ -48,7 +48,7 @@ struct Shape {
 }
 
 impl Shape {
-    fn drawn(random: &mut impl Rng) -> Self {
+    fn drawn(random: &mut impl RngExt) -> Self {
         let most = *[30, 100, 300, 600].choose(random).unwrap();
         Self {
             operations: random.random_range(10..most),

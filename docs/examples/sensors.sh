@@ -71,7 +71,7 @@ sensor station "20 22"
 wait_for '"value":"22"' "$DIR/measured"
 
 # Each sensor's key expires shortly after its last keepalive.
-while quorate list air/ --keys-only --output json | grep -q "\"key\""; do sleep 0.2; done
+while grep -q "\"key\"" < <(quorate list air/ --keys-only --output json); do sleep 0.2; done
 for value in 12 14 31 35 38 20 22; do grep -q "\"value\":\"$value\"" "$DIR/measured" || exit 1; done
 echo "all measurements were collected, and no sensor reports any more"
 if [ -e "$DIR/display" ]; then

@@ -13,7 +13,7 @@ mkdir fixture
 tar -xzf "$REPOSITORY/tests/fixtures/cluster-11088eb.tar.gz" -C fixture
 mv fixture/archive bucket
 cp fixture/key.txt key.txt
-cp -r fixture/n1/sync-files sync-files
+cp -R fixture/n1/sync-files sync-files
 RECIPIENT=$(grep -Eo 'age1[a-z0-9]{50,}' key.txt)
 ROOT=$(<fixture/root.token) BILLING=$(<fixture/billing.token)
 quorate tls init --node n1=n1.example --node n2=n2.example --node n3=n3.example --node n4=10.0.0.4 --node n11=10.1.0.1

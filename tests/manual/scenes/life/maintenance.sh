@@ -49,7 +49,7 @@ finish_round() {
 
 # Certificates are renewed.
 operator
-cp -rp "prod/n$LAST" older-folder
+cp -Rp "prod/n$LAST" older-folder
 for _ in 1 2; do
     printed maintenance '--renew'
 done

@@ -193,6 +193,9 @@ async fn a_leader_finds_the_end_of_a_short_log_without_a_binary_search() {
     let mut cluster = Cluster::start(3).await;
     let (old, lagging) = (cluster.leader().await, cluster.follower().await);
     let next = 6 - old - lagging;
+    // The hint names an applied entry.
+    cluster.write(old, "first").await;
+    until("it has applied an entry", || cluster.value(lagging, "first").is_some()).await;
     cluster.stop(lagging).await;
     for number in 0..256 {
         cluster.write(old, &number.to_string()).await;

@@ -504,7 +504,7 @@ fn tuning(settings: &NodeSettings, rtt: Duration, memory: &MemoryBudget) -> Resu
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The upper bound of `etcd_progress_interval` and `etcd_token_ttl`: ten years.
-const ETCD_DURATION_MAX: Duration = Duration::from_hours(87660);
+const ETCD_DURATION_MAX: Duration = Duration::from_secs(10 * 31_557_600);
 
 fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
     let duration = |key: &str, value: Option<Span>, least: Duration| {

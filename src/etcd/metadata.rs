@@ -18,7 +18,7 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Longer timeouts are capped to this, so that computing a deadline cannot overflow. gRPC allows 11,000 years.
-const TIMEOUT_MAX: Duration = Duration::from_hours(3650 * 24);
+const TIMEOUT_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Looks up one item of metadata by its name in gRPC.
 macro_rules! item {

@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn an_ambiguous_value_keeps_its_meaning_and_gets_a_warning() {
-        assert_eq!(parse_duration("5M"), Ok(Duration::from_mins(219168)));
+        assert_eq!(parse_duration("5M"), Ok(Duration::from_secs(5 * 2_630_016)));
         assert_eq!(parse_size("30m"), Ok(30_000_000));
         for (quantity, text, warning) in [
             (Quantity::Duration, "5M", "'5M' is read as 5months"),

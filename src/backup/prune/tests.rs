@@ -15,7 +15,7 @@ const ONLY_NEWEST: RetentionPolicy =
     RetentionPolicy { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
 
 /// A window that is long enough for the sample, whose timestamps are years old.
-const ALL: RetentionPolicy = RetentionPolicy { window: Duration::from_hours(36500 * 24), ..ONLY_NEWEST };
+const ALL: RetentionPolicy = RetentionPolicy { window: Duration::from_hours(100 * 365 * 24), ..ONLY_NEWEST };
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

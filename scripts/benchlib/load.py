@@ -1,6 +1,8 @@
 """Throughput and latency on loopback: by the number of clients, and by the size of values."""
 
-from benchlib.lab import Lab, Samples, record, wait_idle
+import contextlib
+
+from benchlib.lab import VALUE_BYTES, Lab, Samples, record, wait_idle
 
 CLIENTS = (1, 4, 16, 64, 256, 1024)
 TYPICAL_CLIENTS = 64
@@ -20,26 +22,31 @@ def value_case(operation: str, kib: int) -> str:
     return f"{operation} of {kib} KiB"
 
 
-def by_clients(lab: Lab) -> Samples:
+def compare(lab: Lab, keys: int, value_bytes: int, loads: dict[str, tuple[str, int]]) -> Samples:
+    """Each round has fresh clusters. They take turns at each load, because a machine's speed changes within seconds."""
     samples: Samples = {}
-    loads = [(operation, clients) for operation in OPERATIONS for clients in CLIENTS]
-    for system in lab.turns(lab.systems):
-        with lab.cluster(system) as cluster:
-            generator = lab.filled(cluster, KEYS)
-            for kind, clients in [*loads, ("cas", TYPICAL_CLIENTS), ("watch", WATCHED_WRITERS)]:
-                figures = lab.measure(cluster, generator, kind, clients, "--watchers", WATCHERS)
-                record(samples, clients_case(kind, clients), system.title, figures)
-                wait_idle(cluster.processes)
+    for number in range(lab.rounds):
+        systems = lab.systems[:: -1 if number % 2 else 1]
+        with contextlib.ExitStack() as stack:
+            clusters = [stack.enter_context(lab.cluster(system, number=at)) for at, system in enumerate(systems)]
+            generators = [lab.filled(cluster, keys, value_bytes) for cluster in clusters]
+            for case, (kind, clients) in loads.items():
+                for cluster, generator in zip(clusters, generators):
+                    figures = lab.measure(cluster, generator, kind, clients, "--watchers", WATCHERS)
+                    record(samples, case, cluster.store.title, figures)
+                    wait_idle(cluster.processes)
     return samples
+
+
+def by_clients(lab: Lab) -> Samples:
+    loads = [(operation, clients) for operation in OPERATIONS for clients in CLIENTS]
+    loads += [("cas", TYPICAL_CLIENTS), ("watch", WATCHED_WRITERS)]
+    return compare(lab, KEYS, VALUE_BYTES, {clients_case(*load): load for load in loads})
 
 
 def by_value_size(lab: Lab) -> Samples:
     samples: Samples = {}
     for kib in VALUE_KIB:
-        for system in lab.turns(lab.systems):
-            with lab.cluster(system) as cluster:
-                generator = lab.filled(cluster, min(KEYS, VALUES_KIB_MAX // kib), kib << 10)
-                for operation in OPERATIONS:
-                    figures = lab.measure(cluster, generator, operation, VALUE_CLIENTS)
-                    record(samples, value_case(operation, kib), system.title, figures)
+        loads = {value_case(operation, kib): (operation, VALUE_CLIENTS) for operation in OPERATIONS}
+        samples |= compare(lab, min(KEYS, VALUES_KIB_MAX // kib), kib << 10, loads)
     return samples

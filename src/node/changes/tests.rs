@@ -228,6 +228,25 @@ async fn a_resumed_watch_reads_no_history_before_the_first_change_of_its_key() {
 }
 
 #[tokio::test]
+async fn a_watcher_that_is_behind_skips_the_segments_between_its_changes_up_to_its_limit() {
+    let mut source = Source::new();
+    let changes = source.changes();
+    tokio::spawn(changes.clone().dispatch());
+    let mut live = changes.watch(everything(0, false));
+    for revision in 1..=30 {
+        source.write(vec![put(u8::from(revision % 10 != 1), 1)]);
+        read_all(&mut live, source.revision()).await;
+    }
+    let mut behind = changes.watch(WatchSpec { selector: Selector::Key(key(0)), ..everything(0, false) });
+    let mut reads = Vec::new();
+    while let Some(key) = behind.unread(Revision::new(25)) {
+        let changes = behind.read_cached(key).unwrap().iter().count();
+        reads.push((changes, behind.delivered().get()));
+    }
+    assert_eq!(reads, [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
+}
+
+#[tokio::test]
 async fn a_new_watch_does_not_replay_compacted_changes_from_the_cache() {
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);

@@ -60,3 +60,22 @@ fn a_forwarded_write_that_times_out_at_the_leader_is_not_reported_as_rejected() 
     assert_eq!(measures.elections_in(READY..end), 0);
     assert!(measures.writes[0].sent == sent && measures.writes[0].answered > expired, "{:?}", measures.writes[0]);
 }
+
+/// The leader commits the write with machine 2, and dies. Machine 1 sees only a broken connection, and then no leader.
+#[apply(concurrent_test!)]
+fn a_forwarded_write_whose_response_is_lost_is_not_reported_as_rejected() {
+    let [sent, killed, elected, end] = [5, 40, 2_000, 3_000].map(|steps| READY + steps);
+    let faults = [
+        vec![
+            (READY, Fault::OneWay { from: 0, to: 1, steps: killed - READY }),
+            (killed, Fault::Reset { from: 1, to: 0, steps: 1 }),
+            (killed, Fault::Kill { place: 0, back_after: end }),
+        ],
+        hold(PreVote, 1, &[2], READY..elected),
+        hold(PreVote, 2, &[1], READY..elected),
+    ];
+    let measures = Scenario::local(&[1], &[]).without_leases().run_with_starts(&[sent], end, faults.concat()).measures;
+    assert_eq!(measures.elections_in(READY..elected), 0);
+    // A client repeats a write with an unknown outcome, and drops a rejected one.
+    assert!(measures.writes[0].sent == sent && measures.writes[0].answered >= elected, "{:?}", measures.writes[0]);
+}

@@ -54,7 +54,7 @@ use world::{Failure, Options, Planted, Report, run};
 const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
 
-/// The seeds of the short tier. The first four find every mutant that names no test (`scripts/mutants --short`).
+/// The seeds of the short tier. They must find the mutants that name no test (`scripts/mutants --short`).
 /// Seed 10 raises the format level with users, and seed 12 has local reads at every member.
 const SHORT_RUN_SEEDS: [u64; 6] = [0, 1, 2, 6, 10, 12];
 

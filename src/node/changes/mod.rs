@@ -50,6 +50,9 @@ use crate::{clock, host, latest_value};
 /// The default size of all caches together. Each of the two segment caches gets a tenth, and selections the rest.
 pub(super) const CACHE_BYTES_DEFAULT: usize = 160 * 1024 * 1024;
 
+/// The most steps by which the serving thread extends an empty selection at a time.
+const EXTENSION_STEPS_MAX: usize = 64;
+
 /// The pause after the disk could not be read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -263,6 +266,23 @@ impl Changes {
             None => selections.insert_inline(Selection::inline(&*self.cached_segment(key.after)?, range, key)?),
         };
         Some(ChangeBatch { selection, selections })
+    }
+
+    /// Extends a selection that is empty up to `until`, as far as memory shows, and returns its new end. Under light load
+    /// each write has its own segment, so the result is cached: otherwise each resumed watch would visit them all.
+    fn extend_empty(&self, range: &KeyRange, key: SelectionKey, mut until: Revision) -> Revision {
+        let mut steps = 0;
+        while until < key.until && steps < EXTENSION_STEPS_MAX {
+            let rest = SelectionKey { after: until, ..key };
+            let empty_segment = || self.cached_segment(until).filter(|next| Selection::is_empty_in(next, range, rest));
+            let Some(end) = self.0.selections.empty_until(rest).or_else(|| Some(empty_segment()?.to)) else { break };
+            until = end.min(key.until);
+            steps += 1;
+        }
+        if steps > 1 {
+            self.0.selections.insert_empty(SelectionKey { until, ..key });
+        }
+        until
     }
 
     /// Builds and caches a selection, unless its watcher was dropped. Keeps no segment in memory while it is queued.

@@ -108,6 +108,12 @@ impl Selection {
         Self { key, changes: Vec::new(), payload_bytes: 0, first_missing_previous: None, encodings }
     }
 
+    /// Whether the segment has no change for this key. False if that is not cheap to see.
+    pub(super) fn is_empty_in(segment: &Segment, range: &KeyRange, key: SelectionKey) -> bool {
+        let candidates = segment.positions_in(range);
+        candidates.len() <= INLINE_CANDIDATES_MAX && positions(segment, candidates, &key).is_empty()
+    }
+
     /// As [`Self::new`], but only if the selection is cheap to build and needs no disk read.
     pub(super) fn inline(segment: &Segment, range: &KeyRange, key: SelectionKey) -> Option<Self> {
         let candidates = Some(segment.positions_in(range)).filter(|all| all.len() <= INLINE_CANDIDATES_MAX)?;
@@ -214,6 +220,18 @@ impl Selections {
         let found = Arc::clone(caches.large.last_in(keys())?);
         caches.large_used_at = Some(clock::now());
         Some(found)
+    }
+
+    /// The end of a selection from [`Self::insert_empty`] that has the revision after `key.after`. It may begin earlier.
+    pub(super) fn empty_until(&self, key: SelectionKey) -> Option<Revision> {
+        let first = SelectionKey { after: Revision::ZERO, until: Revision::ZERO, ..key };
+        let caches = self.caches.lock();
+        let found = caches.inline.last_in(first..=key)?;
+        (found.changes.is_empty() && found.key.until > key.after).then_some(found.key.until)
+    }
+
+    pub(super) fn insert_empty(&self, key: SelectionKey) {
+        self.caches.lock().inline.insert(key, Arc::new(Selection::empty(key)), OVERHEAD_BYTES);
     }
 
     pub(super) fn insert_inline(&self, selection: Selection) -> Arc<Selection> {

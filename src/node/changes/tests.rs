@@ -2,6 +2,7 @@
 //! interleaving.
 
 mod compaction;
+mod resuming;
 mod sharing;
 
 use std::time::Duration;
@@ -225,25 +226,6 @@ async fn a_resumed_watch_reads_no_history_before_the_first_change_of_its_key() {
     let received = read_all(&mut resumed(1), source.revision()).await;
     assert_eq!(Vec::from_iter(received.iter().map(|(record, _)| record.revision.get())), [6]);
     assert_eq!(Vec::from_iter((0..7).filter(|after| was_read(*after))), [5, 6]);
-}
-
-#[tokio::test]
-async fn a_watcher_that_is_behind_skips_the_segments_between_its_changes_up_to_its_limit() {
-    let mut source = Source::new();
-    let changes = source.changes();
-    tokio::spawn(changes.clone().dispatch());
-    let mut live = changes.watch(everything(0, false));
-    for revision in 1..=30 {
-        source.write(vec![put(u8::from(revision % 10 != 1), 1)]);
-        read_all(&mut live, source.revision()).await;
-    }
-    let mut behind = changes.watch(WatchSpec { selector: Selector::Key(key(0)), ..everything(0, false) });
-    let mut reads = Vec::new();
-    while let Some(key) = behind.unread(Revision::new(25)) {
-        let changes = behind.read_cached(key).unwrap().iter().count();
-        reads.push((changes, behind.delivered().get()));
-    }
-    assert_eq!(reads, [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
 }
 
 #[tokio::test]

@@ -52,8 +52,6 @@ pub struct Watcher {
     pub(super) is_too_late: bool,
     /// The last revision of the changes passed to `put_back`.
     reread_until: Revision,
-    /// False from an attempt to skip that gained nothing until the next changes. A range with many keys never gains.
-    may_skip: bool,
     /// The task that builds the next selection. It runs on without a waiter, so that a progress notification does not
     /// restart it.
     loading: Option<JoinHandle<Result<(), WatchError>>>,
@@ -96,17 +94,8 @@ impl Watcher {
         if after < offered {
             cursor.set_delivered(changes.unchanged_until_cached(&registration.range, after).min(offered));
         }
-        Self {
-            changes,
-            registration,
-            audience,
-            cursor,
-            compacted,
-            is_too_late,
-            reread_until: Revision::ZERO,
-            may_skip: true,
-            loading: None,
-        }
+        let reread_until = Revision::ZERO;
+        Self { changes, registration, audience, cursor, compacted, is_too_late, reread_until, loading: None }
     }
 
     /// The next changes of its keys, as soon as there are some. Cancel-safe.
@@ -168,15 +157,11 @@ impl Watcher {
     /// Reads the next batch, which may be empty, if it is cached or cheap to build.
     pub(super) fn read_cached(&mut self, key: SelectionKey) -> Option<ChangeBatch> {
         let batch = self.changes.select_cached(&self.registration.range, key)?;
-        let mut delivered = batch.selection.key.until;
-        if !batch.is_empty() {
-            self.may_skip = true;
-        } else if self.may_skip && delivered < key.until {
-            // Under light load each write has its own segment, and a watcher that is behind would visit them all.
-            delivered = self.changes.unchanged_until_cached(&self.registration.range, delivered).min(key.until);
-            self.may_skip = delivered > batch.selection.key.until;
-        }
-        self.cursor.set_delivered(delivered);
+        let until = batch.selection.key.until;
+        self.cursor.set_delivered(match batch.is_empty() {
+            true => self.changes.extend_empty(&self.registration.range, key, until),
+            false => until,
+        });
         self.loading = None;
         Some(batch)
     }

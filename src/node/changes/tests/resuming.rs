@@ -1,0 +1,49 @@
+//! Tests that a watcher that is behind does not visit a segment for each write of other keys.
+
+use super::*;
+
+/// 30 revisions, each in its own segment. Revisions 1, 11 and 21 put key 0. The watcher keeps the segments cached.
+async fn small_segments() -> (Changes, Watcher) {
+    let mut source = Source::new();
+    let changes = source.changes();
+    tokio::spawn(changes.clone().dispatch());
+    let mut live = changes.watch(everything(0, false));
+    for revision in 1..=30 {
+        source.write(vec![put(u8::from(revision % 10 != 1), 1)]);
+        read_all(&mut live, source.revision()).await;
+    }
+    (changes, live)
+}
+
+/// For each read up to `limit`: the number of its changes, and the watcher's position after it.
+fn reads(watcher: &mut Watcher, limit: u64) -> Vec<(usize, u64)> {
+    let mut reads = Vec::new();
+    while let Some(key) = watcher.unread(Revision::new(limit)) {
+        let changes = watcher.read_cached(key).unwrap().iter().count();
+        reads.push((changes, watcher.delivered().get()));
+    }
+    reads
+}
+
+#[tokio::test]
+async fn a_watcher_skips_the_segments_between_its_changes_up_to_its_limit() {
+    let (changes, _live) = small_segments().await;
+    let spec = WatchSpec { selector: Selector::Key(key(0)), ..everything(0, false) };
+    let (mut first, mut second) = (changes.watch(spec.clone()), changes.watch(spec));
+    assert_eq!(reads(&mut first, 25), [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
+    assert_eq!(reads(&mut second, 15), [(1, 1), (0, 10), (1, 11), (0, 15)]);
+}
+
+#[tokio::test]
+async fn watchers_with_the_same_range_and_filter_share_what_one_has_skipped() {
+    let (changes, _live) = small_segments().await;
+    let deletes_after = |after| changes.watch(WatchSpec { deletes: Some(true), ..everything(after, false) });
+    let (mut first, mut second) = (deletes_after(0), deletes_after(7));
+    assert_eq!(reads(&mut first, 30), [(0, 30)]);
+    assert_eq!(reads(&mut changes.watch(everything(7, false)), 9), [(1, 8), (1, 9)], "without the filter");
+    // Only the segment in which the second watcher starts is left.
+    let segment = changes.cached_segment(Revision::new(7)).unwrap();
+    changes.0.dispatch.lock().newest.clear();
+    changes.0.dispatch.lock().older.insert(segment.after, segment, 0);
+    assert_eq!(reads(&mut second, 30), [(0, 30)]);
+}

@@ -50,15 +50,6 @@ impl Schedule {
     }
 }
 
-/// Released versions accept `0 3, * * *`, which croner rejects.
-fn without_empty_entries(pattern: &str) -> String {
-    let trimmed = |field: &str| {
-        let entries: Vec<&str> = field.split(',').filter(|entry| !entry.is_empty()).collect();
-        if entries.is_empty() { field.to_owned() } else { entries.join(",") }
-    };
-    pattern.split_whitespace().map(trimmed).collect::<Vec<_>>().join(" ")
-}
-
 impl FromStr for Schedule {
     type Err = InvalidSchedule;
 
@@ -69,7 +60,7 @@ impl FromStr for Schedule {
         let parser =
             CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).dom_and_dow(by_star).build();
         let cron = parser
-            .parse(&without_empty_entries(text))
+            .parse(text)
             .map_err(|error| InvalidSchedule::Malformed { text: text.to_owned(), why: error.to_string() })?;
         let schedule = Self { text: text.to_owned(), cron };
         match schedule.next_after(SEARCH_START) {
@@ -122,6 +113,14 @@ mod tests {
     fn an_empty_entry_of_a_list_is_ignored() {
         assert_eq!(next("0, ,3,,5, * * *", 3 * HOUR), 5 * HOUR);
         assert!("0 , 3 * * *".parse::<Schedule>().is_err(), "a field of commas still counts");
+    }
+
+    /// A stored target whose schedule does not parse archives nothing.
+    #[test]
+    fn irregular_patterns_that_releases_accept_keep_their_meaning() {
+        // The epoch was a Thursday.
+        assert_eq!(next("0 0 * * SUN6", 0), 48 * HOUR);
+        assert_eq!(next("0 0 * * 5LL", 0), next("0 0 * * 5L", 0));
     }
 
     #[test]

@@ -50,9 +50,6 @@ use crate::{clock, host, latest_value};
 /// The default size of all caches together. Each of the two segment caches gets a tenth, and selections the rest.
 pub(super) const CACHE_BYTES_DEFAULT: usize = 160 * 1024 * 1024;
 
-/// The most steps by which the serving thread extends an empty selection at a time.
-const EXTENSION_STEPS_MAX: usize = 64;
-
 /// The pause after the disk could not be read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -268,19 +265,25 @@ impl Changes {
         Some(ChangeBatch { selection, selections })
     }
 
-    /// Extends a selection that is empty up to `until`, as far as memory shows, and returns its new end. Under light load
-    /// each write has its own segment, so the result is cached: otherwise each resumed watch would visit them all.
-    fn extend_empty(&self, range: &KeyRange, key: SelectionKey, mut until: Revision) -> Revision {
-        let mut steps = 0;
-        while until < key.until && steps < EXTENSION_STEPS_MAX {
-            let rest = SelectionKey { after: until, ..key };
+    /// Extends an empty selection as far as memory shows, and returns its new end. Takes from `steps`.
+    ///
+    /// Under light load each write has its own segment, and a resumed watch must not visit them all. Watchers of the
+    /// same range share the cached result. A watcher that is alone asks the state when its steps are used up.
+    fn extend_empty(&self, range: &KeyRange, empty: SelectionKey, limit: Revision, steps: &mut usize) -> Revision {
+        let steps_before = *steps;
+        let mut until = empty.until;
+        while until < limit && *steps > 0 {
+            let rest = SelectionKey { after: until, until: limit, ..empty };
             let empty_segment = || self.cached_segment(until).filter(|next| Selection::is_empty_in(next, range, rest));
             let Some(end) = self.0.selections.empty_until(rest).or_else(|| Some(empty_segment()?.to)) else { break };
-            until = end.min(key.until);
-            steps += 1;
+            until = end.min(limit);
+            *steps -= 1;
         }
-        if steps > 1 {
-            self.0.selections.insert_empty(SelectionKey { until, ..key });
+        if until < limit && *steps == 0 {
+            until = self.unchanged_until_cached(range, until).min(limit);
+        }
+        if steps_before - *steps > 1 {
+            self.0.selections.insert_empty(SelectionKey { until, ..empty });
         }
         until
     }

@@ -8,13 +8,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::cursor::{ReadyQueue, Ticket};
-use super::watcher::{NO_LIMIT, Start};
+use super::watcher::{NO_LIMIT, STEPS_MAX, Start};
 use super::{ChangeBatch, Changes, WatchError, WatchSpec, Watcher};
 use crate::types::Revision;
 
-/// A watcher's turn ends after this many bytes, or after this many reads from memory.
+/// A watcher's turn ends after this many bytes, or after [`STEPS_MAX`] reads from memory.
 const TURN_BYTES: usize = 256 * 1024;
-const TURN_READS: usize = 64;
 
 /// What a set delivers.
 #[derive(Debug)]
@@ -205,10 +204,12 @@ impl Watcher {
         let (mut batches, mut bytes, mut has_loaded) = (Vec::new(), 0, false);
         // After `put_back`, read only the same changes again: the caller has reserved memory for no more.
         let limit = self.unread(limit).map_or(Revision::ZERO, |key| key.until);
-        for _ in 0..TURN_READS {
+        let mut steps = STEPS_MAX;
+        while steps > 0 {
+            steps -= 1;
             self.check()?;
             let Some(key) = self.unread(limit).filter(|_| bytes < TURN_BYTES) else { break };
-            match self.read_cached(key) {
+            match self.read_cached(key, &mut steps) {
                 Some(batch) if batch.is_empty() => {}
                 Some(batch) => {
                     bytes += batch.memory();

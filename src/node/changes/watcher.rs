@@ -15,6 +15,9 @@ use crate::types::{KeyRange, Revision, Selector};
 /// A limit that allows every revision.
 pub(super) const NO_LIMIT: Revision = Revision::new(u64::MAX);
 
+/// The most segments or selections that a watcher visits for one unit of Tokio's cooperative budget.
+pub(super) const STEPS_MAX: usize = 64;
+
 /// The changes that a watcher receives.
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
@@ -110,7 +113,8 @@ impl Watcher {
                 self.cursor.woken().await;
                 continue;
             };
-            match self.read_cached(key) {
+            let mut steps = STEPS_MAX;
+            match self.read_cached(key, &mut steps) {
                 Some(batch) if batch.is_empty() => {}
                 Some(batch) => return Ok(batch),
                 None => self.load(key).await?,
@@ -154,13 +158,14 @@ impl Watcher {
         (after < until).then_some(key)
     }
 
-    /// Reads the next batch, which may be empty, if it is cached or cheap to build.
-    pub(super) fn read_cached(&mut self, key: SelectionKey) -> Option<ChangeBatch> {
+    /// Reads the next batch, which may be empty, if it is cached or cheap to build. After an empty one it skips ahead,
+    /// and takes from `steps` for that.
+    pub(super) fn read_cached(&mut self, key: SelectionKey, steps: &mut usize) -> Option<ChangeBatch> {
         let batch = self.changes.select_cached(&self.registration.range, key)?;
-        let until = batch.selection.key.until;
+        let read = batch.selection.key;
         self.cursor.set_delivered(match batch.is_empty() {
-            true => self.changes.extend_empty(&self.registration.range, key, until),
-            false => until,
+            true => self.changes.extend_empty(&self.registration.range, read, key.until, steps),
+            false => read.until,
         });
         self.loading = None;
         Some(batch)

@@ -16,10 +16,11 @@ async fn small_segments() -> (Changes, Watcher) {
 }
 
 /// For each read up to `limit`: the number of its changes, and the watcher's position after it.
-fn reads(watcher: &mut Watcher, limit: u64) -> Vec<(usize, u64)> {
+fn reads(watcher: &mut Watcher, limit: u64, steps_max: usize) -> Vec<(usize, u64)> {
     let mut reads = Vec::new();
     while let Some(key) = watcher.unread(Revision::new(limit)) {
-        let changes = watcher.read_cached(key).unwrap().iter().count();
+        let mut steps = steps_max;
+        let changes = watcher.read_cached(key, &mut steps).unwrap().iter().count();
         reads.push((changes, watcher.delivered().get()));
     }
     reads
@@ -30,8 +31,17 @@ async fn a_watcher_skips_the_segments_between_its_changes_up_to_its_limit() {
     let (changes, _live) = small_segments().await;
     let spec = WatchSpec { selector: Selector::Key(key(0)), ..everything(0, false) };
     let (mut first, mut second) = (changes.watch(spec.clone()), changes.watch(spec));
-    assert_eq!(reads(&mut first, 25), [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
-    assert_eq!(reads(&mut second, 15), [(1, 1), (0, 10), (1, 11), (0, 15)]);
+    assert_eq!(reads(&mut first, 25, 64), [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
+    assert_eq!(reads(&mut second, 15, 64), [(1, 1), (0, 10), (1, 11), (0, 15)]);
+}
+
+#[tokio::test]
+async fn a_watcher_whose_steps_are_used_up_skips_only_what_the_state_shows() {
+    let (changes, _live) = small_segments().await;
+    let mut own_key = changes.watch(WatchSpec { selector: Selector::Key(key(0)), ..everything(0, false) });
+    assert_eq!(reads(&mut own_key, 25, 2), [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
+    let mut filtered = changes.watch(WatchSpec { deletes: Some(true), ..everything(0, false) });
+    assert_eq!(reads(&mut filtered, 9, 2), [(0, 3), (0, 6), (0, 9)]);
 }
 
 #[tokio::test]
@@ -39,11 +49,11 @@ async fn watchers_with_the_same_range_and_filter_share_what_one_has_skipped() {
     let (changes, _live) = small_segments().await;
     let deletes_after = |after| changes.watch(WatchSpec { deletes: Some(true), ..everything(after, false) });
     let (mut first, mut second) = (deletes_after(0), deletes_after(7));
-    assert_eq!(reads(&mut first, 30), [(0, 30)]);
-    assert_eq!(reads(&mut changes.watch(everything(7, false)), 9), [(1, 8), (1, 9)], "without the filter");
+    assert_eq!(reads(&mut first, 30, 64), [(0, 30)]);
+    assert_eq!(reads(&mut changes.watch(everything(7, false)), 9, 64), [(1, 8), (1, 9)], "without the filter");
     // Only the segment in which the second watcher starts is left.
     let segment = changes.cached_segment(Revision::new(7)).unwrap();
     changes.0.dispatch.lock().newest.clear();
     changes.0.dispatch.lock().older.insert(segment.after, segment, 0);
-    assert_eq!(reads(&mut second, 30), [(0, 30)]);
+    assert_eq!(reads(&mut second, 30, 64), [(0, 30)]);
 }

@@ -382,7 +382,12 @@ impl World {
         // A script may leave the disks full, and a quarantine is a safety guard.
         if self.plan.settings.script.is_none() && self.corruption.planned == 0 {
             let write = storage::put(0, &"served".into());
-            nodes.iter().try_for_each(|(place, _)| self.accepts(*place, &write, CONVERGENCE_ELECTIONS * election))?;
+            for (place, _) in &nodes {
+                // A removal that was requested during the faults may take effect after the convergence.
+                if self.members[*place] {
+                    self.accepts(*place, &write, CONVERGENCE_ELECTIONS * election)?;
+                }
+            }
         }
         Ok(converged_after)
     }

@@ -75,7 +75,8 @@ pub fn thread_cpu(thread: u32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).ok()?;
     // The second field is the thread's name in parentheses and may hold anything; utime is field 14, stime 15 (proc(5)).
     let mut fields = stat[stat.rfind(')')? + 1..].split_ascii_whitespace();
-    let (user, system): (u64, u64) = (fields.nth(14 - 3)?.parse().ok()?, fields.next()?.parse().ok()?);
+    let user: u64 = fields.nth(14 - 3)?.parse().ok()?;
+    let system: u64 = fields.next()?.parse().ok()?;
     Some(Duration::from_millis((user + system) * MILLISECONDS_PER_TICK))
 }
 

@@ -187,7 +187,8 @@ mod tests {
         let woken = Arc::new(Mutex::new(Vec::new()));
         let waiting: Vec<_> = (0..50)
             .map(|number| {
-                let (mut receiver, woken) = (receiver.clone(), Arc::clone(&woken));
+                let mut receiver = receiver.clone();
+                let woken = Arc::clone(&woken);
                 tokio::spawn(async move {
                     receiver.changed().await.unwrap();
                     woken.lock().unwrap().push(number);

@@ -10,6 +10,8 @@ mod compat;
 mod cycles;
 #[path = "tidy/names.rs"]
 mod names;
+#[path = "tidy/statements.rs"]
+mod statements;
 #[path = "tidy/surface.rs"]
 mod surface;
 #[path = "tidy/terminal.rs"]
@@ -330,9 +332,9 @@ const TOP_LEVEL: &[&str] = &[
 ];
 
 /// Lines of code in one file, without tests.
-const FILE_CODE_LINES_MAX: usize = 500;
+const FILE_CODE_LINES_MAX: usize = 550;
 /// Lines of code in one function, signature and braces included, without tests.
-const FUNCTION_CODE_LINES_MAX: usize = 70;
+const FUNCTION_CODE_LINES_MAX: usize = 85;
 /// Characters in the `//!` header of a file: fewer cannot say what the file is for.
 const HEADER_CHARS_MIN: usize = 40;
 

@@ -33,7 +33,8 @@ const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 /// The method and path to record. A client may put a whole secret token where the token's id belongs, so anything there
 /// that is not an id is omitted.
 fn line(call: &Call) -> String {
-    let (method, path) = (&call.head.method, call.head.uri.path());
+    let method = &call.head.method;
+    let path = call.head.uri.path();
     let is_id = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     match path.strip_prefix(TOKENS) {
         Some(rest) if !is_id(rest) => format!("{method} {TOKENS}…"),

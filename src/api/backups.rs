@@ -223,7 +223,8 @@ pub(super) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Fail
     let (alarms, silent) = api.service().monitoring.alarms(&call.caller).await?;
     let alarms = alarms.iter().map(|raised| AlarmInfo::of(raised.member, &raised.member_name, &raised.alarm)).collect();
     let monitoring = &api.service().monitoring;
-    let (fault_revision, membership_index) = (monitoring.fault_revision(), monitoring.membership_index());
+    let fault_revision = monitoring.fault_revision();
+    let membership_index = monitoring.membership_index();
     let next_revision = monitoring.revision_after_skip();
     json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision, membership_index, next_revision })
 }

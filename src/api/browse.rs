@@ -96,7 +96,8 @@ impl Mode {
 impl Listing {
     /// The rest of the range from `edge` on, in the order of the listing.
     fn beyond(&self, edge: Bytes) -> Option<KeyRange> {
-        let (start, end) = (self.range.start().clone(), self.range.end().cloned());
+        let start = self.range.start().clone();
+        let end = self.range.end().cloned();
         match self.descending {
             true => KeyRange::new(start, Some(end.map_or(edge.clone(), |end| end.min(edge)))).ok(),
             false => KeyRange::new(start.max(edge), end).ok(),
@@ -106,7 +107,8 @@ impl Listing {
     /// The rest of the range after the key `after`, or after the whole subtree that contains it.
     fn after(&self, after: &[u8]) -> Result<Option<KeyRange>, Invalid> {
         let Mode::Delimiter(delimiter) = &self.mode else { return Err(after_needs_delimiter()) };
-        let (after, prefix) = (Bytes::copy_from_slice(after), self.range.start());
+        let after = Bytes::copy_from_slice(after);
+        let prefix = self.range.start();
         if !after.starts_with(prefix) || after.len() > KEY_BYTES_MAX {
             return Err(Invalid::request(format!(
                 "the query parameter \"after\" must begin with the prefix, and have at most {KEY_BYTES_MAX} bytes"
@@ -140,7 +142,9 @@ fn after_needs_delimiter() -> Invalid {
 impl Browse {
     /// Reads the parameters; `None` if they are those of a plain listing.
     pub(super) fn parse(query: &Query<'_>, local_only: bool) -> Result<Option<Self>, Invalid> {
-        let (mode, after, text) = (Mode::parse(query)?, query.bytes("after"), query.text("cursor")?);
+        let mode = Mode::parse(query)?;
+        let after = query.bytes("after");
+        let text = query.text("cursor")?;
         if after.is_some() && (mode.is_none() || text.is_some()) {
             return Err(after_needs_delimiter());
         }
@@ -152,7 +156,8 @@ impl Browse {
         if plan.count_only {
             return Err(Invalid::request("count_only is not allowed with delimiter or contains"));
         }
-        let (limit, freshness) = (plan.limit, plan.freshness);
+        let limit = plan.limit;
+        let freshness = plan.freshness;
         if let Some(BrowseCursor { listing, revision, edge }) = cursor {
             listing.check_same(query, mode.as_ref(), &plan)?;
             if freshness.at_revision.is_some_and(|wanted| wanted != revision) {
@@ -195,7 +200,8 @@ impl Browse {
 
     fn page_body(self, view: &StateView, budget: &ResponseBudget) -> Result<Bytes, Failure> {
         let Self { listing, rest, limit, .. } = self;
-        let (revision, keys_only) = (view.revision(), listing.keys_only);
+        let revision = view.revision();
+        let keys_only = listing.keys_only;
         let order = if listing.descending { Order::Descending } else { Order::Ascending };
         let read = rest.map(|range| RangeRead { range, order, limit, bytes_max: PAGE_BYTES_MAX, keys_only });
         let page = match (&read, &listing.mode) {

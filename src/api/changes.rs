@@ -108,7 +108,8 @@ pub(super) async fn list_changes(api: &Api, call: &mut Call) -> Result<Response,
             return Err(Invalid::request(wrong).into());
         }
     };
-    let (bounds, limit) = (SpanBounds::parse(&query)?, query.number("limit", 1..=1_000)?.unwrap_or(100) as usize);
+    let bounds = SpanBounds::parse(&query)?;
+    let limit = query.number("limit", 1..=1_000)?.unwrap_or(100) as usize;
     let from = query.text("cursor")?.map(|text| cursor::open::<ChangesCursor>(CHANGES_MAGIC, text)).transpose()?;
     if from.as_ref().is_some_and(|from| from.period_ms < 1_000 || from.after.get() > JSON_INTEGER_MAX) {
         return Err(cursor::refused().into());
@@ -116,14 +117,17 @@ pub(super) async fn list_changes(api: &Api, call: &mut Call) -> Result<Response,
     let prefix_len = range.start().len();
     let changes = api.service().keys.changes(call.request(api, range)?).await?;
     scanned_json(api, call, move |budget| {
-        let (view, oldest) = (&changes.view, changes.view.oldest_revision());
+        let view = &changes.view;
+        let oldest = changes.view.oldest_revision();
         let ChangesCursor { after, last, period_ms, position, open } = from.unwrap_or_else(|| bounds.start(view));
         let mut collector = EventCollector::new(view, Grouping { kind, limit, prefix_len, period_ms }, open);
         let rest = changes.search(after.max(oldest), position, |change| collector.accept(change))?;
         let (events, periods, open) = collector.finish();
         let next_cursor =
             rest.map(|position| cursor::seal(CHANGES_MAGIC, &ChangesCursor { after, last, period_ms, position, open }));
-        let (revision, compacted_revision, truncated) = (last.get(), oldest.get(), after < oldest);
+        let revision = last.get();
+        let compacted_revision = oldest.get();
+        let truncated = after < oldest;
         encode(
             budget,
             &ChangesPage { revision, compacted_revision, truncated, events, periods, period_ms, next_cursor },

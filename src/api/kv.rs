@@ -237,7 +237,8 @@ pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Re
     }
     let config = api.config();
     let buffered = body::read(body, config.value_bytes_max, config.body_timeout, api.admission()).await?;
-    let (key_put, value) = (key.clone(), buffered.bytes.clone());
+    let key_put = key.clone();
+    let value = buffered.bytes.clone();
     let put = match lease {
         PutExpiry::Lease(lease) => TxnOp::Put { key: key_put, value, lease },
         PutExpiry::Ttl { ttl_ms } => {
@@ -365,7 +366,8 @@ fn deleted_response(call: &Call, deleted: u64) -> Result<Response, Failure> {
 
 /// Runs a conditional write. Returns its response, or fails if the precondition does not hold.
 async fn guarded_write(api: &Api, call: &mut Call, guarded: GuardedWrite, bytes: usize) -> Result<OpReply, Failure> {
-    let (applied_if, had_weak_tag) = (guarded.applied_if, guarded.had_weak_tag);
+    let applied_if = guarded.applied_if;
+    let had_weak_tag = guarded.had_weak_tag;
     let reply = call.write(api, guarded.txn, bytes).await?;
     let done = reply.succeeded == applied_if;
     match only(reply)? {

@@ -187,7 +187,8 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
     call.query(&[])?;
     let lease = id(call, "")?;
     call.note_idempotency_key(b"")?;
-    let (request, keeps_level) = (call.request(api, lease)?, call.prefers("keep-level"));
+    let request = call.request(api, lease)?;
+    let keeps_level = call.prefers("keep-level");
     let has_deadline = call.timeout()?.is_some();
     let revoked = api.service().leases.revoke(request, call.idempotency_key.clone(), keeps_level, has_deadline).await;
     if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {

@@ -84,7 +84,8 @@ impl Plan {
         let Some(text) = query.text("cursor")? else { return Ok(plan) };
         let is_given = |name| query.bytes(name).is_some();
         let range = ["prefix", "start", "end"].into_iter().any(is_given).then(|| plan.range.clone());
-        let (order, keys_only) = (is_given("order").then_some(plan.order), query.flag("keys_only")?);
+        let order = is_given("order").then_some(plan.order);
+        let keys_only = query.flag("keys_only")?;
         plan.resume(Cursor::decode(text)?, range, order, keys_only)
     }
 
@@ -224,7 +225,9 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
         }
         let permit = api.admission().streams.enter(1)?;
         let view = call.read(api, plan.freshness, Some((&plan.range).into())).await?;
-        let (api, caller, rest) = (api.clone(), call.caller.clone(), Some(plan.range.clone()));
+        let api = api.clone();
+        let caller = call.caller.clone();
+        let rest = Some(plan.range.clone());
         return Ok(stream_response(ListingStream { api, caller, plan, view, rest, _permit: permit }));
     }
     let view = call.read(api, plan.page_freshness(), Some((&plan.range).into())).await?;
@@ -342,8 +345,11 @@ fn stream_response(start: ListingStream) -> Response {
 impl ListingStream {
     /// Reads the first lines of a range, and notes what is left of it.
     async fn chunk(&mut self, range: KeyRange) -> Result<Bytes, Failure> {
-        let (service, revision, keys_only) = (self.api.service(), self.view.revision(), self.plan.keys_only);
-        let (view, read) = (self.view.clone(), self.plan.range_read(range, CHUNK_RECORDS_MAX, CHUNK_BYTES_MAX));
+        let service = self.api.service();
+        let revision = self.view.revision();
+        let keys_only = self.plan.keys_only;
+        let view = self.view.clone();
+        let read = self.plan.range_read(range, CHUNK_RECORDS_MAX, CHUNK_BYTES_MAX);
         let measure = move || {
             let page = view.range(&read).map_err(ReadError::from)?;
             Ok::<_, Failure>((page.records.iter().map(encoded_len).sum::<usize>(), page))

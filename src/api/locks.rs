@@ -127,7 +127,8 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     }
     let name = name(call, ELECTIONS)?;
     let range = KeyRange::prefix([&name[..], b"/"].concat()).map_err(Invalid::key)?;
-    let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
+    let selector = Selector::Range(range);
+    let progress = api.config().idle_timeout / 4;
     let permissions = &[Permission::Read];
     let watch = Watch { selector, permissions, after_revision: None, previous: false, deletes: None, progress };
     let watcher = api.service().watches.open(call.request(api, watch)?, api.shutdown_token()).await?;
@@ -149,7 +150,8 @@ struct ElectionWatch {
 
 impl MessageSource for ElectionWatch {
     async fn next(&mut self) -> Result<(Bytes, bool), String> {
-        let (message, mut out) = (self.message().await.map_err(|error| error.to_string())?, Vec::new());
+        let message = self.message().await.map_err(|error| error.to_string())?;
+        let mut out = Vec::new();
         let value = self.last_sent.iter().flatten().filter(|_| matches!(message, WatchMessage::Leader { .. }));
         let bytes = value.map(|leader| Encoding::Text.record_len(leader.key.as_bytes(), leader.value.as_bytes())).sum();
         let memory = self.api.admission().reserve_stream_part(bytes).await;
@@ -236,7 +238,8 @@ fn name(call: &Call, route: &str) -> Result<Bytes, Invalid> {
 }
 
 async fn holder(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
-    let (name, deadline) = (name(call, route)?, call.deadline(api)?);
+    let name = name(call, route)?;
+    let deadline = call.deadline(api)?;
     let (held, _) = api.service().locks.holder(&call.caller, &name, Freshness::default(), deadline).await?;
     counted_json(api, call, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
 }

@@ -90,7 +90,8 @@ pub(super) async fn post_witness(api: &Api, call: &mut Call, body: Body) -> Resu
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let (options, id) = (options(call)?, id(call)?);
+    let options = options(call)?;
+    let id = id(call)?;
     let request: UpdateMemberRequest = read(api, call, body, "{\"role\": \"learner\"}").await?;
     change(api, call, &request.into_change(id)?, options, StatusCode::OK).await
 }
@@ -114,7 +115,8 @@ pub(super) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Resu
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn delete_member(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    let (options, id) = (options(call)?, id(call)?);
+    let options = options(call)?;
+    let id = id(call)?;
     change(api, call, &Change::Remove(id), options, StatusCode::OK).await
 }
 

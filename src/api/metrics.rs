@@ -104,7 +104,8 @@ impl ApiMetrics {
         registry.register("write_bytes_limit", help, write_bytes_limit.clone());
         let watches = Gauge::default();
         registry.register("watches", "watches that are open", watches.clone());
-        let (client_bytes, client_bytes_limit) = (Gauge::default(), Gauge::default());
+        let client_bytes = Gauge::default();
+        let client_bytes_limit = Gauge::default();
         registry.register("client_bytes", "estimated memory of connections, watches and leases", client_bytes.clone());
         registry.register("client_bytes_limit", "their share of the memory budget", client_bytes_limit.clone());
         let waiting_for_memory = Gauge::default();

@@ -103,7 +103,8 @@ pub(super) fn get_public_metrics(api: &Api, call: &Call) -> Result<Response, Fai
 
 fn metrics_response(api: &Api, call: &Call, metrics: String) -> Response {
     let weight = |media_type| preference(call.headers(), media_type).weight;
-    let (plain, open) = (weight("text/plain"), weight("application/openmetrics-text"));
+    let plain = weight("text/plain");
+    let open = weight("application/openmetrics-text");
     // etcd's users pipe the response to promtool, which reads only the plain format.
     let mut response = match plain > open || (plain == open && api.service().etcd_config().metrics) {
         true => text(PLAIN_METRICS, telemetry::plain_text(&metrics)),
@@ -142,9 +143,12 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let file = opened.map_err(io::Error::from).flatten().map_err(unreadable)?;
     let digest = format!("sha-256=:{}:", STANDARD.encode(snapshot.sha256));
     call.revision = Some(snapshot.revision);
-    let (size, revision) = (snapshot.size, snapshot.revision);
+    let size = snapshot.size;
+    let revision = snapshot.revision;
     // The file and the stream's permit are held until the last piece is sent.
-    let (held, api, caller) = ((snapshot, permit), api.clone(), call.caller.clone());
+    let held = (snapshot, permit);
+    let api = api.clone();
+    let caller = call.caller.clone();
     let pieces = pieces_of(file).map(move |piece| {
         let _held = &held;
         api.service().backups.check_download(&caller).map_err(io::Error::other)?;

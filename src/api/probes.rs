@@ -98,7 +98,8 @@ impl ProbeFrontEnd {
         if !matches!(head.method, Method::GET | Method::HEAD) {
             return Err(HttpError::MethodNotAllowed { method: head.method, allowed: METHODS }.into());
         }
-        let (node, mut call) = (self.0.node.get(), Call::new(head));
+        let node = self.0.node.get();
+        let mut call = Call::new(head);
         // Opening the data may keep the node's runtime busy for long.
         if route == Route::Healthz && node.is_none_or(|node| !node.started.is_cancelled()) {
             return ops::get_healthz(&call);

@@ -67,7 +67,8 @@ fn problem(status: StatusCode, failure: &Failure) -> Problem {
 }
 
 fn encode_response(status: StatusCode, failure: &Failure) -> Vec<u8> {
-    let (class, problem) = (failure.class(), problem(status, failure));
+    let class = failure.class();
+    let problem = problem(status, failure);
     let request_id = &problem.request_id;
     let body = serde_json::to_string(&problem).unwrap_or_default();
     let retry_after = if class.retry_after.is_some() { "retry-after: 1\r\n" } else { "" };

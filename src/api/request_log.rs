@@ -31,7 +31,8 @@ pub(super) fn start_timer<'a>(
     }
     let method = ["GET", "PUT", "POST", "DELETE", "HEAD"].into_iter().find(|known| *known == head.method.as_str())?;
     let traceparent = TraceParent::parse(head.headers.get_all(TRACEPARENT).iter().map(HeaderValue::as_bytes));
-    let (protocol, route) = (Protocol::Http, Some(route.template()));
+    let protocol = Protocol::Http;
+    let route = Some(route.template());
     Some(service.timers.time_request(TimedRequest { protocol, method, route, client, traceparent, started }))
 }
 

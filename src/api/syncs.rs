@@ -166,7 +166,8 @@ pub(super) async fn check_standby(api: &Api, call: &Call) -> Result<Response, Fa
 ))]
 pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let query = call.query(&["overwrite", "paused", "dry_run", "copy_users"])?;
-    let (overwrites, is_paused) = (query.flag("overwrite")?.unwrap_or(false), query.flag("paused")?.unwrap_or(false));
+    let overwrites = query.flag("overwrite")?.unwrap_or(false);
+    let is_paused = query.flag("paused")?.unwrap_or(false);
     call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
     let name: Name = name(call).parse().map_err(|error| Invalid::request(format!("the name of a sync: {error}")))?;

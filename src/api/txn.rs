@@ -69,13 +69,15 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
         parsing.await.map_err(|error| HttpError::Internal(error.to_string()))??
     };
     call.note_idempotency_key(&held.bytes)?;
-    let (budget, deadline) = (call.budget(api).clone(), call.deadline(api)?);
+    let budget = call.budget(api).clone();
+    let deadline = call.deadline(api)?;
     while let Err(error) = api.service().keys.reserve_reply(call.request(api, &txn)?, &budget).await {
         if !budget.wait_to_retry(deadline).await {
             return Err(error.into());
         }
     }
-    let (deadline, is_read) = (call.deadline(api)?, txn.is_read_only() && call.idempotency_key.is_none());
+    let deadline = call.deadline(api)?;
+    let is_read = txn.is_read_only() && call.idempotency_key.is_none();
     let reply = call.write(api, txn, held.bytes.len()).await?;
     let bytes = reply.responses.iter().map(OpReply::memory_bytes).sum();
     let held = budget.hold_after_write(budget.with_encoding(bytes), deadline).await;

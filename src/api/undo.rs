@@ -140,7 +140,8 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
     let UndoResult { page, target, is_approximate, preview, revision } =
         api.service().keys.undo(call.request(api, request)?).await?;
     call.revision = Some(revision);
-    let (mut counts, mut items) = (BTreeMap::<&str, u64>::new(), Vec::new());
+    let mut counts = BTreeMap::<&str, u64>::new();
+    let mut items = Vec::new();
     let item = |(key, action): &(Bytes, UndoAction)| UndoItem { action: name(*action).to_owned(), key: key.clone() };
     for planned in &page.keys {
         let count = counts.entry(name(planned.1)).or_default();
@@ -194,7 +195,8 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
 ))]
 pub(super) async fn preview_undo(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;
-    let (is_summary, limit) = (query.flag("summary")? == Some(true), query.number("limit", 1..=1_000)?);
+    let is_summary = query.flag("summary")? == Some(true);
+    let limit = query.number("limit", 1..=1_000)?;
     let kind = UndoPageKind::Preview(if is_summary { usize::MAX } else { limit.unwrap_or(1_000) as usize });
     let request = parse(&query, query.number("to_unix_ms", 0..=JSON_INTEGER_MAX)?, kind)?;
     let reply = run(api, call, request, is_summary).await?;

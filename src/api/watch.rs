@@ -236,7 +236,8 @@ impl MessageSource for WatchStream {
 impl WatchStream {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
     async fn encode(&mut self, mut batch: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ReadError> {
-        let (admission, format) = (self.api.admission(), JsonFormat { form: self.form, keys_only: self.keys_only });
+        let admission = self.api.admission();
+        let format = JsonFormat { form: self.form, keys_only: self.keys_only };
         // Watchers share the encoded bytes, but each reserves memory for all of them: a single stalled watcher keeps
         // them allocated.
         let bytes = batch.encoded_size(format).await?;

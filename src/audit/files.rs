@@ -84,10 +84,12 @@ pub(super) fn page(
     let rest = parts.iter().filter(|part| part.first >= from.first);
     let at = |part: &LogFile| if part.first == from.first { from.offset } else { 0 };
     let Some(part) = rest.into_iter().find(|part| at(part) < part.bytes) else { return Ok((Vec::new(), from)) };
-    let (mut file, offset) = (File::open(part.path(folder))?, at(part));
+    let mut file = File::open(part.path(folder))?;
+    let offset = at(part);
     file.seek(SeekFrom::Start(offset))?;
     let mut file = file.take(part.bytes - offset);
-    let (mut text, mut wanted) = (Vec::new(), bytes_max as u64);
+    let mut text = Vec::new();
+    let mut wanted = bytes_max as u64;
     loop {
         let read = (&mut file).take(wanted).read_to_end(&mut text)?;
         let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);

@@ -115,7 +115,10 @@ impl AuditLog {
 
     fn resume(folder: &Path, node: &str, bytes_max: u64) -> io::Result<Self> {
         fs::DirBuilder::new().mode(0o700).recursive(true).create(folder)?;
-        let (mut parts, mut next, mut after, mut was_cut) = (files::list(folder)?, 1, String::new(), false);
+        let mut parts = files::list(folder)?;
+        let mut next = 1;
+        let mut after = String::new();
+        let mut was_cut = false;
         while let Some(newest) = parts.last_mut() {
             let text = fs::read(newest.path(folder))?;
             let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
@@ -137,7 +140,8 @@ impl AuditLog {
             break;
         }
         let id = parts.last().map_or_else(host::random, |part| part.log);
-        let (folder, writer_status): (Arc<Path>, _) = (folder.into(), Arc::new(WriterStatus::default()));
+        let folder: Arc<Path> = folder.into();
+        let writer_status = Arc::new(WriterStatus::default());
         *writer_status.parts.lock() = parts;
         let (requests, waiting) = sync_channel(WAITING_MAX);
         let writer = Writer {
@@ -210,7 +214,8 @@ impl AuditLog {
     /// An I/O error.
     pub async fn position_after(&self, seq: u64) -> io::Result<ReadPosition> {
         self.flush().await;
-        let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
+        let folder = Arc::clone(&self.folder);
+        let parts = self.writer_status.parts.lock().clone();
         host::blocking(move || files::position_after(&folder, &parts, seq)).await.map_err(io::Error::other)?
     }
 
@@ -232,7 +237,8 @@ impl AuditLog {
         if from.is_none() {
             self.flush().await;
         }
-        let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
+        let folder = Arc::clone(&self.folder);
+        let parts = self.writer_status.parts.lock().clone();
         host::blocking(move || search::search(&folder, &parts, &filter, from, limit)).await.map_err(io::Error::other)?
     }
 
@@ -241,7 +247,8 @@ impl AuditLog {
     /// # Errors
     /// An I/O error.
     pub async fn page(&self, from: ReadPosition) -> io::Result<(Bytes, ReadPosition)> {
-        let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
+        let folder = Arc::clone(&self.folder);
+        let parts = self.writer_status.parts.lock().clone();
         let read = host::blocking(move || files::page(&folder, &parts, from, PAGE_BYTES));
         read.await.map_err(io::Error::other)?.map(|(text, position)| (text.into(), position))
     }
@@ -270,7 +277,8 @@ impl Writer {
     }
 
     fn process(&mut self, requests: impl Iterator<Item = WriteRequest>) {
-        let (mut records, mut waiting) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut waiting = Vec::new();
         for WriteRequest { record, done, .. } in requests {
             records.extend(record.map(|record| *record));
             waiting.extend(done);
@@ -314,7 +322,8 @@ impl Writer {
         let parts = self.writer_status.parts.lock().clone();
         let from = if all { 0 } else { parts.len().saturating_sub(1) };
         for (at, part) in parts.iter().enumerate().skip(from) {
-            let (path, next) = (part.path(&self.folder), parts.get(at + 1));
+            let path = part.path(&self.folder);
+            let next = parts.get(at + 1);
             let found = match fs::metadata(&path) {
                 Ok(found) => Some(found),
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
@@ -328,12 +337,14 @@ impl Writer {
             }
             if next.is_none() {
                 self.sync();
-                (self.file, self.needs_new_file) = (None, true);
+                self.file = None;
+                self.needs_new_file = true;
             }
             let mut known = self.writer_status.parts.lock();
             known.iter_mut().filter(|known| known.first == part.first).for_each(|known| known.bytes = bytes);
             known.retain(|known| known.bytes > 0);
-            let (first, last) = (part.first, next.map_or(self.next, |next| next.first).saturating_sub(1));
+            let first = part.first;
+            let last = next.map_or(self.next, |next| next.first).saturating_sub(1);
             tracing::warn!(path = %path.display(), first, last, "an audit file was removed or changed; the log continues");
             let request = format!("audit files were removed or changed: records {first} to {last}");
             self.notices.push(Record { request, ..Record::default() });
@@ -361,8 +372,10 @@ impl Writer {
     /// Writes all of the records, or none.
     fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
         let part = self.current_file()?;
-        let (mut text, mut next, mut after, mut left_out) =
-            (String::new(), self.next, self.after.clone(), self.left_out);
+        let mut text = String::new();
+        let mut next = self.next;
+        let mut after = self.after.clone();
+        let mut left_out = self.left_out;
         left_out += self.writer_status.missed.swap(0, Ordering::Relaxed);
         self.left_out = left_out;
         for record in self.notices.iter().cloned().chain(records) {
@@ -373,7 +386,8 @@ impl Writer {
             let (line, hash) = record.line();
             text.push_str(&line);
             text.push('\n');
-            (next, after) = (next + 1, hash);
+            next += 1;
+            after = hash;
         }
         let Some(file) = &mut self.file else { return Ok(()) };
         if let Err(error) = file.write_all(text.as_bytes()) {
@@ -385,7 +399,9 @@ impl Writer {
         }
         self.notices.clear();
         self.needs_new_file = false;
-        (self.next, self.after, self.left_out) = (next, after, left_out);
+        self.next = next;
+        self.after = after;
+        self.left_out = left_out;
         self.unsynced.get_or_insert_with(clock::now);
         let mut parts = self.writer_status.parts.lock();
         parts.retain(|other| *other != part);
@@ -406,7 +422,8 @@ mod tests {
     use crate::audit::ChainVerifier;
 
     async fn all(log: &AuditLog, position_after: u64) -> Vec<String> {
-        let (mut text, mut position) = (Vec::new(), log.position_after(position_after).await.unwrap());
+        let mut text = Vec::new();
+        let mut position = log.position_after(position_after).await.unwrap();
         loop {
             let (page, next) = log.page(position).await.unwrap();
             if page.is_empty() {

@@ -113,7 +113,9 @@ pub(super) fn search(
     let since = filter.since_ms.unwrap_or(0);
     let times = timestamp(since)..=timestamp(filter.until_ms.unwrap_or(TIME_MS_MAX));
     let earliest = timestamp(since.saturating_sub(CLOCK_STEP_MS));
-    let (mut found, mut examined, mut matched) = (AuditMatches::default(), 0, 0);
+    let mut found = AuditMatches::default();
+    let mut examined = 0;
+    let mut matched = 0;
     for part in parts.iter().rev().filter(|part| from.is_none_or(|from| part.first <= from.file)) {
         let mut end =
             from.filter(|from| from.file == part.first).map_or(part.bytes, |from| from.offset.min(part.bytes));
@@ -182,7 +184,10 @@ mod tests {
 
     /// The numbers of all matches, and the steps that it took to find them.
     fn search_all(filter: &AuditFilter, limit: usize) -> (Vec<u64>, usize) {
-        let ((folder, parts), mut from, mut numbers, mut steps) = (log(), None, Vec::new(), 0);
+        let (folder, parts) = log();
+        let mut from = None;
+        let mut numbers = Vec::new();
+        let mut steps = 0;
         loop {
             let found = search(folder.path(), &parts, filter, from, limit).unwrap();
             assert!(found.matches.len() <= limit);
@@ -191,7 +196,8 @@ mod tests {
                 assert_eq!(again.matches.first(), Some(one));
                 numbers.push(serde_json::from_str::<Record>(&one.line).unwrap().seq);
             }
-            (from, steps) = (found.rest, steps + 1);
+            from = found.rest;
+            steps += 1;
             if from.is_none() {
                 return (numbers, steps);
             }

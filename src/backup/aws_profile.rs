@@ -38,7 +38,8 @@ pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Opti
     let file = |set: &str, own: &str| variables.get(set).map_or_else(|| folder.join(own), PathBuf::from);
     let files = [file("AWS_CONFIG_FILE", "config"), file("AWS_SHARED_CREDENTIALS_FILE", "credentials")];
     let mut profile = Options::new();
-    let (mut exists, mut unreadable) = (false, None);
+    let mut exists = false;
+    let mut unreadable = None;
     for path in &files {
         // Like AWS's tools, treat an unreadable file as absent.
         let text = text_file::read(path, FILE_BYTES_MAX).unwrap_or_default();

@@ -502,7 +502,8 @@ mod tests {
     #[test]
     fn half_a_key_or_an_endpoint_without_a_scheme_is_incomplete() {
         let check = |options: &[(&str, &str)]| Cloud::S3.check_complete(&pairs(options));
-        let (key, secret) = (("AWS_ACCESS_KEY_ID", "me"), ("secret_access_key", "hunter2"));
+        let key = ("AWS_ACCESS_KEY_ID", "me");
+        let secret = ("secret_access_key", "hunter2");
         assert_eq!([check(&[]), check(&[key, secret, ("endpoint", "http://minio")])], [Ok(()), Ok(())]);
         assert!(check(&[key]).unwrap_err().contains("no aws_secret_access_key"));
         assert!(check(&[secret]).unwrap_err().contains("no aws_access_key_id"));

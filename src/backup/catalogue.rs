@@ -224,7 +224,8 @@ impl Catalogue {
     /// # Errors
     /// [`CatalogueError`]. Manifests that were applied before the error stay applied.
     pub async fn refresh(&mut self, repository: &Repository) -> Result<usize, CatalogueError> {
-        let (known, layout) = (self.head, Layout::new(self.cluster));
+        let known = self.head;
+        let layout = Layout::new(self.cluster);
         // List from one earlier, so that the last known manifest is included.
         let seqs = seqs(repository, self.cluster, known.map(|head| head.seq.saturating_sub(1))).await?;
         let replaced = |seq: u64| CatalogueError::Replaced { name: layout.manifest(seq) };
@@ -526,7 +527,9 @@ impl Catalogue {
         let begin = |object: &Object| object.previous.map(|previous| previous.index);
         segments.sort_by_key(|object| begin(object));
         let mut rest = segments.into_iter().peekable();
-        let (mut at, mut path, mut furthest) = (begin_at, Vec::new(), None::<&Object>);
+        let mut at = begin_at;
+        let mut path = Vec::new();
+        let mut furthest = None::<&Object>;
         loop {
             while let Some(next) = rest.next_if(|object| begin(object) <= Some(at.index.get())) {
                 // A segment whose predecessor is a different entry with the same index belongs to another history.
@@ -704,7 +707,8 @@ mod tests {
     #[tokio::test]
     async fn one_of_two_concurrent_appends_wins_and_the_loser_catches_up() {
         let repository = repository();
-        let (mut one, mut two) = (Catalogue::empty(CLUSTER), Catalogue::empty(CLUSTER));
+        let mut one = Catalogue::empty(CLUSTER);
+        let mut two = Catalogue::empty(CLUSTER);
         one.append(&repository, "n1", vec![object(Kind::Full, None, 3)], vec![]).await.unwrap();
         let lost = two.append(&repository, "n2", vec![object(Kind::Full, None, 4)], vec![]).await;
         assert!(matches!(lost, Err(CatalogueError::Overtaken)));
@@ -737,7 +741,8 @@ mod tests {
 
     #[tokio::test]
     async fn resume_skips_the_remains_of_an_emptied_archive_but_not_a_repairable_chain() {
-        let (repository, layout) = (repository(), Layout::new(CLUSTER));
+        let repository = repository();
+        let layout = Layout::new(CLUSTER);
         let full = |last| Object { name: layout.full(last, 0, false), ..object(Kind::Full, None, last) };
         let mut old = Catalogue::empty(CLUSTER);
         for at in 0..7 {
@@ -843,7 +848,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_chain_check_finds_a_gap_before_the_base_manifest_and_ignores_reused_trimmed_numbers() {
-        let (repository, layout) = (repository(), Layout::new(CLUSTER));
+        let repository = repository();
+        let layout = Layout::new(CLUSTER);
         let mut catalogue = Catalogue::empty(CLUSTER);
         for _ in 0..2 * BASE_EVERY + 7 {
             catalogue.append(&repository, "n1", vec![], vec![]).await.unwrap();
@@ -871,7 +877,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_start_time_survives_trimming_of_the_first_manifests() {
-        let (repository, layout) = (repository(), Layout::new(CLUSTER));
+        let repository = repository();
+        let layout = Layout::new(CLUSTER);
         let first = object(Kind::Full, None, 3);
         repository.create(&first.name, "x".into()).await.unwrap();
         let began = stored_at(&repository, &first.name).await.unwrap();

@@ -52,8 +52,8 @@ pub(super) async fn thaw_error(repository: &Repository, needed: &[Object], class
     let names = |kind: Kind| -> BTreeSet<&str> {
         cold.iter().filter(|(object, _)| object.kind == kind).map(|(object, _)| object.name.as_str()).collect()
     };
-    let (mut objects, log): (Vec<String>, _) =
-        (names(Kind::Full).into_iter().map(String::from).collect(), names(Kind::Log));
+    let mut objects: Vec<String> = names(Kind::Full).into_iter().map(String::from).collect();
+    let log = names(Kind::Log);
     objects.extend(log.first().zip(log.last()).map(|(first, last)| match log.len() {
         1 => (*first).to_owned(),
         count => format!("{count} log objects from {first} to {last}"),
@@ -77,7 +77,9 @@ mod tests {
         faults.set(Fault::Cold(".zst"));
         let stage = Stage::open(&sample.folder.path().join("stage")).unwrap();
         let error = stage.fill(&archive.repository, &plan, &Identities::default(), |_| ()).await.unwrap_err();
-        let (full, first, last) = (&plan.full.name, &plan.segments[0].name, &plan.segments[2].name);
+        let full = &plan.full.name;
+        let first = &plan.segments[0].name;
+        let last = &plan.segments[2].name;
         let expected = format!("GLACIER can't be read; thaw {full}, and 3 log objects from {first} to {last} (");
         assert!(error.to_string().contains(&expected), "{error}");
     }

@@ -292,7 +292,9 @@ async fn copy_verbatim(
     let (_, mut stream) = from.stream(&object.name).await?;
     let mut upload = to.upload(&copy.name).await.map_err(CopyError::TargetStore)?;
     let part_bytes = part_bytes(object.bytes);
-    let (mut part, mut hash, mut bytes) = (BytesMut::new(), Sha256::new(), 0_u64);
+    let mut part = BytesMut::new();
+    let mut hash = Sha256::new();
+    let mut bytes = 0_u64;
     let copied = async {
         while let Some(piece) = stream.try_next().await? {
             hash.update(&piece);
@@ -329,7 +331,8 @@ fn millis(span: Duration) -> u64 {
 
 /// A fresh name for an object with the same content.
 fn another_name(cluster: ClusterId, object: &Object) -> String {
-    let (layout, encrypted) = (layout::Layout::new(cluster), layout::is_encrypted(&object.name));
+    let layout = layout::Layout::new(cluster);
+    let encrypted = layout::is_encrypted(&object.name);
     match object.kind {
         Kind::Full => layout.full(object.last.index, rand::random(), encrypted),
         Kind::Log => {

@@ -87,7 +87,8 @@ impl Credentials {
     /// Why the pair is not allowed.
     pub fn check_pair(option: &str, variable: &str) -> Result<(), String> {
         Self::check_variable(variable)?;
-        let (option, own) = (option.to_ascii_lowercase(), variable.to_ascii_lowercase());
+        let option = option.to_ascii_lowercase();
+        let own = variable.to_ascii_lowercase();
         if !bucket::is_option(&option) {
             return Err(format!(
                 "no store has an option \"{option}\"; see docs/operate/backups.md for the common ones"
@@ -171,7 +172,8 @@ pub(crate) fn read_file(path: &Path) -> Result<CredentialsFile, String> {
         ));
     }
     let mut options = Options::new();
-    let (mut is_in_section, mut expiry_warning) = (false, None);
+    let mut is_in_section = false;
+    let mut expiry_warning = None;
     for (line, content) in (1..).zip(text.lines()).filter(|(_, content)| !text_file::is_comment(content)) {
         let content = content.trim_matches(text_file::is_blank);
         // A shell's `export` can list one variable in each of several continued lines.

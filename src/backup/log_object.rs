@@ -62,8 +62,9 @@ impl LogObject {
         let upload = repository.upload(&name).await?;
         let (batches, mut arriving) = mpsc::channel::<Vec<LogEntry>>(BATCHES_WAITING);
         let (packed, parts) = PartWriter::channel(PART_BYTES, repository.buffer_bytes());
-        let (keys, header, state) =
-            (keys.clone(), SegmentHeader { cluster: self.cluster, previous: self.previous }, self.state);
+        let keys = keys.clone();
+        let header = SegmentHeader { cluster: self.cluster, previous: self.previous };
+        let state = self.state;
         let packing = host::spawn_blocking(move || {
             let sealing = BufWriter::with_capacity(PART_BYTES / 8, SealWriter::new(packed, &keys)?);
             let mut writer = SegmentWriter::new(sealing, &header)?;

@@ -157,7 +157,9 @@ impl Maintainer {
     ) -> Result<(), MaintenanceError> {
         if !*active.borrow() {
             // This node is on standby. Only the archiving node reports pruning and trimming failures.
-            (state.active_since, state.unpruned, state.untrimmed) = (None, None, None);
+            state.active_since = None;
+            state.unpruned = None;
+            state.untrimmed = None;
             return self.read(state).await.map(drop);
         }
         let summaries = self.read(state).await?;
@@ -170,7 +172,8 @@ impl Maintainer {
         };
         let verify = is_due(&self.care.verify, last(ReportKind::Verify, state.verified), began, now);
         let prune = is_due(&self.care.prune, last(ReportKind::Prune, state.pruned), began, now);
-        let (keep, trim) = (self.care.keep.as_ref().filter(|_| prune), state.trim_at <= now);
+        let keep = self.care.keep.as_ref().filter(|_| prune);
+        let trim = state.trim_at <= now;
         if !verify && !trim && keep.is_none() {
             return Ok(());
         }
@@ -198,10 +201,12 @@ impl Maintainer {
         let options = PruneOptions { keep, grace: prune::GRACE, by: &self.author, lost: false, dry_run: false };
         let begun = prune::begin(&self.repository, self.cluster, &self.author).await?;
         let done = prune::run(&self.repository, self.cluster, options, begun).await?;
-        let (dropped, deleted) = (done.plan.drops.len(), done.deleted.len());
+        let dropped = done.plan.drops.len();
+        let deleted = done.deleted.len();
         tracing::info!(url = self.repository.url(), dropped, deleted, "an archive was pruned");
         if !done.lost.is_empty() {
-            let (url, objects) = (self.repository.url(), done.lost.len());
+            let url = self.repository.url();
+            let objects = done.lost.len();
             tracing::warn!(
                 url,
                 objects,
@@ -231,7 +236,8 @@ impl Maintainer {
             Ok(trimmed) => {
                 state.refused = false;
                 if trimmed.removed > 0 {
-                    let (removed, left) = (trimmed.removed, trimmed.left);
+                    let removed = trimmed.removed;
+                    let left = trimmed.left;
                     tracing::info!(url = self.repository.url(), removed, left, "superseded manifests were removed");
                 }
                 Ok(())

@@ -202,7 +202,8 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(bytes).map_err(corrupt)?;
         let cluster = super::layout::cluster_name(cluster);
         if manifest.seq != seq || manifest.cluster != cluster {
-            let (found_seq, found) = (manifest.seq, manifest.cluster);
+            let found_seq = manifest.seq;
+            let found = manifest.cluster;
             return Err(ManifestError::Misplaced { seq, cluster, found_seq, found });
         }
         Ok(manifest)

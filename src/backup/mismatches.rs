@@ -28,7 +28,8 @@ impl HashMismatches {
         if self.count == 0 {
             self.first = index;
         }
-        (self.count, self.last) = (self.count + 1, index);
+        self.count += 1;
+        self.last = index;
         self.unresolved.get_or_insert(mismatch);
     }
 

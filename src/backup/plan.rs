@@ -93,7 +93,8 @@ pub struct Window {
 impl fmt::Display for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let when = |mark: &PointInfo| mark.at.map_or_else(|| "?".to_owned(), rfc3339);
-        let (from, to) = (&self.from, &self.to);
+        let from = &self.from;
+        let to = &self.to;
         write!(f, "{} ({from}) to {} ({to})", when(from), when(to))
     }
 }
@@ -365,7 +366,8 @@ fn choose_snapshot<'a>(ranges: &[ContiguousRange<'a>], target: RestorePoint) -> 
         RestorePoint::Time(time) => full.times.is_some_and(|(at, _)| at <= time.get()),
     };
     let at = ranges.iter().rposition(|range| fits(range.first())).ok_or_else(outside)?;
-    let (range, next) = (&ranges[at], ranges.get(at + 1));
+    let range = &ranges[at];
+    let next = ranges.get(at + 1);
     let end = range.end_mark();
     // Whether the point is certainly after the range.
     let beyond = match target {
@@ -384,7 +386,8 @@ fn choose_snapshot<'a>(ranges: &[ContiguousRange<'a>], target: RestorePoint) -> 
             });
         }
         (true, Some(next)) => {
-            let (after, before) = (end.index.get() + 1, next.first().last.index - 1);
+            let after = end.index.get() + 1;
+            let before = next.first().last.index - 1;
             return Err(PlanError::Gap { target, after, before, windows: windows() });
         }
     }
@@ -407,7 +410,8 @@ fn needed_segments<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestoreP
     let marked: Vec<&Object> = path.iter().copied().filter(|object| object.state.is_some()).collect();
     let fallen = marked.windows(2).rfind(|pair| revision(pair[0]) > revision(pair[1]));
     let trusted_from = fallen.map_or(0, |pair| pair[1].last.index);
-    let (mut needed, mut before) = (Vec::new(), full);
+    let mut needed = Vec::new();
+    let mut before = full;
     for segment in path {
         let is_reached = match target {
             RestorePoint::Latest | RestorePoint::Time(_) => false,

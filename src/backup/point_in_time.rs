@@ -142,7 +142,8 @@ impl TimeLocator {
         }
         self.balance -= weight;
         if self.balance <= self.balance_min {
-            (self.balance_min, self.last_before) = (self.balance, entry.position.index);
+            self.balance_min = self.balance;
+            self.last_before = entry.position.index;
         }
     }
 

@@ -497,7 +497,8 @@ impl Replay {
     /// Checks that the restore point was reached, and publishes the state.
     fn finish(mut self, machine: &mut StateMachine) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
         let applied = machine.applied();
-        let (position, revision) = (applied.position.unwrap_or_default(), applied.revision);
+        let position = applied.position.unwrap_or_default();
+        let revision = applied.revision;
         let is_reached = match self.target {
             RestorePoint::Latest | RestorePoint::Time(_) => true,
             RestorePoint::Index(index) => position.index == index,
@@ -508,7 +509,9 @@ impl Replay {
             self.mismatches.check()?;
             return Err(RebuildError::Short { target: self.target, revision, index: position.index.get() });
         }
-        (self.reached.position, self.reached.revision, self.reached.hash) = (position, revision, applied.hash);
+        self.reached.position = position;
+        self.reached.revision = revision;
+        self.reached.hash = applied.hash;
         machine.publish();
         Ok((self.reached, self.mismatches))
     }
@@ -527,7 +530,8 @@ impl ScratchReplay {
     /// # Errors
     /// [`RebuildError`].
     pub fn load(folder: &Path, cluster: ClusterId, snapshot: &Path) -> Result<Self, RebuildError> {
-        let (cache_bytes, pinned_bytes) = (SCRATCH_PAGES_BYTES, SCRATCH_PAGES_BYTES as u64);
+        let cache_bytes = SCRATCH_PAGES_BYTES;
+        let pinned_bytes = SCRATCH_PAGES_BYTES as u64;
         let config = SledConfig { cache_bytes, pinned_bytes, ..SledConfig::default() };
         let engine = Arc::from(storage::open(folder, &config)?);
         let (machine, _) = load(engine, StateConfig::new(SCRATCH_OVERLAY_BYTES, 0), cluster, snapshot, None)?;
@@ -540,7 +544,8 @@ impl ScratchReplay {
     /// # Errors
     /// [`RebuildError`]; the replay is then unusable.
     pub fn apply(&mut self, entry: &LogEntry) -> Result<bool, RebuildError> {
-        let (last, position) = (self.machine.applied().position.unwrap_or_default(), entry.position);
+        let last = self.machine.applied().position.unwrap_or_default();
+        let position = entry.position;
         if position == last || position.index < last.index {
             return Ok(false);
         }

@@ -125,14 +125,18 @@ impl ReportSummary {
     fn of(object: &ObjectInfo) -> Option<Self> {
         let file = object.name.rsplit('/').next()?.strip_suffix(".json")?;
         let mut parts = file.split('-');
-        let (at, kind, passed, _random) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+        let at = parts.next()?;
+        let kind = parts.next()?;
+        let passed = parts.next()?;
+        let _random = parts.next()?;
         let kind = [ReportKind::Verify, ReportKind::Drill, ReportKind::Prune].into_iter().find(|k| k.name() == kind)?;
         let passed = match passed {
             "passed" => true,
             "failed" => false,
             _ => return None,
         };
-        let (name, at) = (object.name.clone(), WallTime::new(at.parse().ok()?));
+        let name = object.name.clone();
+        let at = WallTime::new(at.parse().ok()?);
         Some(Self { name, at, kind, passed, stored_at: object.stored_at })
     }
 }
@@ -143,7 +147,9 @@ impl ReportSummary {
 /// [`StoreError`].
 pub async fn write(repository: &Repository, cluster: ClusterId, report: &StoredReport) -> Result<String, StoreError> {
     let passed = if report.passed { "passed" } else { "failed" };
-    let (folder, kind, random) = (Layout::new(cluster).proofs(), report.kind.name(), host::random());
+    let folder = Layout::new(cluster).proofs();
+    let kind = report.kind.name();
+    let random = host::random();
     let name = format!("{folder}/{:020}-{kind}-{passed}-{random:016x}.json", report.at);
     let mut bytes = serde_json::to_vec(report).expect("serializing plain data can't fail");
     bytes.push(b'\n');

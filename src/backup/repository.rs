@@ -135,7 +135,8 @@ fn with_item_timeout<T: Send + 'static>(
 
 /// The body of a response, with a timeout for each chunk.
 fn content(name: &str, found: GetResult) -> BoxStream<'static, Result<Bytes, StoreError>> {
-    let (begin, bytes) = (found.range.start, found.range.end - found.range.start);
+    let begin = found.range.start;
+    let bytes = found.range.end - found.range.start;
     let pieces = match found.payload {
         GetResultPayload::File(file, _) => {
             let mut file = tokio::fs::File::from_std(file);
@@ -320,9 +321,14 @@ impl Repository {
         drop(found);
         let range_bytes = RANGE_BYTES.min((self.buffer_bytes / RANGES_IN_MEMORY) as u64);
         let begins = (0..bytes.div_ceil(range_bytes)).map(move |at| at * range_bytes);
-        let (store, reading, name) = (Arc::clone(&self.store), Arc::clone(&self.reading), name.to_owned());
+        let store = Arc::clone(&self.store);
+        let reading = Arc::clone(&self.reading);
+        let name = name.to_owned();
         let ranges = begins.map(move |begin| {
-            let (store, reading, path, name) = (Arc::clone(&store), Arc::clone(&reading), path.clone(), name.clone());
+            let store = Arc::clone(&store);
+            let reading = Arc::clone(&reading);
+            let path = path.clone();
+            let name = name.clone();
             async move {
                 let end = bytes.min(begin + range_bytes);
                 reading.turn(end - begin).await;

@@ -96,7 +96,9 @@ impl RetentionPlan {
 /// Decides what is kept of an archive.
 #[must_use]
 pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> RetentionPlan {
-    let (fulls, segments, mut plan) = (catalogue.fulls(), catalogue.segments(), RetentionPlan::default());
+    let fulls = catalogue.fulls();
+    let segments = catalogue.segments();
+    let mut plan = RetentionPlan::default();
     let ago = |span: Duration| now.get().saturating_sub(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
     // The window needs the last snapshot before its start, or all snapshots if none is that old. Search from the
     // oldest, so that a newer snapshot with a wrong timestamp is not mistaken for an old one.
@@ -126,7 +128,8 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
     if let Some(newest) = fulls.last() {
         plan.keep(newest, Reason::Newest);
     }
-    let (begin, newest) = (fulls.get(window), fulls.last());
+    let begin = fulls.get(window);
+    let newest = fulls.last();
     for segment in &segments {
         let is_after = |full: Option<&&Object>| full.is_none_or(|full| segment.last.index > full.last.index);
         if is_after(begin) {
@@ -287,13 +290,15 @@ mod tests {
     fn archives() -> impl Strategy<Value = Vec<Object>> {
         let segment = (0_u64..4, 1_u64..6, any::<bool>(), prop::bool::weighted(0.4), prop::bool::weighted(0.1));
         prop::collection::vec(segment, 1..40).prop_map(|segments| {
-            let (mut objects, mut at) = (Vec::new(), 0_u64);
+            let mut objects = Vec::new();
+            let mut at = 0_u64;
             for (number, (overlap, length, has_time, full, gap)) in (1_u64..).zip(segments) {
                 let time = MONDAY + number * 7 * HOUR_MS;
                 if gap {
                     at += 3;
                 }
-                let (begin, end) = (at.saturating_sub(overlap), at + length);
+                let begin = at.saturating_sub(overlap);
+                let end = at + length;
                 objects.push(object(Kind::Log, Some(begin), end, has_time.then_some(time)));
                 at = end;
                 if full || gap {

@@ -389,7 +389,8 @@ mod tests {
 
     #[test]
     fn each_recipient_can_decrypt_and_nobody_else() {
-        let ((ops, ops_public), (escrow, escrow_public)) = (Identities::generate(), Identities::generate());
+        let (ops, ops_public) = Identities::generate();
+        let (escrow, escrow_public) = Identities::generate();
         let (stranger, _) = Identities::generate();
         let bytes = sealed(&content(), &Recipients::parse(&[ops_public, escrow_public]).unwrap());
         for key in [&ops, &escrow] {

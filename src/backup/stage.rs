@@ -321,7 +321,8 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StageE
 
 /// Whether a file from an earlier attempt is intact. Removes it if not.
 async fn keep_if_intact(object: &Object, path: &Path, cluster: ClusterId) -> Result<bool, StageError> {
-    let (object, file) = (object.clone(), path.to_owned());
+    let object = object.clone();
+    let file = path.to_owned();
     let check = tokio::task::spawn_blocking(move || {
         if DataFile::open(&file).and_then(|open| open.size()).is_ok_and(|size| size != object.plain_bytes) {
             return false;
@@ -486,7 +487,8 @@ impl Iterator for Steps {
     fn next(&mut self) -> Option<Self::Item> {
         let step = self.step();
         if step.is_err() {
-            (self.left, self.open) = (Vec::new().into_iter(), None);
+            self.left = Vec::new().into_iter();
+            self.open = None;
         }
         step.transpose()
     }

@@ -101,7 +101,8 @@ pub async fn store_entries(
     state: Option<StateMark>,
     recipients: &Recipients,
 ) -> Result<Object, StoreDataError> {
-    let (first, times) = (entries.first().map_or(0, |entry| entry.position.index.get()), point_in_time::span(&entries));
+    let first = entries.first().map_or(0, |entry| entry.position.index.get());
+    let times = point_in_time::span(&entries);
     let keys = recipients.clone();
     let packing = host::blocking(move || {
         let sealing = SealWriter::new(Vec::new(), &keys)?;
@@ -145,7 +146,9 @@ pub(super) fn object(
     previous: Option<super::manifest::ManifestPosition>,
 ) -> Object {
     let SealSummary { bytes, sha256, plain_bytes } = sealed;
-    let (sha256, last, state) = (Sha(sha256), last.into(), state.map(Into::into));
+    let sha256 = Sha(sha256);
+    let last = last.into();
+    let state = state.map(Into::into);
     Object { name, kind, bytes, sha256, plain_bytes, previous, last, state, times }
 }
 
@@ -203,7 +206,8 @@ pub(super) async fn store_again(
     path: &Path,
     recipients: &Recipients,
 ) -> Result<Object, StoreDataError> {
-    let (layout, encrypted) = (Layout::new(cluster), !recipients.is_empty());
+    let layout = Layout::new(cluster);
+    let encrypted = !recipients.is_empty();
     let name = match original.kind {
         Kind::Full => layout.full(original.last.index, host::random(), encrypted),
         Kind::Log => {
@@ -373,7 +377,9 @@ pub(super) async fn fetch_to(
     let (parts, arrived) = mpsc::channel(PARTS_WAITING);
     let (hashed, sha256) = oneshot::channel();
     let download = DownloadReader { parts: arrived, rest: Bytes::new(), sha256 };
-    let (expected, keys, path) = (object.clone(), identities.clone(), to.path.clone());
+    let expected = object.clone();
+    let keys = identities.clone();
+    let path = to.path.clone();
     let unpacking = host::blocking(move || unpack(&expected, download, &keys, to));
     // Hash here, in parallel with the unpacking thread: on some CPUs, hashing takes longer than unpacking.
     let mut hash = Sha256::new();
@@ -442,7 +448,8 @@ fn unpack(
         return Err(FetchError::Open { name: name(), source: OpenError::WrongIdentity });
     }
     let mut reader = opened.map_err(|source| FetchError::Open { name: name(), source })?;
-    let (mut buffer, mut unpacked) = (vec![0; UNPACKED_BYTES], 0_u64);
+    let mut buffer = vec![0; UNPACKED_BYTES];
+    let mut unpacked = 0_u64;
     loop {
         let read = read_fully(&mut reader, &mut buffer).map_err(|error| corrupt(object, error.to_string()))?;
         unpacked += read as u64;

@@ -96,7 +96,8 @@ impl Chain {
     /// Splits `walked` into steps. Each step is checked and then deleted, except for its last manifest, which starts
     /// the next step.
     fn steps(&self) -> Vec<&[u64]> {
-        let (mut steps, mut rest) = (Vec::new(), &self.walked[..]);
+        let mut steps = Vec::new();
+        let mut rest = &self.walked[..];
         if self.walked.last().is_none_or(|kept_base| self.before(*kept_base).is_empty()) {
             return steps;
         }
@@ -162,7 +163,8 @@ async fn trim_chain(
     if let Some(seq) = chain.hole {
         return Err(TrimError::Chain(CatalogueError::Gap { seq }));
     }
-    let (all, mut removed) = (chain.manifests.len(), 0);
+    let all = chain.manifests.len();
+    let mut removed = 0;
     for step in chain.steps() {
         let mut lists_all = false;
         let seen = |_: &Catalogue, manifest: &Manifest| lists_all = manifest.base.is_some();

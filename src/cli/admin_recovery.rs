@@ -52,9 +52,11 @@ impl RecoverAdmin {
         self.encryption.unlock_existing(&self.data_dir)?;
         let new = NewToken::new(self.user.as_str(), self.ttl.map(|ttl| ttl.0), None, String::new());
         let NewToken { id, text, token } = new.map_err(|error| Failure::unavailable(error.to_string()))?;
-        let (timeout, interrupted) = (global.timeout.0.min(LIFETIME_MAX), signal()?);
+        let timeout = global.timeout.0.min(LIFETIME_MAX);
+        let interrupted = signal()?;
         let deadline = WallTime::new(clock::wall().get() + timeout.as_millis() as u64);
-        let (files, request) = (RequestFiles::new(&self.data_dir, &id), Request { id, token, deadline });
+        let files = RequestFiles::new(&self.data_dir, &id);
+        let request = Request { id, token, deadline };
         files.submit(&request).map_err(|error| {
             let dir = self.data_dir.display();
             Failure::usage(format!("can't write to {dir}: {error}; run the command as the node's user or as root"))

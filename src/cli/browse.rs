@@ -60,11 +60,15 @@ pub(super) async fn list(
     options: ListOptions,
     limit: Option<u64>,
 ) -> Result<(), Failure> {
-    let (client, mut out) = (global.client()?, global.out());
-    let (mut left, mut cursor) = (limit.unwrap_or(u64::MAX), None::<String>);
-    let (mut elements, mut all_prefixes) = (JsonElements::default(), Vec::new());
+    let client = global.client()?;
+    let mut out = global.out();
+    let mut left = limit.unwrap_or(u64::MAX);
+    let mut cursor = None::<String>;
+    let mut elements = JsonElements::default();
+    let mut all_prefixes = Vec::new();
     loop {
-        let (options, at) = (ListOptions { page_records: page_size(left), ..options }, cursor.as_deref());
+        let options = ListOptions { page_records: page_size(left), ..options };
+        let at = cursor.as_deref();
         let (revision, items, mut prefixes, next) = match filter {
             Filter::Delimiter(text) => {
                 let page = client.tree_page(range.start(), text.as_encoded_bytes(), at, options).await?.value;
@@ -142,15 +146,19 @@ fn version_line(version: &KeyVersion) -> String {
 
 impl History {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (key, mut read) = (key(self.key)?, self.read.options()?);
-        let (client, mut out) = (global.client()?, global.out());
-        let (mut left, mut elements) = (self.limit.unwrap_or(u64::MAX), JsonElements::default());
+        let key = key(self.key)?;
+        let mut read = self.read.options()?;
+        let client = global.client()?;
+        let mut out = global.out();
+        let mut left = self.limit.unwrap_or(u64::MAX);
+        let mut elements = JsonElements::default();
         let (older, compacted) = loop {
             let options =
                 ListOptions { read, page_records: page_size(left), keys_only: self.keys_only, descending: false };
             let page = client.history_page(&key, options).await?.value;
             if page.versions.is_empty() && left == self.limit.unwrap_or(u64::MAX) {
-                let (key, oldest) = (readable(key.as_bytes()), page.compacted_revision);
+                let key = readable(key.as_bytes());
+                let oldest = page.compacted_revision;
                 let since = (page.older != OlderVersions::None).then(|| format!(" since revision {oldest}"));
                 return Err(Failure::refused(format!("there was no key '{key}'{}", since.unwrap_or_default())));
             }
@@ -194,8 +202,10 @@ pub(super) struct Locks {
 
 impl Locks {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (client, prefix) = (global.client()?, self.prefix.unwrap_or_default());
-        let (mut all, mut cursor) = (Vec::new(), None::<String>);
+        let client = global.client()?;
+        let prefix = self.prefix.unwrap_or_default();
+        let mut all = Vec::new();
+        let mut cursor = None::<String>;
         loop {
             let page = client.locks_page(prefix.as_encoded_bytes(), cursor.as_deref()).await?.value;
             all.extend(page.locks);
@@ -209,10 +219,12 @@ impl Locks {
                 .value
                 .as_ref()
                 .map_or_else(|| format!("({} bytes)", holder.value_bytes), |value| readable(value));
-            let (token, left) = (holder.fencing_token.to_string(), known(holder.remaining_seconds.map(seconds)));
+            let token = holder.fencing_token.to_string();
+            let left = known(holder.remaining_seconds.map(seconds));
             vec![readable(name), holder.lease_string.clone(), token, left, waiter_count.to_string(), value]
         };
-        let (head, mut out) = (heading(&["LOCK", "LEASE", "TOKEN", "LEFT", "WAITERS", "VALUE"]), global.out());
+        let head = heading(&["LOCK", "LEASE", "TOKEN", "LEFT", "WAITERS", "VALUE"]);
+        let mut out = global.out();
         match out.format {
             Format::Json => out.json(&all)?,
             Format::Text => out.table(&std::iter::once(head).chain(all.iter().map(row)).collect::<Vec<_>>())?,

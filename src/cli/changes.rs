@@ -139,7 +139,9 @@ async fn print_deleted(source: (&Client, &ChangesQuery), limit: u64, out: &mut O
 }
 
 async fn print_summary(source: (&Client, &ChangesQuery), limit: u64, out: &mut Output) -> Result<ChangesPage, Failure> {
-    let (mut totals, mut mass_deletes, mut newest) = (BTreeMap::<_, (u64, u64)>::new(), BTreeMap::new(), Vec::new());
+    let mut totals = BTreeMap::<_, (u64, u64)>::new();
+    let mut mass_deletes = BTreeMap::new();
+    let mut newest = Vec::new();
     let last = each_page(source, ("summary", u64::MAX), |events, periods| {
         mass_deletes.extend(events.into_iter().map(|event| (event.revision, event)));
         for period in periods {
@@ -202,7 +204,8 @@ impl Changes {
             from_revision: self.from_revision,
             to_revision: self.to_revision,
         };
-        let (client, mut out) = (global.client()?, global.out());
+        let client = global.client()?;
+        let mut out = global.out();
         let last = match self.deleted {
             true => print_deleted((&client, &query), self.limit.unwrap_or(u64::MAX), &mut out).await?,
             false => print_summary((&client, &query), self.limit.unwrap_or(20), &mut out).await?,

@@ -33,7 +33,8 @@ pub(super) struct CheckHistory {
 impl CheckHistory {
     pub(super) fn run(self, global: &Global) -> Result<(), Failure> {
         let mut out = global.out();
-        let (mut unreadable, mut wrong) = (Vec::new(), 0);
+        let mut unreadable = Vec::new();
+        let mut wrong = 0;
         for file in &self.files {
             let name = file.display().to_string();
             match read(file) {

@@ -72,7 +72,8 @@ impl ConfigCommand {
 impl Check {
     fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
         let (mut config, mut warnings) = serve::resolve(Some(&self.file), self.settings, unknown)?;
-        let (file, name) = (self.file.display().to_string(), config.name.to_string());
+        let file = self.file.display().to_string();
+        let name = config.name.to_string();
         if let Some(memory) = config.memory.on_another_machine().filter(|_| self.settings_only) {
             config.memory = memory;
             warnings.extend(config.memory_warnings());

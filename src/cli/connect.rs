@@ -135,7 +135,8 @@ impl Global {
     /// A client of the endpoint given in `flag`. The context's credentials apply only if the context lists that
     /// endpoint.
     pub(super) fn client_at(&self, flag: &str, endpoint: &str) -> Result<Client, Failure> {
-        let (connection, endpoints) = (self.connection()?, [endpoint.to_owned()]);
+        let connection = self.connection()?;
+        let endpoints = [endpoint.to_owned()];
         match &connection.context {
             Some(name) if !context::has_endpoint(&connection.endpoints, endpoint) => {
                 if self.sources.of("context") == Source::Flag {

@@ -95,7 +95,8 @@ async fn fetch_reports(
     let requests = clients.iter().map(|(url, client)| async move {
         // The first request opens the connection, so that the second measures only a round trip.
         client.status().await.ok()?;
-        let (sent, sent_wall) = (clock::now(), clock::wall());
+        let sent = clock::now();
+        let sent_wall = clock::wall();
         let status = client.status().await.ok()?.value;
         let took = sent.elapsed();
         let local_time = Duration::from_millis(sent_wall.get()) + took / 2;

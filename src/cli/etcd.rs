@@ -73,7 +73,8 @@ impl Etcd {
         let has_own_peer_addr = own.advertise_peer_addr.is_some();
         let given = own.or(translation.settings()?);
         let dir = given.data_dir.clone().unwrap_or_default();
-        let (wal_dir, mut restored) = (translation.wal_dir.as_deref(), None);
+        let wal_dir = translation.wal_dir.as_deref();
+        let mut restored = None;
         let mut survey = || {
             restored = open_restored(EtcdDirectory(&dir), wal_dir, &given)?;
             let origin = restored.as_ref().map(|member| &member.origin);
@@ -109,7 +110,8 @@ impl Etcd {
         if !has_own_peer_addr && !translation.has_chosen_peer_port() {
             config.advertised.peer_addr = None;
         }
-        let (forces_new_cluster, data_dir) = (translation.forces_new_cluster, config.data_dir.clone());
+        let forces_new_cluster = translation.forces_new_cluster;
+        let data_dir = config.data_dir.clone();
         let mode = EtcdMode {
             ignored_flags: &translation.ignored,
             log_outputs: &translation.log_outputs,

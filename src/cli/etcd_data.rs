@@ -79,7 +79,9 @@ pub(super) fn check_etcd_data(
         "stop etcd on all members, and run this on each of them: quorate migrate --from {}{wal_flag}",
         quoted(directory.0)
     );
-    let (dir, etcd, ours) = (directory.0.display(), quoted(&directory.etcd_files()), quoted(&directory.migrated()));
+    let dir = directory.0.display();
+    let etcd = quoted(&directory.etcd_files());
+    let ours = quoted(&directory.migrated());
     let marker = quoted(&directory.marker());
     Err(Failure::usage(match origin {
         _ if has_node(directory.0) || (origin.is_none() && has_node(&directory.migrated())) => {

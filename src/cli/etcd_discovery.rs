@@ -70,7 +70,8 @@ async fn poll(
     let key = connection.prefix().clone();
     // The prefix ends with '/', and '0' is the next character.
     let range_end = [&key[..key.len() - 1], b"0"].concat().into();
-    let (range, mut logged) = (RangeRequest { key, range_end, ..RangeRequest::default() }, 0);
+    let range = RangeRequest { key, range_end, ..RangeRequest::default() };
+    let mut logged = 0;
     loop {
         let response: RangeResponse = connection.unary("/etcdserverpb.KV/Range", range.clone()).await?;
         match discovery.registration(response.kvs) {
@@ -80,7 +81,8 @@ async fn poll(
                 return Ok(Ok(members));
             }
             Ok(Registration::Missing) if registers => {
-                let (key, value) = (discovery.own_key().into(), discovery.entry.clone().into());
+                let key = discovery.own_key().into();
+                let value = discovery.entry.clone().into();
                 let request = PutRequest { key, value, ..PutRequest::default() };
                 connection.unary::<_, PutResponse>("/etcdserverpb.KV/Put", request).await?;
             }

@@ -56,7 +56,8 @@ pub(super) fn open_restored<'a>(
 
 /// Warns if the snapshot was restored for fewer members than the flags list.
 pub(super) fn missing_members(origin: &EtcdOrigin, settings: &NodeSettings) -> Option<String> {
-    let (restored, listed) = (origin.members.len(), settings.initial_cluster.as_ref()?.members().len());
+    let restored = origin.members.len();
+    let listed = settings.initial_cluster.as_ref()?.members().len();
     (restored < listed).then(|| {
         format!(
             "--initial-cluster lists {listed} members, but the snapshot was restored for {restored}; the others are not \

@@ -21,7 +21,8 @@ pub(super) struct Events {
 
 impl Events {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (mut reply, mut out) = (global.client()?.cluster_events().await?.value, global.out());
+        let mut reply = global.client()?.cluster_events().await?.value;
+        let mut out = global.out();
         reply.events.truncate(self.limit.map_or(usize::MAX, |limit| limit as usize));
         let head = heading(&["TIME", "EVENT", "NODE", "DETAIL"]);
         match out.format {

@@ -212,7 +212,8 @@ pub(super) fn parser_line(rendered: &str, command: &str) -> String {
 
 /// Hides the path of an invalid sink, which the parser quotes. The path of a webhook is often its credential.
 fn without_webhook_path(line: String) -> String {
-    let (before, after) = ("invalid value '", "' for '--to ");
+    let before = "invalid value '";
+    let after = "' for '--to ";
     match line.strip_prefix(before).and_then(|rest| rest.split_once(after)) {
         Some((url, rest)) => format!("{before}{}{after}{rest}", Sink::redact(url)),
         None => line,

@@ -29,7 +29,8 @@ pub(super) fn reload_until(
     // Create the result file now: its presence shows the systemd unit that this version reports reload results.
     notifier.report_reload(&[]);
     Ok(async move {
-        let (mut until, mut is_reloading) = (std::pin::pin!(until), false);
+        let mut until = std::pin::pin!(until);
+        let mut is_reloading = false;
         loop {
             tokio::select! {
                 () = &mut until => return,

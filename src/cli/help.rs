@@ -43,7 +43,8 @@ const ROOT_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{b
 pub(super) fn arranged(root: Command, width: Option<usize>) -> Command {
     let header = *root.get_styles().get_header();
     let longest = GROUPS.iter().map(|(heading, _)| heading.len()).max().unwrap_or_default();
-    let (mut short, mut long) = (vec![format!("{header}Commands:{header:#}")], Vec::new());
+    let mut short = vec![format!("{header}Commands:{header:#}")];
+    let mut long = Vec::new();
     for &(heading, names) in GROUPS {
         short.push(format!("  {heading:longest$}  {}", names.join(", ")));
         long.push(described_group(&root, heading, names, width));

@@ -66,7 +66,9 @@ async fn preview(global: &Global, to: &str) -> Result<(), Failure> {
     let client = global.client()?;
     let id = member::find(&client.cluster().await?.value, to)?;
     let preview = client.preview_leadership_transfer(id).await?.value;
-    let (from, to, mut out) = (&preview.leader.name, &preview.to.name, global.out());
+    let from = &preview.leader.name;
+    let to = &preview.to.name;
+    let mut out = global.out();
     match out.format {
         Format::Json => out.json(&preview)?,
         Format::Text if preview.would_move => {

@@ -126,7 +126,8 @@ async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
 }
 
 async fn list_details(client: &Client, out: &mut Output) -> Result<(), Failure> {
-    let (mut all, mut more) = (Vec::<LeaseDetails>::new(), true);
+    let mut all = Vec::<LeaseDetails>::new();
+    let mut more = true;
     while more {
         let page = client.lease_details(LeaseId::new(all.last().map_or(0, |lease| lease.id))).await?.value;
         more = page.more;
@@ -134,7 +135,8 @@ async fn list_details(client: &Client, out: &mut Output) -> Result<(), Failure> 
     }
     let row = |lease: &LeaseDetails| {
         let keys = format!("{}{}", lease.key_count, if lease.more_keys { "+" } else { "" });
-        let (left, owner) = (lease.remaining_seconds.map(seconds), lease.owner.as_ref());
+        let left = lease.remaining_seconds.map(seconds);
+        let owner = lease.owner.as_ref();
         let owner = owner.map(|owner| readable(owner.as_bytes()));
         vec![lease.id_string.clone(), seconds(lease.ttl_seconds), known(left), known(owner), keys]
     };
@@ -202,7 +204,8 @@ impl LeaseCommand {
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => {
-                        let (left, ttl) = (seconds(lease.remaining_seconds), seconds(lease.ttl_seconds));
+                        let left = seconds(lease.remaining_seconds);
+                        let ttl = seconds(lease.ttl_seconds);
                         out.line(&format!("lease {}: {left} of {ttl} left", id.signed()))?;
                         for key in lease.keys.iter().chain(&lease.keys_base64) {
                             out.line(&readable(key.as_bytes()))?;

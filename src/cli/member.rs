@@ -204,7 +204,8 @@ impl MemberCommand {
 
 impl MemberAdd {
     async fn add_witness(self, global: &Global) -> Result<(), Failure> {
-        let (client, mut witness) = (global.client()?, AddWitnessRequest::new(self.witness.unwrap_or_default()));
+        let client = global.client()?;
+        let mut witness = AddWitnessRequest::new(self.witness.unwrap_or_default());
         witness.credentials_file = self.credentials_file;
         for option in &self.store_option {
             let invalid = || Failure::usage("--store-option takes NAME=VALUE, such as region=eu-west-1");
@@ -299,7 +300,8 @@ fn report(out: &mut Output, before: &QuorumReport, after: &QuorumReport) -> Resu
 
 async fn list(global: &Global) -> Result<(), Failure> {
     let overview = global.client()?.cluster_overview().await?.value;
-    let (cluster, mut out) = (&overview.cluster, global.out());
+    let cluster = &overview.cluster;
+    let mut out = global.out();
     if out.format == Format::Json {
         if overview.witness.is_some() { out.json(&overview) } else { out.json(cluster) }?;
         return out.finish();

@@ -78,7 +78,8 @@ impl NewMember<'_> {
 
     /// Explains that the configuration `file` has the data directory `configured`, and lists the choices.
     fn other_directory_warning(&self, file: &Path, configured: &Path) -> Vec<String> {
-        let (file, configured) = (file.display(), configured.display());
+        let file = file.display();
+        let configured = configured.display();
         let mut lines = vec![
             format!(
                 "Do not start the service: it would start the old data, because {file} has the directory {configured}."
@@ -98,7 +99,8 @@ impl NewMember<'_> {
 
     /// The command that gives the files to the service's user, if root has written them.
     fn chown(&self, config: &Path) -> Option<String> {
-        let (directory, identity) = (self.data_dir.metadata().ok()?, self.data_dir.join("identity").metadata().ok()?);
+        let directory = self.data_dir.metadata().ok()?;
+        let identity = self.data_dir.join("identity").metadata().ok()?;
         let owner = match (identity.uid(), directory.uid()) {
             (0, 0) if config == Path::new(SERVICE_CONFIG) => "quorate:".to_owned(),
             (0, user @ 1..) => format!("{user}:{}", directory.gid()),

@@ -23,7 +23,8 @@ pub(super) fn restrict_new_files() {
 /// Removes the access of other users to data that an older version created with the default umask.
 pub(super) fn restrict_existing_data(data_dir: &Path) {
     for entry in fs::read_dir(data_dir).into_iter().flatten().flatten() {
-        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = entry.path();
         if !DATA_FOLDERS.contains(&name.as_str()) && !DATA_FOLDER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         {
             continue;

@@ -195,8 +195,10 @@ impl Restore {
         let started = clock::now();
         let attempt = async |directory, plan: &Plan| {
             let (restore, staged) = download(directory, &repository, plan, &identities).await?;
-            let (fetched, bar) = (started.elapsed(), archive::bytes_bar("applying", staged.log_bytes()));
-            let (counted, raise) = (bar.clone(), self.raise(plan));
+            let fetched = started.elapsed();
+            let bar = archive::bytes_bar("applying", staged.log_bytes());
+            let counted = bar.clone();
+            let raise = self.raise(plan);
             let count = move |bytes| counted.inc(bytes as u64);
             let restored = restore.finish(staged, plan.target, node.member.clone(), raise, count).await;
             bar.finish_and_clear();
@@ -457,7 +459,8 @@ fn explanation(plan: &Plan) -> String {
         size(plan.bytes()),
         size(plan.plain_bytes())
     )];
-    let (low, high) = (*plan.index.start(), *plan.index.end());
+    let low = *plan.index.start();
+    let high = *plan.index.end();
     let exact = low == high && plan.revision_max.is_none_or(|most| most == plan.revision_min);
     lines.push(match plan.target {
         RestorePoint::Latest => format!("Reached: the end of the archive, index {high}."),

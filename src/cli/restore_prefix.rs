@@ -114,7 +114,8 @@ impl PrefixArgs {
             encryption::unlock(folder.path(), Keyring::ephemeral());
         }
         let (machine, reached, mut warnings) = source.build_state(plan, folder.path(), "old").await?;
-        let (view, scanned) = (machine.reader().view(), prefix.clone());
+        let view = machine.reader().view();
+        let scanned = prefix.clone();
         let survey = blocking(move || Ok(Survey::of(&view, &scanned)?)).await?;
         let cluster = plan.cluster;
         let revision = reached.revision;
@@ -257,7 +258,8 @@ impl PrefixRestore<'_> {
     }
 
     async fn read(&self, range: &KeyRange) -> Result<Batch, Failure> {
-        let (view, range) = (self.view.clone(), range.clone());
+        let view = self.view.clone();
+        let range = range.clone();
         blocking(move || Ok(Batch::read(&view, &range)?)).await
     }
 

@@ -182,7 +182,8 @@ pub(super) fn run_dev(nodes: Vec<ResolvedConfig>, ready: impl FnOnce() -> Result
     let threads: Vec<_> = nodes
         .into_iter()
         .map(|config| {
-            let (stop, results) = (stop.clone(), results.clone());
+            let stop = stop.clone();
+            let results = results.clone();
             thread::Builder::new().name(config.name.to_string()).spawn(move || {
                 let result = dev_node(config, &stop, || drop(results.send(Ok(()))));
                 // When one node exits, stop the others.
@@ -457,7 +458,8 @@ fn node_config(config: &ResolvedConfig) -> NodeConfig {
     };
     let policy =
         MemberPolicy { remove_silent_after: config.remove_silent_after, voters_min: config.remove_silent_floor };
-    let (data_dir, archive) = (config.data_dir.clone(), config.archive.clone());
+    let data_dir = config.data_dir.clone();
+    let archive = config.archive.clone();
     NodeConfig { data_dir, member, origin, rejoins: config.rejoins, policy, raft, archive }
 }
 

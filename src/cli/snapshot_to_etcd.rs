@@ -73,7 +73,8 @@ impl ToEtcd {
         let folder = scratch(self.scratch.as_ref())?;
         encryption::unlock(folder.path(), Keyring::ephemeral());
         let (machine, cluster) = Box::pin(self.load(global, folder.path())).await?;
-        let (applied, path) = (machine.applied().clone(), folder.path().join("snapshot"));
+        let applied = machine.applied().clone();
+        let path = folder.path().join("snapshot");
         let stream = blocking(move || Ok(measure(machine, cluster, &path))).await?.map_err(scratch_failure)?;
 
         let differences = differences(&applied, &stream);
@@ -103,7 +104,8 @@ impl ToEtcd {
         };
         let readable = ReadableSnapshot::open(&file, Some(&folder.to_owned())).await?;
         let cluster = snapshot::inspect(&readable.path).map_err(|error| failure(&file, &error))?.cluster_id;
-        let (path, state_dir) = (readable.path.clone(), folder.join("state"));
+        let path = readable.path.clone();
+        let state_dir = folder.join("state");
         let machine = blocking(move || node::state_of_snapshot(&path, cluster, &state_dir));
         Ok((machine.await?, cluster))
     }
@@ -123,7 +125,8 @@ impl ToEtcd {
 }
 
 async fn download(global: &Global, folder: &Path) -> Result<PathBuf, Failure> {
-    let (mut download, path) = (global.client()?.snapshot().await?, folder.join("download"));
+    let mut download = global.client()?.snapshot().await?;
+    let path = folder.join("download");
     warn_if_stale(download.may_be_stale, download.revision);
     let file = DataFile::create(&path).map_err(scratch_failure)?;
     let mut file = BufWriter::with_capacity(snapshot::BLOCK_TARGET_BYTES, file);

@@ -134,7 +134,10 @@ impl Status {
         let responding = replies.iter().position(Result::is_ok).map(|at| &clients[positions[at]]);
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
-        let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
+        let mut silent = Vec::new();
+        let mut format = None;
+        let mut quotas = Vec::new();
+        let mut open = None;
         let mut programs = Vec::new();
         for (endpoint, reply) in positions.iter().map(|at| &endpoints[*at]).zip(replies) {
             match reply {
@@ -179,7 +182,8 @@ impl Status {
         match silent.first() {
             None => self.wait.and(unready).map_or(Ok(()), |unready| Err(Failure::unavailable(unready))),
             Some(first) => {
-                let (count, all) = (silent.len(), endpoints.len());
+                let count = silent.len();
+                let all = endpoints.len();
                 Err(Failure::unavailable(format!("{count} of {all} endpoints gave no status: {first}")))
             }
         }

@@ -26,7 +26,8 @@ fn generated_docs_are_current_for_commands() {
     let root = arranged(Cli::command(), Some(100));
     let mut page = "| command | purpose |\n|---|---|\n".to_owned();
     for command in root.get_subcommands() {
-        let (name, about) = (command.get_name(), command.get_about().unwrap());
+        let name = command.get_name();
+        let about = command.get_about().unwrap();
         page += &format!("| [`{name}`](#quorate-{name}) | {about} |\n");
     }
     for (name, command) in commands("quorate".to_owned(), &root) {
@@ -88,7 +89,8 @@ fn short_help_fits_two_screens_and_points_to_long_help_which_has_every_option() 
     let mut root = arranged(Cli::command(), Some(100)).term_width(100).disable_help_subcommand(true);
     root.build();
     for (name, mut command) in commands("quorate".to_owned(), &root) {
-        let (short, long) = (command.render_help().to_string(), command.render_long_help().to_string());
+        let short = command.render_help().to_string();
+        let long = command.render_long_help().to_string();
         assert!(short.lines().count() <= 50, "update COMMON_OPTIONS in src/cli/help.rs:\n{short}");
         let pointer = format!("See '{name} --help'");
         assert!(short.contains(&pointer) && !long.contains(&pointer), "{name}");

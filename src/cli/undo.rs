@@ -238,7 +238,9 @@ fn too_old(query: &UndoQuery) -> Failure {
 }
 
 fn note_no_difference(query: &UndoQuery) {
-    let (kind, name, revision) = (query.keys.0, readable(&query.keys.1), query.to_revision.unwrap_or(0));
+    let kind = query.keys.0;
+    let name = readable(&query.keys.1);
+    let revision = query.to_revision.unwrap_or(0);
     let advice = match kind {
         "key" => "; for the keys under a prefix, give --prefix",
         _ if name.ends_with('*') => "; a prefix is not a pattern, so leave out the '*'",
@@ -281,7 +283,8 @@ async fn preview(
     is_summary: bool,
     mut visit: impl FnMut(&UndoItem) -> Result<(), Failure>,
 ) -> Result<Totals, Failure> {
-    let (mut totals, mut cursor) = (Totals::default(), None::<String>);
+    let mut totals = Totals::default();
+    let mut cursor = None::<String>;
     loop {
         let page = match client.preview_undo(query, is_summary, cursor.as_deref()).await {
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(too_old(query)),
@@ -294,7 +297,8 @@ async fn preview(
                 page.to_revision
             ));
         }
-        (query.to_revision, query.to_unix_ms) = (Some(page.to_revision), None);
+        query.to_revision = Some(page.to_revision);
+        query.to_unix_ms = None;
         query.preview_revision = Some(page.preview_revision);
         page.items.iter().try_for_each(&mut visit)?;
         cursor = totals.add(page);
@@ -317,7 +321,8 @@ async fn preview(
 
 async fn dry_run(global: &Global, client: &Client, mut query: UndoQuery, scope: UndoScope) -> Result<(), Failure> {
     const OPENING: &str = "{\"items\":[";
-    let (mut out, mut separator) = (global.out(), OPENING);
+    let mut out = global.out();
+    let mut separator = OPENING;
     let print = |item: &UndoItem| match out.format {
         Format::Json => out.text(&format!("{}\n{}", std::mem::replace(&mut separator, ","), json_text(item)?)),
         Format::Text => out.line(&format!("{}\t{}", item.action, readable(&item.key))),
@@ -356,7 +361,9 @@ async fn write_batch(client: &Client, query: &UndoQuery, cursor: Option<&str>) -
 }
 
 async fn write_all(client: &Client, query: &UndoQuery, planned: u64) -> Result<Totals, Failure> {
-    let (mut totals, mut cursor, mut interrupted) = (Totals::default(), None::<String>, Box::pin(signal()?));
+    let mut totals = Totals::default();
+    let mut cursor = None::<String>;
+    let mut interrupted = Box::pin(signal()?);
     let resume = format!("to resume, run the command with {} as its moment", pinned_options(query));
     let failure = loop {
         let written = tokio::select! {

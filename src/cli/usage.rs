@@ -47,7 +47,8 @@ impl Usage {
             depth: Some(self.depth),
             page_rows: None,
         };
-        let (mut usage, mut out) = (global.client()?.usage(&query).await?, global.out());
+        let mut usage = global.client()?.usage(&query).await?;
+        let mut out = global.out();
         usage.groups.truncate(self.limit.into());
         if out.format == Format::Json {
             out.json(&usage)?;

@@ -69,7 +69,9 @@ impl Verify {
 /// Shows the progress until no member works on the request any more.
 async fn follow(client: &Client, mut reply: VerifyReply) -> Result<VerifyReply, Failure> {
     let started: Vec<u64> = reply.members.iter().filter(|member| member.pending).map(|member| member.id).collect();
-    let (line, mut printed_at, mut busy_at) = (ProgressBar::new_spinner(), clock::now(), clock::now());
+    let line = ProgressBar::new_spinner();
+    let mut printed_at = clock::now();
+    let mut busy_at = clock::now();
     loop {
         let any =
             |wanted: ReplicaState| reply.members.iter().any(|one| one.state == wanted && started.contains(&one.id));
@@ -166,7 +168,8 @@ fn print_report(out: &mut Output, name: &str, report: &DifferenceInfo) -> Result
 /// Decides the exit code. `before` is the status before the scrub was requested. It is `None` with `--status`, where
 /// only the current state counts.
 fn conclude(reply: &VerifyReply, before: Option<&VerifyReply>) -> Result<(), Failure> {
-    let (mut corrupt, mut unchecked) = (Vec::new(), Vec::new());
+    let mut corrupt = Vec::new();
+    let mut unchecked = Vec::new();
     for member in &reply.members {
         let earlier = before.and_then(|before| before.members.iter().find(|earlier| earlier.id == member.id));
         let earlier = earlier.filter(|earlier| earlier.state != ReplicaState::Unknown);

@@ -192,8 +192,10 @@ impl fmt::Display for AttemptError {
 
 impl Call {
     pub(super) fn read(method: Method, target: String) -> Self {
-        let (headers, body) = (Vec::new(), Bytes::new());
-        let (timeout, work_timeout) = (None, Duration::ZERO);
+        let headers = Vec::new();
+        let body = Bytes::new();
+        let timeout = None;
+        let work_timeout = Duration::ZERO;
         Self {
             effect: Effect::Read,
             method,
@@ -301,13 +303,17 @@ impl Client {
     }
 
     async fn retry_loop(&self, call: &Call, collect: bool) -> Result<RawResponse, CallError> {
-        let (now, timeout) = (clock::now(), call.timeout.unwrap_or(self.inner.timeout));
-        let (mut deadline, end) = (now + timeout, now + timeout.max(call.work_timeout));
+        let now = clock::now();
+        let timeout = call.timeout.unwrap_or(self.inner.timeout);
+        let mut deadline = now + timeout;
+        let end = now + timeout.max(call.work_timeout);
         let endpoints = &self.inner.endpoints;
         let mut waits = backoff();
         let first = endpoints.preferred();
         let mut authorization = self.authorization(call).await;
-        let (mut attempts, mut rejections, mut unknown) = (0, 0, None);
+        let mut attempts = 0;
+        let mut rejections = 0;
+        let mut unknown = None;
         let mut reported: Option<(&str, AttemptError)> = None;
         loop {
             let index = first + attempts as usize;
@@ -447,7 +453,8 @@ impl Client {
             }
             attempt_deadline = clock::now() + SERVER_TIME_MAX;
         };
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         if status.is_success() && !collect {
             return Ok(RawResponse { absent: false, headers, body: Bytes::new(), stream: Some(response) });
         }

@@ -85,7 +85,8 @@ impl Client {
 
     /// The writers of those revisions that the audit log has a record of, and the members that did not respond.
     pub(crate) async fn writers(&self, revisions: &[u64]) -> Result<(Vec<RevisionWriter>, BTreeSet<String>), Error> {
-        let (mut writers, mut silent) = (Vec::new(), BTreeSet::new());
+        let mut writers = Vec::new();
+        let mut silent = BTreeSet::new();
         for some in revisions.chunks(200) {
             let mut next = Some(format!("revisions={}", some.iter().map(u64::to_string).collect::<Vec<_>>().join(",")));
             while let Some(query) = next {

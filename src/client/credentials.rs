@@ -218,7 +218,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "old").unwrap();
         let credentials = Credentials::open(CredentialSource::TokenFile(file.path().to_owned())).unwrap();
-        let (old, start, wait) = (credentials.current().await, clock::now(), Duration::from_secs(10));
+        let old = credentials.current().await;
+        let start = clock::now();
+        let wait = Duration::from_secs(10);
         assert_eq!((credentials.renewed(&old, start + wait).await, clock::now()), (None, start));
         credentials.mark_accepted();
         assert_eq!(credentials.renewed(&old, start + wait).await, None);

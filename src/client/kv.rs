@@ -135,7 +135,8 @@ impl Client {
     ) -> impl Stream<Item = Result<Record, Error>> + Send + use<> {
         let client = self.clone();
         let pages = stream::try_unfold(Some(None::<String>), move |position| {
-            let (client, range) = (client.clone(), range.clone());
+            let client = client.clone();
+            let range = range.clone();
             async move {
                 let Some(cursor) = position else { return Ok::<_, Error>(None) };
                 let page = client.list_page(&range, cursor.as_deref(), options).await?.value;

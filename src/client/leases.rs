@@ -135,7 +135,8 @@ impl Client {
         lease: LeaseId,
         wait_seconds: u64,
     ) -> Result<Response<LockReply>, Error> {
-        let (lease, wait) = (Some(lease.get()), Some(wait_seconds));
+        let lease = Some(lease.get());
+        let wait = Some(wait_seconds);
         let request = CampaignRequest { value, lease, wait_seconds: wait, ttl_seconds: None };
         self.claim("/v1/elections/", name, &request, wait_seconds).await
     }

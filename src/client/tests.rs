@@ -25,7 +25,8 @@ fn save(folder: &Path, name: &str, issued: &IssuedCertificate) -> PathBuf {
 /// The URL of a server that requires a client certificate, and hangs up when a request arrives.
 async fn serve(folder: &Path, ca: &CertificateAuthority, client_ca: &CertificateAuthority) -> String {
     let own = save(folder, "node", &ca.member("n1".parse().unwrap(), &[], 10).unwrap());
-    let (authority, clients) = (save(folder, "ca", &ca.files()), Some(save(folder, "clients", &client_ca.files())));
+    let authority = save(folder, "ca", &ca.files());
+    let clients = Some(save(folder, "clients", &client_ca.files()));
     let tls = NodeTls::open(TlsFiles { certificate: own.clone(), key: own, authority, clients }, "n1", false).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
@@ -44,13 +45,15 @@ async fn write_error(folder: &Path, urls: &[&str], signer: Option<&CertificateAu
     let own = signer.map(|ca| save(folder, "client", &ca.client(&"ada".parse().unwrap(), 10).unwrap()));
     let tls = ClientTls::new(Some(&folder.join("ca")), own.as_deref().map(|own| (own, own))).unwrap();
     let client = Client::builder().endpoints(urls.iter().copied()).tls(tls).timeout(Duration::from_secs(60));
-    let (client, key) = (client.build().unwrap(), Key::new("a").unwrap());
+    let client = client.build().unwrap();
+    let key = Key::new("a").unwrap();
     client.put(&key, Bytes::from(vec![0; value_bytes]), WriteOptions::default()).await.unwrap_err()
 }
 
 #[tokio::test]
 async fn a_rejected_client_certificate_is_a_refusal_with_its_cause() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), new_ca("prod"));
+    let folder = tempfile::tempdir().unwrap();
+    let ca = new_ca("prod");
     let url = serve(folder.path(), &ca, &ca).await;
     for (signer, cause) in [
         (None, "requires a client certificate"),
@@ -67,7 +70,8 @@ async fn a_rejected_client_certificate_is_a_refusal_with_its_cause() {
 
 #[tokio::test]
 async fn after_a_certificate_rejection_a_disconnect_at_the_next_endpoint_is_an_unknown_outcome() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), new_ca("prod"));
+    let folder = tempfile::tempdir().unwrap();
+    let ca = new_ca("prod");
     let rejecting = serve(folder.path(), &ca, &new_ca("other")).await;
     let accepting = serve(folder.path(), &ca, &ca).await;
     let error = write_error(folder.path(), &[&rejecting, &accepting], Some(&ca), 1).await;

@@ -38,7 +38,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn usage(&self, query: &UsageQuery) -> Result<UsagePage, Error> {
-        let (mut all, counts_writes) = (UsagePage::default(), query.writes_within.is_some());
+        let mut all = UsagePage::default();
+        let counts_writes = query.writes_within.is_some();
         loop {
             let parameters = [
                 Some(parameter("prefix", &query.prefix)),
@@ -73,5 +74,6 @@ fn add_page(all: &mut UsagePage, page: UsagePage, counts_writes: bool) {
     all.groups.extend(dropped.into_iter().filter(|group| Some(&group.name) == last.as_ref()));
     all.total.include(page.total);
     all.compacted |= page.compacted;
-    (all.since_unix_ms, all.next_cursor) = (page.since_unix_ms, page.next_cursor);
+    all.since_unix_ms = page.since_unix_ms;
+    all.next_cursor = page.next_cursor;
 }

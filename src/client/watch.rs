@@ -140,7 +140,9 @@ impl WatchState {
                 if self.has_connected && self.is_single {
                     return Ok(None);
                 }
-                (self.has_connected, self.is_first, self.searched) = (true, true, 0);
+                self.has_connected = true;
+                self.is_first = true;
+                self.searched = 0;
                 self.response = Some((self.open().await?, BytesMut::new()));
                 continue;
             };

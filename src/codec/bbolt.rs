@@ -123,7 +123,8 @@ impl PageWriter {
 
     fn end_leaf(&mut self) {
         let leaf = std::mem::take(&mut self.leaf);
-        let (mut elements, mut data) = (Vec::new(), Vec::with_capacity(std::mem::take(&mut self.leaf_bytes)));
+        let mut elements = Vec::new();
+        let mut data = Vec::with_capacity(std::mem::take(&mut self.leaf_bytes));
         for (at, (flags, key, value)) in leaf.iter().enumerate() {
             let offset = (leaf.len() - at) * ELEMENT + data.len();
             let fields = [*flags, offset as u32, key.len() as u32, value.len() as u32];
@@ -138,7 +139,8 @@ impl PageWriter {
     /// Writes the parent of the first `count` nodes of a level.
     fn end_branch(&mut self, level: usize, count: usize) {
         let mut children: Vec<_> = self.levels[level].drain(..count).collect();
-        let (mut elements, mut data) = (Vec::new(), Vec::new());
+        let mut elements = Vec::new();
+        let mut data = Vec::new();
         for (at, (key, page)) in children.iter().enumerate() {
             let offset = (count - at) * ELEMENT + data.len();
             elements.extend([offset as u32, key.len() as u32].map(u32::to_le_bytes).concat());
@@ -160,7 +162,8 @@ impl PageWriter {
     }
 
     fn write_node(&mut self, flags: u16, elements: &[u8], data: &[u8]) -> u64 {
-        let (id, pages) = (META_PAGES + self.pages, (PAGE_HEADER + elements.len() + data.len()).div_ceil(PAGE_BYTES));
+        let id = META_PAGES + self.pages;
+        let pages = (PAGE_HEADER + elements.len() + data.len()).div_ceil(PAGE_BYTES);
         let end = self.out.len() + pages * PAGE_BYTES;
         self.out.extend(page_header(id, flags, elements.len() / ELEMENT, pages - 1));
         self.out.extend_from_slice(elements);
@@ -184,7 +187,8 @@ mod tests {
             return (elements.map(|at| &page[at + word(at + 4)..][..word(at + 8)]).collect(), 1);
         }
         assert!(elements.len() >= 2);
-        let (mut keys, mut height) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut height = None;
         for at in elements {
             let (below, child_height) = walk(pages, word(at + 8) as u64);
             assert_eq!(below[0], &page[at + word(at)..][..word(at + 4)]);

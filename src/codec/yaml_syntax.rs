@@ -44,7 +44,8 @@ pub(crate) fn check(text: &str) -> Result<(), YamlError> {
     check_characters(text)?;
     // `None` is a sequence.
     let mut open: Vec<Option<Mapping<'_>>> = Vec::new();
-    let (mut duplicate, mut tag_bytes) = (None, 0);
+    let mut duplicate = None;
+    let mut tag_bytes = 0;
     let tabbed = tab_indented_lines(text);
     // The check below comes first, because its message names the limit.
     let options = ParseOptions::default().max_block_depth(DEPTH_MAX + 1);

@@ -302,7 +302,8 @@ pub(super) fn target_settings(block: &BackupBlock, lookup: Lookup) -> Result<Tar
     let recipients = Recipients::parse(block.recipients.as_deref().unwrap_or_default());
     let (options, credentials) = resolve_credentials(block, lookup).map_err(wrong)?;
     target::check_options(&block.url, &options).map_err(|error| wrong(error.to_string()))?;
-    let (least, most) = (FLUSH_INTERVAL_MIN, FLUSH_INTERVAL_MAX);
+    let least = FLUSH_INTERVAL_MIN;
+    let most = FLUSH_INTERVAL_MAX;
     let recipients = recipients.map_err(|error| wrong(format!("recipients: {error}")))?;
     Ok(TargetSettings {
         name: name.to_string(),

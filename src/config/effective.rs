@@ -174,7 +174,8 @@ impl ResolvedConfig {
 
     fn replication(&self) -> Entries {
         let interval = |interval: Option<Duration>| interval.map_or_else(|| "off".into(), span);
-        let (verify, archive) = (&self.verify, &self.archive);
+        let verify = &self.verify;
+        let archive = &self.archive;
         let allowed = archive.declare.allow.iter().filter_map(|entry| entry.split_once('='));
         vec![
             ("verify_interval", interval(verify.compare_interval)),
@@ -285,7 +286,8 @@ mod tests {
     fn every_setting_is_reported() {
         let keys = |table: &Value| table.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
         let settings = effective("[[backup]]\nname = 'main'\nurl = 'file:///srv/archive'");
-        let (reported, known) = (keys(&settings), known_keys(""));
+        let reported = keys(&settings);
+        let known = known_keys("");
         let missing: Vec<_> = known.symmetric_difference(&reported).collect();
         assert!(missing.is_empty(), "list {missing:?} in src/config/effective.rs, and mask what is secret");
         // `direction` has only one possible value, so it is not reported.

@@ -100,7 +100,8 @@ fn paragraphs(lines: &[&str]) -> Vec<String> {
 
 /// A paragraph as wrapped comment lines.
 fn comment(paragraph: &str) -> String {
-    let (mut text, mut line) = (String::new(), "#".to_owned());
+    let mut text = String::new();
+    let mut line = "#".to_owned();
     for word in paragraph.split(' ') {
         if line.len() + 1 + word.len() > COLUMNS {
             text += &(std::mem::replace(&mut line, "#".to_owned()) + "\n");

@@ -58,7 +58,8 @@ pub(super) fn loopback(port: u16) -> HostPort {
 
 /// Two listeners can't share a port on one interface.
 fn check_listeners(client: &HostPort, peer: &HostPort, probes: Option<&HostPort>) -> Result<(), ConfigError> {
-    let (client, peer) = (("--client-addr", client), ("--peer-addr", peer));
+    let client = ("--client-addr", client);
+    let peer = ("--peer-addr", peer);
     let probes = probes.map(|probes| ("--probe-listen", probes));
     let pairs = [(client, peer)].into_iter().chain(probes.into_iter().flat_map(|to| [(client, to), (peer, to)]));
     for ((one_flag, one), (other_flag, other)) in pairs {

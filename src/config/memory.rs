@@ -117,7 +117,9 @@ impl MemoryBudget {
 
     /// Why a node with these sizes may run out of memory.
     pub(super) fn warnings(&self, shares: MemoryShares) -> Vec<String> {
-        let (total, sum, mut warnings) = (self.total, self.sum(shares), Vec::new());
+        let total = self.total;
+        let sum = self.sum(shares);
+        let mut warnings = Vec::new();
         if let Some(limit) = self.limits.lowest().map(whole_mib).filter(|limit| *limit < total) {
             let advice = if limit < BUDGET_MIN { "give the node more memory" } else { "lower --memory" };
             warnings.push(format!("--memory is {total}, but this machine or container has only {limit}; {advice}"));

@@ -477,13 +477,19 @@ fn default_connections(memory: &MemoryBudget) -> usize {
 fn tuning(settings: &NodeSettings, rtt: Duration, memory: &MemoryBudget) -> Result<ResourceLimits, ConfigError> {
     let shares = memory.shares();
     let bytes = |size: Size| usize::try_from(size.0).unwrap_or(usize::MAX);
-    let (api, any, cache) = (ApiConfig::default(), Size(u64::MAX), CACHE_BYTES_MIN);
-    let (value, value_most) = (Size(VALUE_BYTES_MAX as u64), Size((TXN_BYTES_MAX - KEY_BYTES_MAX) as u64));
-    let (bodies, buffer, per_ip) = (shares.in_flight, shares.write_buffer, api.connections_per_ip_max);
+    let api = ApiConfig::default();
+    let any = Size(u64::MAX);
+    let cache = CACHE_BYTES_MIN;
+    let value = Size(VALUE_BYTES_MAX as u64);
+    let value_most = Size((TXN_BYTES_MAX - KEY_BYTES_MAX) as u64);
+    let bodies = shares.in_flight;
+    let buffer = shares.write_buffer;
+    let per_ip = api.connections_per_ip_max;
     let connections = default_connections(memory);
     // A write through a follower takes two round trips at best, whatever the load.
     let write_time = Span(api.write_time_target + WRITE_ROUND_TRIPS * rtt);
-    let (quick, slow) = (Span(Duration::from_millis(100)), Span(Duration::from_secs(60)));
+    let quick = Span(Duration::from_millis(100));
+    let slow = Span(Duration::from_secs(60));
     Ok(ResourceLimits {
         value_bytes_max: bytes(checked!(settings.value_bytes_max, value, Size(1), value_most, size)?),
         connections_max: checked!(settings.connections_max, connections, 1, CONNECTIONS_MAX, between)?,
@@ -511,7 +517,8 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
         value.map(|value| between(key, value, Span(least), Span(ETCD_DURATION_MAX)).map(|span| span.0)).transpose()
     };
     let operations = checked!(settings.txn_ops_max, ETCD_TXN_OPERATIONS_DEFAULT, 1, TXN_OPERATIONS_CEILING, between)?;
-    let (default, most) = (Size(ETCD_REQUEST_BYTES_DEFAULT as u64), Size(REQUEST_BYTES_CEILING as u64));
+    let default = Size(ETCD_REQUEST_BYTES_DEFAULT as u64);
+    let most = Size(REQUEST_BYTES_CEILING as u64);
     let request = checked!(settings.etcd_request_bytes_max, default, Size(1), most, size)?;
     let quota = settings.etcd_quota_bytes.map(|quota| size("etcd_quota_bytes", quota, Size(1), Size(u64::MAX)));
     let (cost_min, cost_max) = EtcdConfig::BCRYPT_COSTS.into_inner();

@@ -334,7 +334,8 @@ fn explicit_advertised_addresses_are_distinguished_from_defaults() {
     let said = resolve("client_addr = 'h1:80'\npeer_addr = 'h1:7481'\ninitial_cluster = 'n1=n1.example:7481'")
         .unwrap()
         .advertised;
-    let (peer, client) = (said.peer_addr.unwrap(), said.client_url.unwrap());
+    let peer = said.peer_addr.unwrap();
+    let client = said.client_url.unwrap();
     assert_eq!((peer.address.as_str(), peer.named, peer.listener.as_str()), ("n1.example:7481", true, "h1:7481"));
     assert_eq!((client.address.as_str(), client.named), ("http://h1:80", false));
 }
@@ -552,7 +553,8 @@ fn memory_sizes_the_caches_and_a_separate_setting_overrides_only_its_share() {
     let mib = |text| {
         let config = resolve(text).unwrap();
         let ResourceLimits { state_cache_bytes, value_cache_bytes, write_buffer_bytes, .. } = config.tuning;
-        let (log, bodies) = (config.tuning.log_cache_bytes, config.tuning.in_flight_bytes_max as u64);
+        let log = config.tuning.log_cache_bytes;
+        let bodies = config.tuning.in_flight_bytes_max as u64;
         [state_cache_bytes, value_cache_bytes, write_buffer_bytes, log, bodies].map(|bytes| bytes >> 20)
     };
     assert_eq!(mib("memory = '256MiB'"), [24, 8, 32, 16, 16]);

@@ -66,7 +66,8 @@ impl Key {
 
     pub(super) fn decrypt(&self, location: &[u8], message: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
         let (salt, rest) = message.split_first_chunk().ok_or(NotAuthentic)?;
-        let ((key, nonce), mut plain) = (self.derived(salt), rest.to_vec());
+        let (key, nonce) = self.derived(salt);
+        let mut plain = rest.to_vec();
         let len = key.open_in_place(nonce, Aad::from(location), &mut plain).map_err(|_| NotAuthentic)?.len();
         plain.truncate(len);
         Ok(plain)

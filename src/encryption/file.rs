@@ -145,7 +145,8 @@ impl Blocks {
     }
 
     fn open(file: &File, keyring: Arc<Keyring>) -> io::Result<Self> {
-        let (mut head, stored) = ([0; HEAD_BYTES], file.metadata()?.len());
+        let mut head = [0; HEAD_BYTES];
+        let stored = file.metadata()?.len();
         if stored >= block_offset(0) {
             file.read_exact_at(&mut head, 0)?;
         }
@@ -187,7 +188,8 @@ impl FileExt for DataFile {
         if offset > plain_bytes(*stored) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write past the end of an encrypted file"));
         }
-        let (block, begin) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
+        let block = offset / BLOCK_BYTES;
+        let begin = (offset % BLOCK_BYTES) as usize;
         let taken = bytes.len().min(BLOCK_BYTES as usize - begin);
         let mut plain = blocks.read(&self.file, *stored, block)?;
         let (overwritten, appended) = bytes[..taken].split_at(taken.min(plain.len() - begin));

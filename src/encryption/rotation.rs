@@ -53,7 +53,8 @@ impl Rotation {
             KeySource::Command(_) => Some(COMMAND_INTERVAL),
             KeySource::Variable(_) => None,
         };
-        let (mut last_error, mut timer) = (None, interval.map(ReloadTimer::new));
+        let mut last_error = None;
+        let mut timer = interval.map(ReloadTimer::new);
         loop {
             let reloaded = self.reload(&stop).await.map_err(|error| error.to_string());
             let fingerprint = self.keyring.fingerprint();
@@ -86,10 +87,13 @@ impl Rotation {
     /// Returns whether a new key was activated. Cancellation does not wait for a key command, but does wait for a write
     /// of the keyring.
     async fn reload(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {
-        let (initial_keys, source) = (self.initial_keys.take(), self.source.clone());
+        let initial_keys = self.initial_keys.take();
+        let source = self.source.clone();
         let reading = host::blocking(move || initial_keys.map_or_else(|| source.read(), Ok));
         let Some(read) = stop.run_until_cancelled(reading).await else { return Ok(false) };
-        let (masters, keyring, dir) = (read??, Arc::clone(&self.keyring), self.dir.clone());
+        let masters = read??;
+        let keyring = Arc::clone(&self.keyring);
+        let dir = self.dir.clone();
         Ok(host::blocking(move || keyring.rotate(&dir, &masters)).await??)
     }
 }

@@ -156,7 +156,8 @@ pub(super) fn output(line: &str, timeout: Duration) -> io::Result<Vec<u8>> {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
     let mut child = shell.env_remove(crate::host::NOTIFY_SOCKET).spawn()?;
-    let (group, (sender, receiver)) = (Pid::from_child(&child), mpsc::sync_channel(1));
+    let group = Pid::from_child(&child);
+    let (sender, receiver) = mpsc::sync_channel(1);
     let wait = move || sender.send((child.stdout.take().map_or(Ok(Vec::new()), read_limited), child.wait())).ok();
     thread::Builder::new().name("key-command".into()).spawn(wait)?;
     let Ok((printed, status)) = receiver.recv_timeout(timeout) else {

@@ -54,8 +54,8 @@ fn a_message_decrypts_only_if_unmodified_and_with_its_location_and_keyring() {
 fn after_a_rotation_the_new_key_decrypts_everything_and_the_old_key_nothing_new() {
     let home = TempDir::new().unwrap();
     let dir = home.path();
-    let (keyring, stolen) =
-        (Keyring::create(dir, &masters(&[1])).unwrap(), Keyring::open(dir, &masters(&[1])).unwrap());
+    let keyring = Keyring::create(dir, &masters(&[1])).unwrap();
+    let stolen = Keyring::open(dir, &masters(&[1])).unwrap();
     let before = keyring.encrypt(b"", b"before");
     assert!(matches!(keyring.rotate(dir, &masters(&[2])), Err(KeyringError::WrongKey { .. })));
     assert!(!keyring.rotate(dir, &masters(&[1, 2])).unwrap());
@@ -84,7 +84,8 @@ fn keyrings_and_files_of_the_first_format_stay_readable() {
 
 #[test]
 fn fuzzed_keyrings_are_refused_whatever_their_checksum() {
-    let (dir, stored) = (TempDir::new().unwrap(), golden::read("encryption-v1"));
+    let dir = TempDir::new().unwrap();
+    let stored = golden::read("encryption-v1");
     let (_, valid) = framed::open(*b"QKEY", 1, &stored[KEYRING]).unwrap();
     fuzz::run([valid], |body| {
         fs::write(dir.path().join(KEYRING), framed::seal(*b"QKEY", 1, body)).unwrap();
@@ -96,7 +97,8 @@ fn fuzzed_keyrings_are_refused_whatever_their_checksum() {
 
 #[test]
 fn a_master_key_parses_the_same_in_every_encoding_and_never_appears_in_errors() {
-    let (hex, base64) = ("fb".repeat(32), format!("{}+/s=", "+/v7".repeat(10)));
+    let hex = "fb".repeat(32);
+    let base64 = format!("{}+/s=", "+/v7".repeat(10));
     let utf16: Vec<u8> = format!("\u{feff}{hex}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts =
         [hex.to_uppercase(), format!("\u{feff}# ours\r\n\r\n \"{hex}\" # new\r"), base64.replace("+/", "-_"), base64];
@@ -130,7 +132,8 @@ fn only_paths_under_an_unlocked_directory_are_encrypted() {
 fn swapped_foreign_and_truncated_blocks_and_plaintext_files_are_rejected() {
     let (_dir, path) = unlocked();
     let written = || DataFile::create(&path).unwrap().write_all(&vec![7; 2 * BLOCK]).map(|()| fs::read(&path).unwrap());
-    let (one, other) = (written().unwrap(), written().unwrap());
+    let one = written().unwrap();
+    let other = written().unwrap();
     let second = one.len() - BLOCK - OVERHEAD_BYTES;
     let swapped = [&one[..24], &one[second..], &one[24..second]].concat();
     for forged in

@@ -215,7 +215,8 @@ async fn revoke_role(
     call: Arc<Call>,
     request: pb::AuthUserRevokeRoleRequest,
 ) -> Result<pb::AuthUserRevokeRoleResponse, Error> {
-    let (user, role) = (request.name, stored_role(&request.role));
+    let user = request.name;
+    let role = stored_role(&request.role);
     protect_root(&call, user == ROOT_USER && role == ADMIN_ROLE).await?;
     let conflict = (Denial::lacks_role(&user, &role), ROLE_NOT_GRANTED);
     Ok(pb::AuthUserRevokeRoleResponse {

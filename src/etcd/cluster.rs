@@ -103,7 +103,8 @@ async fn list(call: Arc<Call>, request: pb::MemberListRequest) -> Result<pb::Mem
 async fn check_health_for_addition(call: &Call) -> Result<(), Error> {
     let cluster = call.service.monitoring.cluster(&call.caller).await?;
     let voters = || cluster.members.iter().filter(|member| member.voter);
-    let (count, reachable) = (voters().count(), voters().filter(|voter| voter.reachable).count());
+    let count = voters().count();
+    let reachable = voters().filter(|voter| voter.reachable).count();
     if count > 1 && 2 * reachable <= count + 1 { Err(Error::UNHEALTHY) } else { Ok(()) }
 }
 

@@ -217,7 +217,8 @@ impl Dispatcher {
         (head, mut credentials): (Box<Parts>, Credentials),
         options: &CallOptions,
     ) -> Result<Option<Permit>, Error> {
-        let (service, kind) = (self.service(), method.kind);
+        let service = self.service();
+        let kind = method.kind;
         loop {
             let error = match service.admitter.admit_etcd(kind, caller, credentials, self.deadline(options)).await {
                 Ok(_) if options.requires_leader && is_leaderless(service, method) => {
@@ -241,7 +242,8 @@ impl Dispatcher {
         options: &CallOptions,
         mut reader: MessageReader,
     ) -> Result<HandlerReply, Error> {
-        let (FrontEndState { service, settings, .. }, method) = (&*self.0, record.method);
+        let FrontEndState { service, settings, .. } = &*self.0;
+        let method = record.method;
         if method.kind == RequestKind::SignIn {
             // Receive the message before admission. Otherwise one unauthenticated connection could fill the in-flight
             // limit with sign-ins whose bodies never arrive.

@@ -44,7 +44,9 @@ async fn campaign(call: Arc<Call>, request: CampaignRequest) -> Result<CampaignR
     let CampaignRequest { name, lease, value } = request;
     check_value(&call, &value)?;
     let held = acquire(&call, name.clone(), Some(value), lease).await?;
-    let (key, rev, lease) = (held.key.into_bytes(), held.token.get().cast_signed(), held.lease.signed());
+    let key = held.key.into_bytes();
+    let rev = held.token.get().cast_signed();
+    let lease = held.lease.signed();
     // As in etcd, the revision at which the candidate entered its value.
     Ok(CampaignResponse { header: call.header(held.mod_revision), leader: Some(LeaderKey { name, key, rev, lease }) })
 }
@@ -59,7 +61,8 @@ async fn if_candidate(call: &Call, leader: LeaderKey, operation: impl FnOnce(Key
 }
 
 async fn proclaim(call: Arc<Call>, request: ProclaimRequest) -> Result<ProclaimResponse, Error> {
-    let (leader, value) = (request.leader.ok_or(LEADER_MISSING)?, request.value);
+    let leader = request.leader.ok_or(LEADER_MISSING)?;
+    let value = request.value;
     check_value(&call, &value)?;
     let lease = LeaseId::from_signed(leader.lease);
     // Without a lease in the request, the key keeps its own. Otherwise it would never expire.

@@ -14,7 +14,8 @@ const WITH_VALUES: [&str; 4] = ["KV/Put", "KV/Txn", "Election/Campaign", "Electi
 /// The limit for a message of this method, both on the wire and decompressed. Only values may exceed the default,
 /// because a decoded list of small items takes many times its size.
 pub(super) fn message_bytes_max(service: &Service, path: &str) -> usize {
-    let (limit, default) = (service.etcd_config().message_bytes_limit(), EtcdConfig::default().message_bytes_limit());
+    let limit = service.etcd_config().message_bytes_limit();
+    let default = EtcdConfig::default().message_bytes_limit();
     if limit <= default || WITH_VALUES.iter().any(|name| path.ends_with(name)) { limit } else { default }
 }
 

@@ -110,7 +110,9 @@ fn parts(mut writer: JsonWriter) -> Result<Body, Error> {
 async fn line(dispatcher: &Dispatcher, mut writer: JsonWriter) -> Result<Bytes, Error> {
     let mut line = LINE_START.to_vec();
     writer.write(&mut line, PART_BYTES)?;
-    let (mut size, mut measuring, mut part) = (line.len() + LINE_END.len(), writer.clone(), Vec::new());
+    let mut size = line.len() + LINE_END.len();
+    let mut measuring = writer.clone();
+    let mut part = Vec::new();
     while !measuring.is_done() {
         tokio::task::yield_now().await;
         part.clear();
@@ -145,7 +147,8 @@ fn lines(dispatcher: Dispatcher, output: MessageDescriptor, messages: Messages<B
 
 /// Has the fields of etcd 3.5 and the `code` of etcd 3.6.
 fn stream_error(error: &Error) -> Value {
-    let (code, status) = (error.code as i32, error.http_status());
+    let code = error.code as i32;
+    let status = error.http_status();
     json!({"error": {
         "grpc_code": code, "code": code, "message": error.message,
         "http_code": status.as_u16(), "http_status": status.canonical_reason(),

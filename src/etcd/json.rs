@@ -107,7 +107,10 @@ impl JsonScanner {
                     return Err(Error::fixed(Code::InvalidArgument, "quorate: a request must be a JSON object"));
                 }
                 b'{' | b'[' | b',' if self.values == VALUES_MAX => return Err(Error::REQUEST_TOO_LARGE),
-                b'{' | b'[' => (self.depth, self.values) = (self.depth + 1, self.values + 1),
+                b'{' | b'[' => {
+                    self.depth += 1;
+                    self.values += 1;
+                }
                 b',' => self.values += 1,
                 b'"' => self.in_string = true,
                 b'}' | b']' if self.depth == 1 => return Ok(Some(index + 1)),

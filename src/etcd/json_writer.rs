@@ -245,7 +245,8 @@ mod tests {
                 let mut expected = Vec::new();
                 message.serialize_with_options(&mut serde_json::Serializer::new(&mut expected), &OUTPUT).unwrap();
                 let mut writer = JsonWriter::new(&output, message.encode_to_vec().into()).unwrap();
-                let (mut json, part) = (Vec::new(), 1 + variant * 100);
+                let mut json = Vec::new();
+                let part = 1 + variant * 100;
                 while !writer.is_done() {
                     let before = json.len();
                     writer.write(&mut json, part).unwrap();

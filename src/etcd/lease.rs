@@ -88,7 +88,8 @@ async fn revoke(call: Arc<Call>, request: LeaseRevokeRequest) -> Result<LeaseRev
 
 async fn keep_alive(call: Arc<Call>, requests: Messages<LeaseKeepAliveRequest>) -> Result<Messages<Bytes>, Error> {
     let batches = requests.ready_chunks(BATCH_KEEP_ALIVES_MAX).map(move |requests| {
-        let (mut ids, mut invalid) = (Vec::with_capacity(requests.len()), None);
+        let mut ids = Vec::with_capacity(requests.len());
+        let mut invalid = None;
         for request in requests {
             match request {
                 Ok(request) => ids.push(request.id),
@@ -131,7 +132,8 @@ async fn renew_first(call: &Call, ids: &mut Vec<i64>, limit: usize) -> Result<Me
 
 async fn time_to_live(call: Arc<Call>, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {
     call.ensure_ready(None).await?;
-    let (id, limit) = (request.id, if request.keys { LEASE_KEYS_EXAMINED_MAX } else { 0 });
+    let id = request.id;
+    let limit = if request.keys { LEASE_KEYS_EXAMINED_MAX } else { 0 };
     let Some(status) = if_found(call.service.leases.get(call.request((LeaseId::from_signed(id), limit))).await)? else {
         let header = call.header(call.service.revision());
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });

@@ -72,9 +72,11 @@ pub(super) async fn acquire(
     };
     let key = [&name[..], b"/", lease.to_hex().as_bytes()].concat();
     call.ensure_ready(Some((&[Permission::Lock], KeySpan::one(&key)))).await.map_err(without_code)?;
-    let (caller, closing) = (call.caller.clone(), CancellationToken::new());
+    let caller = call.caller.clone();
+    let closing = CancellationToken::new();
     let claim = Claim { caller, name, value, lease, ttl: None, grant, wait: TIMEOUT_MAX, closing };
-    let (service, abandoned) = (Arc::clone(&call.service), CancellationToken::new());
+    let service = Arc::clone(&call.service);
+    let abandoned = CancellationToken::new();
     let outage_wait = call.leader_wait.per_outage;
     let _guard = abandoned.clone().drop_guard();
     #[expect(clippy::disallowed_methods, reason = "awaited below; an abandoned call only has to leave the queue")]

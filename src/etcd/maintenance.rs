@@ -163,13 +163,16 @@ async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<M
 }
 
 async fn open_snapshot(snapshot: SnapshotFile, has_database: bool) -> Result<SnapshotStream, Error> {
-    let (path, bytes, sha256) = (snapshot.path.clone(), snapshot.size, snapshot.sha256);
+    let path = snapshot.path.clone();
+    let bytes = snapshot.size;
+    let sha256 = snapshot.sha256;
     let native = NativeSnapshot { file: read(move || snapshot.reader()).await?, bytes, sha256 };
     if !has_database {
         return Ok(SnapshotStream::without_database(native));
     }
     // One part at a time, so that the work ends if the client disconnects.
-    let (mut has_more, mut measurement) = (true, read(move || Measurement::begin(&path, native)).await?);
+    let mut has_more = true;
+    let mut measurement = read(move || Measurement::begin(&path, native)).await?;
     while has_more {
         (has_more, measurement) = read(move || Ok((measurement.advance()?, measurement))).await?;
     }

@@ -129,7 +129,8 @@ const READS: [&str; 4] = [RANGE, LEASE_LIST, "/etcdserverpb.Lease/LeaseTimeToLiv
 
 /// Encodes a response once its memory is reserved. Probes and operators do not wait for memory.
 async fn encode_response<R: Message + 'static>(call: Arc<Call>, response: R) -> Result<Bytes, Error> {
-    let (size, budget) = (response.encoded_len(), call.budget.clone());
+    let size = response.encoded_len();
+    let budget = call.budget.clone();
     let needed = budget.with_encoding(size);
     match call.kind {
         _ if needed == 0 => {}

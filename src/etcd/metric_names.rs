@@ -308,7 +308,8 @@ quorate_grpc_requests_total{method="etcdserverpb.Cluster/MemberPromote",code="Fa
     #[test]
     fn the_grpc_type_of_each_method_matches_its_descriptor() {
         for method in table::all() {
-            let (labels, descriptor) = (method_labels(method.name()).unwrap(), json::descriptor(method.path).unwrap());
+            let labels = method_labels(method.name()).unwrap();
+            let descriptor = json::descriptor(method.path).unwrap();
             assert_eq!(labels.contains("bidi_stream"), descriptor.is_client_streaming(), "{labels}");
             assert_eq!(labels.contains("_stream"), descriptor.is_server_streaming(), "{labels}");
         }

@@ -112,7 +112,8 @@ impl CallRecord {
             Some(error) if *error == Error::TIMEOUT => StatusCode::GATEWAY_TIMEOUT,
             Some(error) => error.http_status(),
         };
-        let (service, method) = (&self.front_end.service, self.method);
+        let service = &self.front_end.service;
+        let method = self.method;
         // A rejected request may have a secret in any field.
         let request = self.request.take().filter(|_| matches!(status, StatusCode::OK | StatusCode::GATEWAY_TIMEOUT));
         let outcome = || RequestOutcome {

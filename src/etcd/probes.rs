@@ -137,7 +137,8 @@ impl HealthChecks {
 
     /// Returns whether all checks have passed, and the body of the response.
     async fn run_all(&self, checks: Checks, uri: &Uri) -> (bool, String) {
-        let (mut has_passed, mut report) = (true, String::new());
+        let mut has_passed = true;
+        let mut report = String::new();
         for &(name, check) in checks {
             if has_value(uri, "exclude", name) && !uri.path().ends_with(name) {
                 continue;

@@ -76,7 +76,8 @@ fn file_of(symbol: &str) -> Option<FileDescriptor> {
 }
 
 fn with_dependencies(file: FileDescriptor) -> MessageResponse {
-    let (mut files, mut done) = (vec![file], 0);
+    let mut files = vec![file];
+    let mut done = 0;
     while let Some(file) = files.get(done) {
         let new: Vec<_> = file.dependencies().filter(|dependency| !files.contains(dependency)).collect();
         files.extend(new);

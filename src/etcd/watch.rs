@@ -53,8 +53,11 @@ pub(super) fn methods() -> Vec<Method> {
 
 async fn watch(call: Arc<Call>, requests: Messages<WatchRequest>) -> Result<Messages<Bytes>, Error> {
     let watches = call.service.watches.open_stream(call.caller.clone())?;
-    let (requests, queue) = (Some(requests), RequestQueue::new(watches.catch_up()));
-    let (fragmented, compacted, unsent) = (HashSet::new(), VecDeque::new(), VecDeque::new());
+    let requests = Some(requests);
+    let queue = RequestQueue::new(watches.catch_up());
+    let fragmented = HashSet::new();
+    let compacted = VecDeque::new();
+    let unsent = VecDeque::new();
     let session = Session { call, requests, queue, lacks_memory: false, watches, fragmented, compacted, unsent };
     let responses = stream::try_unfold(Box::new(session), async |mut session| {
         let response = session.next().await.map_err(resumable)?;
@@ -253,7 +256,8 @@ impl Session {
 
     /// Sends an update. Before a long wait, changes are dropped and later read again, so a waiting stream holds none.
     async fn report(&mut self, mut update: StreamUpdate) -> Result<(), Error> {
-        let (mut has_yielded, mut memory) = (false, None);
+        let mut has_yielded = false;
+        let mut memory = None;
         loop {
             let (id, batches, revision) = match update {
                 StreamUpdate::Changes { id, batches, revision } => (id, batches, revision),
@@ -273,15 +277,18 @@ impl Session {
                 self.watches.put_back(batches);
                 tokio::task::yield_now().await;
             } else {
-                let (header, may_fragment) = (self.call.header(revision), self.fragmented.contains(&id));
+                let header = self.call.header(revision);
+                let may_fragment = self.fragmented.contains(&id);
                 let created_at =
                     self.watches.created_at(id).filter(|_| self.call.service.etcd_config().watch_store_revision);
                 let revision_min = created_at.map_or(0, |revision| revision.get().cast_signed());
                 let events = Events { header: header.unwrap_or_default(), revision_min, id, batches, may_fragment };
-                let (admission, bytes) = (self.call.service.admission(), events.size().await?);
+                let admission = self.call.service.admission();
+                let bytes = events.size().await?;
                 if let Some(memory) = memory.or_else(|| admission.reserve_stream_part(bytes).now_or_never()) {
                     let (written, ends) = events.encode().await?;
-                    let (written, mut start) = (memory.answer(written), 0);
+                    let written = memory.answer(written);
+                    let mut start = 0;
                     self.unsent
                         .extend(ends.into_iter().map(|end| written.slice(std::mem::replace(&mut start, end)..end)));
                     return Ok(());

@@ -33,7 +33,8 @@ impl Client {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let (path, codec) = (PathAndQuery::from_static(path), ProstCodec::default());
+        let path = PathAndQuery::from_static(path);
+        let codec = ProstCodec::default();
         Ok(self.ready().await?.unary(self.request(request), path, codec).await?.into_inner())
     }
 
@@ -50,7 +51,8 @@ impl Client {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let (path, codec) = (PathAndQuery::from_static(path), ProstCodec::default());
+        let path = PathAndQuery::from_static(path);
+        let codec = ProstCodec::default();
         Ok(self.ready().await?.streaming(self.request(requests), path, codec).await?.into_inner())
     }
 

@@ -113,7 +113,8 @@ impl ReservedFiles {
         let mut process = PROCESS.lock();
         process.files = process.files - self.files + files;
         process.for_members = process.for_members - self.members + members;
-        (self.files, self.members) = (files, members);
+        self.files = files;
+        self.members = members;
     }
 }
 
@@ -163,7 +164,8 @@ mod tests {
         assert_eq!(taken(ConnectionKind::Member, 1_000), 12);
         assert_eq!((budget.clients, budget.spares, budget.members), (35, 5, 16));
         // The reservation for files may exceed the limit.
-        (budget.files, budget.spares) = (300, 0);
+        budget.files = 300;
+        budget.spares = 0;
         assert!(!budget.admit(ConnectionKind::Member) && !budget.admit(ConnectionKind::Client));
         assert!(budget.admit(ConnectionKind::Spare), "health checks are still admitted");
     }

@@ -58,7 +58,8 @@ pub(crate) fn read_past_bad_sectors(file: &File, mut into: &mut [u8], mut offset
             page.fill(FILL);
             is_readable = false;
         }
-        (offset, into) = (offset + page.len() as u64, rest);
+        offset += page.len() as u64;
+        into = rest;
     }
     Ok(is_readable)
 }

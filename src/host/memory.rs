@@ -35,7 +35,8 @@ impl Hierarchy {
 
     /// `None` if this cgroup has no limit.
     fn available_in(&self, cgroup: &Path) -> Option<u64> {
-        let (limit, usage) = (self.limit_of(cgroup)?, number_in(&cgroup.join(self.usage))?);
+        let limit = self.limit_of(cgroup)?;
+        let usage = number_in(&cgroup.join(self.usage))?;
         let statistics = fs::read_to_string(cgroup.join("memory.stat")).ok()?;
         let cache = self.cache.iter().filter_map(|name| field(&statistics, name)).sum();
         Some(limit.saturating_sub(usage.saturating_sub(cache)))
@@ -93,7 +94,9 @@ impl MemoryLimits {
     }
 
     fn below(root: &Path) -> Self {
-        let (machine, mut own, mut inherited) = (machine_bytes(root, "MemTotal:"), Vec::new(), Vec::new());
+        let machine = machine_bytes(root, "MemTotal:");
+        let mut own = Vec::new();
+        let mut inherited = Vec::new();
         for (hierarchy, folders) in cgroups(root) {
             let Some((cgroup, ancestors)) = folders.split_first() else { continue };
             own.extend(hierarchy.limit_of(cgroup));
@@ -169,7 +172,8 @@ mod tests {
         assert_eq!(limits("0::/\n", &[("memory.max", "900\n"), ("memory.high", "800\n")]), (Some(800), None, 800));
         let nested = [("a/b/c/memory.max", "max\n"), ("a/b/memory.max", "900\n"), ("a/memory.max", "700\n")];
         assert_eq!(limits("0::/a/b/c\n", &nested), (None, Some(700), 700));
-        let (v1, file) = ("4:memory:/docker/a\n0::/\n", "memory/memory.limit_in_bytes");
+        let v1 = "4:memory:/docker/a\n0::/\n";
+        let file = "memory/memory.limit_in_bytes";
         assert_eq!(limits(v1, &[(file, "9223372036854771712\n")]), (None, None, 2 << 20));
         let hidden = [(file, "900\n"), ("memory/memory.stat", "hierarchical_memory_limit 600\n")];
         assert_eq!(limits(v1, &hidden), (Some(900), Some(600), 600));

@@ -126,7 +126,8 @@ mod tests {
     #[test]
     fn a_file_system_that_refuses_nowait_is_read_only_where_waiting_is_allowed() {
         // procfs refuses the flag, like overlayfs.
-        let (file, mut bytes) = (File::open("/proc/self/status").unwrap(), [0; 5]);
+        let file = File::open("/proc/self/status").unwrap();
+        let mut bytes = [0; 5];
         assert!(without_waiting(|| read_exact_at(&file, &mut bytes, 0)).is_none());
         assert!(read_ahead(&file, 0..5));
         read_exact_at(&file, &mut bytes, 0).unwrap();
@@ -137,7 +138,8 @@ mod tests {
     #[test]
     fn cached_bytes_are_read_without_waiting_and_a_partial_read_never_succeeds() {
         use std::os::unix::fs::FileExt as _;
-        let (file, mut bytes) = (tempfile::tempfile().unwrap(), [0; 3]);
+        let file = tempfile::tempfile().unwrap();
+        let mut bytes = [0; 3];
         file.write_all_at(b"abcd", 0).unwrap();
         let flag = rustix::io::ReadWriteFlags::NOWAIT;
         let has_nowait = rustix::io::preadv2(&file, &mut [io::IoSliceMut::new(&mut [0])], 0, flag).is_ok();

@@ -84,7 +84,8 @@ mod tests {
     async fn a_reload_request_wakes_the_timer_once_whether_sent_before_or_during_the_wait() {
         let interval = Duration::from_secs(10);
         request();
-        let (mut timer, interval_passed) = (ReloadTimer::new(interval), tokio::time::sleep(interval));
+        let mut timer = ReloadTimer::new(interval);
+        let interval_passed = tokio::time::sleep(interval);
         assert!(timer.wait().await);
         assert!(tokio::join!(biased; timer.wait(), async { request() }).0);
         assert!(futures::FutureExt::now_or_never(interval_passed).is_none());

@@ -27,8 +27,10 @@ pub(crate) struct RuntimeThread {
 
 impl RuntimeThread {
     pub(crate) fn start(name: &str) -> io::Result<Self> {
-        let (stop, (running, ended)) = (CancellationToken::new(), mpsc::sync_channel(0));
-        let (stopped, (built, handle)) = (stop.clone().cancelled_owned(), mpsc::sync_channel(1));
+        let stop = CancellationToken::new();
+        let (running, ended) = mpsc::sync_channel(0);
+        let stopped = stop.clone().cancelled_owned();
+        let (built, handle) = mpsc::sync_channel(1);
         // The runtime is built on the new thread, because Tokio panics if a runtime is dropped inside another one.
         let thread = thread::Builder::new().name(name.into()).spawn(move || {
             let runtime =
@@ -78,7 +80,8 @@ mod tests {
 
     #[tokio::test]
     async fn timers_on_the_runtime_thread_fire_while_the_callers_runtime_is_blocked() {
-        let (thread, (fired, timers)) = (RuntimeThread::start("test").unwrap(), mpsc::sync_channel(1));
+        let thread = RuntimeThread::start("test").unwrap();
+        let (fired, timers) = mpsc::sync_channel(1);
         thread.handle().spawn(async move {
             tokio::time::sleep(Duration::from_millis(1)).await;
             fired.send(thread::current().name().map(str::to_owned)).unwrap();
@@ -88,7 +91,8 @@ mod tests {
 
     #[tokio::test]
     async fn dropping_the_runtime_thread_cancels_its_tasks() {
-        let (thread, (held, released)) = (RuntimeThread::start("test").unwrap(), mpsc::sync_channel::<()>(0));
+        let thread = RuntimeThread::start("test").unwrap();
+        let (held, released) = mpsc::sync_channel::<()>(0);
         let handle = thread.handle().clone();
         handle.spawn(async move {
             let _held = held;

@@ -96,11 +96,14 @@ pub(super) async fn run<H, F>(
     let ended = CancellationToken::new();
     #[expect(clippy::disallowed_methods, reason = "awaited below, after the connections that it monitors")]
     let sweeping = tokio::spawn({
-        let (sweeper, ended, dropped) = (Arc::clone(&sweeper), ended.clone(), metrics.stalled.clone());
+        let sweeper = Arc::clone(&sweeper);
+        let ended = ended.clone();
+        let dropped = metrics.stalled.clone();
         async move { sweeper.run(ended, is_memory_short, dropped).await }
     });
     while let Some(accepted) = listeners.accept(&shutdown).await {
-        let (stream, peer) = (&accepted.stream, accepted.from);
+        let stream = &accepted.stream;
+        let peer = accepted.from;
         let (taken, slot, full) = service.slots.take(peer.ip());
         if let Some(full) = full {
             count_rejection(metrics, full);
@@ -231,8 +234,11 @@ where
     H: Fn(Request, SlotKind, IpAddr) -> F + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let (activity, from, ip) = (&tracked.activity, accepted.from, accepted.from.ip());
-    let (removal, was_removed) = (&service.removal, service.removal.is_cancelled());
+    let activity = &tracked.activity;
+    let from = accepted.from;
+    let ip = accepted.from.ip();
+    let removal = &service.removal;
+    let was_removed = service.removal.is_cancelled();
     let uses_http2 = AtomicBool::new(false);
     let serving = async {
         let opening = async {
@@ -258,7 +264,8 @@ where
             true => {
                 uses_http2.store(true, Ordering::Relaxed);
                 let ListenerState { slots, body_memory, shutdown, config, .. } = &*service;
-                let (idle_timeout, removal) = (config.idle_timeout, (!was_removed).then_some(removal));
+                let idle_timeout = config.idle_timeout;
+                let removal = (!was_removed).then_some(removal);
                 let settings = http2::Settings { slots, body_memory, idle_timeout, removal, shutdown };
                 Box::pin(http2::serve(io, (ip, slot), activity, settings, &handler)).await?;
             }

@@ -84,7 +84,8 @@ fn rename_invalid_authority(block: &mut [u8]) -> bool {
 fn find_invalid_authority(block: &[u8]) -> Option<usize> {
     let mut rest = block;
     loop {
-        let (offset, first) = (block.len() - rest.len(), *rest.first()?);
+        let offset = block.len() - rest.len();
+        let first = *rest.first()?;
         let (index_bits, is_literal) = match first {
             0x80.. => (7, false),
             0x40.. => (6, true),

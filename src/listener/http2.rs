@@ -83,7 +83,8 @@ pub(super) async fn await_request(stream: &mut Stream) -> std::io::Result<Bytes>
             let mut head = [0_u8; 9];
             stream.read_exact(&mut head).await?;
             received.extend_from_slice(&head);
-            let (start, size) = (received.len(), u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize);
+            let start = received.len();
+            let size = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
             if head[3] == HEADERS_FRAME || start + size > OPENING_BYTES_MAX {
                 return std::io::Result::Ok(Bytes::from(received));
             }
@@ -124,10 +125,13 @@ where
     H: Fn(Request, SlotKind) -> F,
     F: Future<Output = Response> + Send + 'static,
 {
-    let (shared_slots, kept_alive, open) = (SharedSlots::default(), OnceLock::new(), Arc::new(()));
+    let shared_slots = SharedSlots::default();
+    let kept_alive = OnceLock::new();
+    let open = Arc::new(());
     let bodies = ReadAhead::new(Arc::clone(body_memory));
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let (active, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
+        let active = ActiveRequest::begin(activity);
+        let activity = Arc::clone(activity);
         let is_grpc = etcd::FrontEnd::is_grpc(&request);
         let is_call = is_grpc || etcd::FrontEnd::is_long_gateway_call(&request);
         let (taken, slot) = if is_call && connection_slot == SlotKind::Regular {
@@ -148,7 +152,8 @@ where
             Ok::<_, !>(response.map(|body| TrackedBody::http2(body, activity, taken)))
         })
     });
-    let (streams, open_requests) = (Streams::new(slots.tasks.clone()), || Arc::strong_count(&open) - 1);
+    let streams = Streams::new(slots.tasks.clone());
+    let open_requests = || Arc::strong_count(&open) - 1;
     let io = BatchingStream::new(io);
     let http = builder(streams.executor(), idle_timeout).serve_connection(AuthorityFilter::new(io.clone()), service);
     tokio::pin!(http);

@@ -65,7 +65,8 @@ pub(crate) async fn serve_front_ends(
         }),
         shutdown: shutdown.clone(),
     };
-    let (http, etcd) = (FrontEnd::new(api.clone()), etcd::FrontEnd::new(api.shared_service(), settings, metrics));
+    let http = FrontEnd::new(api.clone());
+    let etcd = etcd::FrontEnd::new(api.shared_service(), settings, metrics);
     let service = api.shared_service();
     let removal = service.monitoring.removal().clone();
     let memory = Some(service.client_memory().connections.clone());

@@ -80,9 +80,13 @@ impl ProbeThread {
     }
 
     async fn start(listeners: Listeners, tls: Option<NodeTls>, routes: Routes) -> io::Result<Self> {
-        let (front_end, stop, ended) = (ProbeFrontEnd::default(), CancellationToken::new(), CancellationToken::new());
+        let front_end = ProbeFrontEnd::default();
+        let stop = CancellationToken::new();
+        let ended = CancellationToken::new();
         let (report, started) = oneshot::channel();
-        let (handler, shutdown, guard) = (front_end.clone(), stop.clone(), ended.clone().drop_guard());
+        let handler = front_end.clone();
+        let shutdown = stop.clone();
+        let guard = ended.clone().drop_guard();
         thread::Builder::new().name("probes".into()).spawn(move || {
             let _guard = guard;
             let opened = tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {

@@ -93,7 +93,8 @@ impl ReadAhead {
         if incoming.is_end_stream() {
             return Body::empty();
         }
-        let (size, first) = (incoming.size_hint(), incoming.frame().now_or_never());
+        let size = incoming.size_hint();
+        let first = incoming.frame().now_or_never();
         let has_more = matches!(first, Some(Some(Ok(_)))) && !incoming.is_end_stream();
         let second = has_more.then(|| incoming.frame().now_or_never()).flatten();
         let is_empty = |frame: &Option<hyper::Result<_>>| matches!(frame, Some(Ok(frame)) if Frame::data_ref(frame).is_some_and(Bytes::is_empty));
@@ -167,7 +168,8 @@ struct Buffer {
 impl Buffer {
     fn new(own: Limiter, shared: Option<Arc<SharedMemory>>) -> Arc<Mutex<Self>> {
         Arc::new_cyclic(|this| {
-            let (chunks, this) = (VecDeque::new(), Weak::clone(this));
+            let chunks = VecDeque::new();
+            let this = Weak::clone(this);
             Mutex::new(Self { chunks, bytes: 0, end: None, reader: None, own, shared, position: None, this })
         })
     }
@@ -222,7 +224,9 @@ impl Buffer {
 
     /// Frees the unread data, and ends the body with an error.
     fn fail(&mut self) {
-        (self.chunks, self.bytes, self.end) = (VecDeque::new(), 0, Some(Err(OverloadReason::BodyBytes.into())));
+        self.chunks = VecDeque::new();
+        self.bytes = 0;
+        self.end = Some(Err(OverloadReason::BodyBytes.into()));
         self.move_to_back(false);
         self.wake_reader();
     }

@@ -89,7 +89,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_ends_on_its_own_reset_or_with_the_connection_and_is_then_freed() {
-        let (tracker, (sender, token)) = (TaskTracker::new(), oneshot::channel());
+        let tracker = TaskTracker::new();
+        let (sender, token) = oneshot::channel();
         let streams = Streams::new(tracker.clone());
         let executor = streams.executor();
         let others_have_run = || tokio::time::sleep(std::time::Duration::from_secs(1));

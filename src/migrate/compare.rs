@@ -24,7 +24,8 @@ pub(super) enum Comparison {
 
 /// Compares each entry of a batch with the cluster.
 pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Vec<Comparison>, Error> {
-    let (mut comparison, mut waiting) = (Vec::with_capacity(batch.len()), vec![batch]);
+    let mut comparison = Vec::with_capacity(batch.len());
+    let mut waiting = vec![batch];
     while let Some(part) = waiting.pop() {
         let get = |(key, _): &Entry| {
             TxnOp::Get(TxnGet { selector: Selector::Key(key.as_bytes().clone()), limit: None, keys_only: false })
@@ -68,7 +69,9 @@ pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize
     let options = ReadOptions { format: Some(Format::Jsonl), ..ReadOptions::default() };
     let mut kept = 0;
     while saved.peek().is_some() {
-        let (mut lines, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
             let line = line.map_err(failed)?;
             let pair = read("", line.as_bytes(), options.clone()).ok().and_then(|mut parsed| parsed.pairs.pop());

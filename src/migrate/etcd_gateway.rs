@@ -249,7 +249,8 @@ impl Etcd {
 
     /// Runs a request. Retries if the response is lost, and authenticates again if the token has expired.
     async fn with_retries<T>(&self, work: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, Error> {
-        let (mut last, mut signed_in) = (String::new(), false);
+        let mut last = String::new();
+        let mut signed_in = false;
         for _ in 0..TRIES {
             match work().await {
                 Ok(done) => return Ok(done),
@@ -277,7 +278,8 @@ impl Etcd {
     }
 
     async fn fetch_body(&self, path: &str, body: &Value) -> Result<BytesMut, RequestError> {
-        let (mut response, mut text) = (self.try_once(path, body).await?, BytesMut::new());
+        let mut response = self.try_once(path, body).await?;
+        let mut text = BytesMut::new();
         loop {
             match tokio::time::timeout(RESPONSE_TIMEOUT, response.chunk()).await {
                 Ok(Ok(Some(chunk))) => text.extend_from_slice(&chunk),
@@ -374,7 +376,8 @@ impl EtcdChanges {
                 }
                 is_token_new = false;
                 if result.canceled {
-                    let (given, oldest) = (self.given, number(&result.compact_revision)?);
+                    let given = self.given;
+                    let oldest = number(&result.compact_revision)?;
                     let reason = match oldest {
                         0 => format!("etcd cancelled the watch: {}", result.cancel_reason),
                         oldest => format!(

@@ -205,7 +205,9 @@ fn meta(bytes: &[u8]) -> Option<(u64, usize, u64)> {
         let meta = bytes.get(begin + PAGE_HEADER..)?;
         let is_whole =
             u32_at(meta, 0)? == MAGIC && u64_at(meta, META_BYTES)? == bbolt::checksum(meta.get(..META_BYTES)?);
-        let (size, root, txn) = (u32_at(meta, 8)? as usize, u64_at(meta, 16)?, u64_at(meta, 48)?);
+        let size = u32_at(meta, 8)? as usize;
+        let root = u64_at(meta, 16)?;
+        let txn = u64_at(meta, 48)?;
         (is_whole && u32_at(meta, 4)? == VERSION && size.is_power_of_two()).then_some((txn, size, root))
     };
     // The second meta page follows the first, and the page size depends on the machine.

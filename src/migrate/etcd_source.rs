@@ -125,7 +125,8 @@ impl Changes<'_> {
         };
         let mut batch = ChangeBatch::default();
         for event in tracker.next().await? {
-            let (is_delete, previous_lease) = (is_delete(&event), event.prev_kv.map(|kv| kv.lease));
+            let is_delete = is_delete(&event);
+            let previous_lease = event.prev_kv.map(|kv| kv.lease);
             let kv = event.kv.unwrap_or_default();
             match (is_delete, kv.lease, previous_lease) {
                 (true, _, None | Some(0)) => batch.changes.push(EtcdChange::Delete(kv.key)),
@@ -158,7 +159,9 @@ impl EtcdSource {
                 )));
             }
         }
-        let (mut tracker, mut revision, mut keys) = (None, after.unwrap_or(0), BTreeMap::new());
+        let mut tracker = None;
+        let mut revision = after.unwrap_or(0);
+        let mut keys = BTreeMap::new();
         match &transport {
             Transport::Grpc(connection) => {
                 // Revision 1 of etcd has no changes.
@@ -231,7 +234,8 @@ async fn copy(tracker: &mut Tracker, keys: &mut Values, progress: impl Fn(usize)
         let events = retry_while_unavailable(async || tracker.next().await).await?;
         progress(events.len());
         for event in events {
-            let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
+            let is_delete = is_delete(&event);
+            let kv = event.kv.unwrap_or_default();
             if is_delete {
                 keys.remove(&kv.key)
             } else {
@@ -252,7 +256,8 @@ async fn copy_through_gateway(
     progress: impl Fn(usize),
 ) -> Result<u64, Error> {
     let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
-    let (mut pager, mut revision) = (Pager::new(&range), 0);
+    let mut pager = Pager::new(&range);
+    let mut revision = 0;
     while pager.cursor().is_some() {
         let (start, end) = pager.next_range();
         let (page, count) = etcd.page_in(&start, &end, revision).await?;
@@ -344,7 +349,8 @@ impl Replication<'_> {
                 Err(_) => {}
             }
         }
-        let (mut ops, mut bytes) = (Vec::new(), 0);
+        let mut ops = Vec::new();
+        let mut bytes = 0;
         for (key, value) in last {
             bytes += key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len);
             let key = key.as_bytes().clone();

@@ -53,7 +53,9 @@ impl Importer<'_> {
     ///
     /// The last value of a key wins. If it differs from an earlier one, a warning is added to `parsed`.
     pub(crate) fn validate(&self, name: &str, parsed: &mut Parsed) -> Result<(Vec<Entry>, usize), Error> {
-        let (mut entries, mut duplicates, mut overriding) = (BTreeMap::new(), 0, Vec::new());
+        let mut entries = BTreeMap::new();
+        let mut duplicates = 0;
+        let mut overriding = Vec::new();
         for pair in std::mem::take(&mut parsed.pairs) {
             match self.key_of(&pair) {
                 Ok(key) => {
@@ -67,7 +69,8 @@ impl Importer<'_> {
         }
         parsed.warn_at(&overriding, "the key already has another value in this input; the last value is used");
         if !parsed.errors.is_empty() {
-            let (count, errors) = (parsed.errors.len(), summarize(&parsed.errors));
+            let count = parsed.errors.len();
+            let errors = summarize(&parsed.errors);
             return Err(Error::invalid(format!("{name}: nothing was written; errors ({count}): {errors}")));
         }
         Ok((entries.into_iter().collect(), duplicates))
@@ -176,7 +179,8 @@ impl Importer<'_> {
                         )));
                     }
                 };
-                let (key, target) = (key.as_bytes().clone(), CompareTarget::ModRevision(revision));
+                let key = key.as_bytes().clone();
+                let target = CompareTarget::ModRevision(revision);
                 request.compare.push(Compare { key: key.clone(), target, op: CompareOperator::Equal });
                 request.success.push(TxnOp::Put(TxnPut { key, value: value.clone(), lease: 0 }));
             }
@@ -196,7 +200,8 @@ impl Importer<'_> {
 async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
     let largest = entries.iter().max_by_key(|(_, value)| value.len());
     let Some((key, value)) = largest.filter(|(_, value)| value.len() > VALUE_BYTES_MAX) else { return Ok(()) };
-    let (key, never) = (key.as_bytes().clone(), CompareTarget::Version(JSON_INTEGER_MAX));
+    let key = key.as_bytes().clone();
+    let never = CompareTarget::Version(JSON_INTEGER_MAX);
     let put = TxnOp::Put(TxnPut { key: key.clone(), value: value.clone(), lease: 0 });
     let compare = vec![Compare { key, target: never, op: CompareOperator::Equal }];
     let request = TxnRequest { compare, success: vec![put], failure: Vec::new() };
@@ -208,12 +213,15 @@ async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
 
 /// Splits the entries into transactions.
 fn batches(entries: &[Entry]) -> Vec<&[Entry]> {
-    let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
+    let mut batches = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
     for (at, (key, value)) in entries.iter().enumerate() {
         let entry_bytes = key.as_bytes().len() + value.len();
         if at > start && (at - start >= KEYS_AT_ONCE || bytes + entry_bytes > BYTES_AT_ONCE) {
             batches.push(&entries[start..at]);
-            (start, bytes) = (at, 0);
+            start = at;
+            bytes = 0;
         }
         bytes += entry_bytes;
     }

@@ -162,7 +162,8 @@ mod tests {
     async fn waiters_are_admitted_in_arrival_order() {
         let limiter = Limiter::new(10, ());
         let held = limiter.enter(6).unwrap();
-        let (mut large, mut small) = (Box::pin(limiter.wait(8)), Box::pin(limiter.wait(1)));
+        let mut large = Box::pin(limiter.wait(8));
+        let mut small = Box::pin(limiter.wait(1));
         assert!(futures::poll!(&mut large).is_pending());
         assert!(futures::poll!(&mut small).is_pending(), "it fits, but an earlier waiter is ahead of it");
         drop(held);

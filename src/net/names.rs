@@ -255,7 +255,8 @@ fn start_system_lookup(host: &str, callback: LookupCallback) {
     // Shared, so that the callback is still here if the thread does not start.
     let callback = Arc::new(Mutex::new(Some(callback)));
     let finish = move |result| callback.lock().take().map_or((), |callback| callback(result));
-    let (host, finish_on_thread) = (host.to_owned(), finish.clone());
+    let host = host.to_owned();
+    let finish_on_thread = finish.clone();
     let thread = std::thread::Builder::new().name("lookup".into());
     if let Err(error) = thread.spawn(move || finish_on_thread(system_lookup(&host))) {
         finish(Err(LookupError::Failed(format!("can't start a thread to look up a name: {error}"))));

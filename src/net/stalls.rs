@@ -58,7 +58,8 @@ impl Stalls {
 
     /// Ends every stalled response, and returns their number.
     pub(super) fn drop_stalled(&self) -> u64 {
-        let (now, mut dropped) = (self.ticks.load(Ordering::Relaxed), 0);
+        let now = self.ticks.load(Ordering::Relaxed);
+        let mut dropped = 0;
         for entry in self.unsent.lock().values() {
             if now.saturating_sub(entry.since.load(Ordering::Relaxed)) <= self.limit_ticks {
                 continue;

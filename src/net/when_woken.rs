@@ -79,7 +79,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_pending_stream_is_polled_again_only_once_it_is_woken() {
-        let ((sender, mut receiver), polls) = (tokio::sync::mpsc::channel(2), Cell::new(0));
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(2);
+        let polls = Cell::new(0);
         let mut items = WhenWoken::new(stream::poll_fn(|cx| {
             polls.set(polls.get() + 1);
             receiver.poll_recv(cx)

@@ -189,7 +189,8 @@ impl Node {
         audit: Option<AuditLog>,
         options: NodeOptions,
     ) -> Self {
-        let (member, peer_scheme) = (config.member.clone(), options.peer_scheme());
+        let member = config.member.clone();
+        let peer_scheme = options.peer_scheme();
         let timers = config.raft.timers;
         let context =
             Arc::new(Context::new(member, options.follows_settings, options.search, timers, local, transport));

@@ -224,7 +224,8 @@ impl Peers {
         request: &R,
         deadline: Instant,
     ) -> CallResult<R::Response> {
-        let (message, unresponsive) = (self.encode(leader, request), self.raft.leader_unresponsive(leader, peer_addr));
+        let message = self.encode(leader, request);
+        let unresponsive = self.raft.leader_unresponsive(leader, peer_addr);
         let response = self.transport.call_until(peer_addr, request.channel(), message, deadline, unresponsive).await?;
         Ok(R::decode_response(&response))
     }

@@ -188,7 +188,8 @@ impl PeerQueries {
     }
 
     fn sync_reports(&self) -> BTreeMap<String, SyncReport> {
-        let (manager, mut reports) = (&self.mirrors, BTreeMap::new());
+        let manager = &self.mirrors;
+        let mut reports = BTreeMap::new();
         for (name, mirror) in manager.mirrors().iter() {
             let report = SyncReport {
                 source: manager.source_status(name).map(SourceReport::from),
@@ -251,7 +252,9 @@ impl PeerQueries {
         target: &BackupTargetStatus,
         deadline: Instant,
     ) -> Result<ArchiveWindows, BackupError> {
-        let (name, mut members, mut first_error) = (&target.name, target.candidates.clone(), None);
+        let name = &target.name;
+        let mut members = target.candidates.clone();
+        let mut first_error = None;
         members.sort_by_key(|id| (Some(*id) != target.active, *id != self.peers.raft.id()));
         for member in members {
             match self.ask(member, PeerQuery::ArchiveWindows(name.clone()), member_deadline(deadline)).await {
@@ -291,7 +294,8 @@ impl PeerQueries {
         limit: usize,
         deadline: Instant,
     ) -> Vec<Option<AuditMatches>> {
-        let (deadline, mut searches) = (member_deadline(deadline), Vec::new());
+        let deadline = member_deadline(deadline);
+        let mut searches = Vec::new();
         for (id, from) in members {
             searches.push(self.ask(
                 *id,

@@ -137,7 +137,8 @@ impl PeerRouter {
 
     /// Passes a request to its handler. `caller` is the name in the caller's certificate, if it has one.
     fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        let (kind, running) = (MessageType::of(&request), self.raft.get());
+        let kind = MessageType::of(&request);
+        let running = self.raft.get();
         if running.is_none() && matches!(kind, None | Some(MessageType::Probe)) {
             self.was_called_as_member.store(true, Ordering::Relaxed);
         }

@@ -39,7 +39,8 @@ impl ThreadRouter {
         if request.first().is_none_or(|first| *first < MESSAGE_TYPE_MIN) {
             return handle(&*self.handler, caller, channel, request);
         }
-        let (handler, caller) = (Arc::clone(&self.handler), caller.map(str::to_owned));
+        let handler = Arc::clone(&self.handler);
+        let caller = caller.map(str::to_owned);
         let handling = async move { handle(&*handler, caller.as_deref(), channel, request).await };
         Box::pin(async move { run_on(&self.serving, handling).await? })
     }

@@ -215,7 +215,9 @@ impl SnapshotFile {
                 .suffix(".snapshot.tmp")
                 .tempfile_in(folder)?
                 .into_temp_path();
-            let (mut from, mut to, mut step) = (self.reader()?, DataFile::create(&path)?, Vec::new());
+            let mut from = self.reader()?;
+            let mut to = DataFile::create(&path)?;
+            let mut step = Vec::new();
             let mut left = self.size;
             while from.by_ref().take(EXPORT_STEP_BYTES).read_to_end(&mut step)? > 0 {
                 disk.check_snapshot(folder, left)?;

@@ -68,7 +68,8 @@ impl WitnessStores for StoreOpener {
     fn open<'a>(&'a self, location: &'a WitnessLocation) -> BoxFuture<'a, Result<Arc<dyn WitnessStore>, String>> {
         Box::pin(async move {
             let mut settings = (self.parser.read)(&location.declaration, &self.parser.allow)?;
-            let (permits, stores) = (self.permits(&location.url), self.stores.clone());
+            let permits = self.permits(&location.url);
+            let stores = self.stores.clone();
             let opening = blocking(&permits, move || {
                 let expiry_warning = settings.credentials.refresh(&mut settings.options)?;
                 let store =
@@ -97,12 +98,14 @@ fn run_to_end<T>(request: BoxFuture<'_, Result<T, String>>) -> Result<T, String>
 
 impl WitnessStore for SharedDirectory {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
-        let (store, name) = (Arc::clone(&self.store), name.to_owned());
+        let store = Arc::clone(&self.store);
+        let name = name.to_owned();
         Box::pin(blocking(&self.permits, move || run_to_end(store.get(&name))))
     }
 
     fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<bool, String>> {
-        let (store, name) = (Arc::clone(&self.store), name.to_owned());
+        let store = Arc::clone(&self.store);
+        let name = name.to_owned();
         Box::pin(blocking(&self.permits, move || run_to_end(store.create(&name, content))))
     }
 

@@ -173,7 +173,9 @@ impl BatchFiller {
 
     pub(super) fn round_begins(&mut self) {
         let mut counts = self.arrivals.counts.lock();
-        (counts.peak, counts.missing, self.deadline) = (counts.outstanding, 0, None);
+        counts.peak = counts.outstanding;
+        counts.missing = 0;
+        self.deadline = None;
     }
 
     pub(super) fn round_ended(&mut self) {
@@ -243,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_stalled_serving_runtime_delays_one_round_and_collects_no_tasks() {
-        let (raft, serving) = (runtime(), runtime());
+        let raft = runtime();
+        let serving = runtime();
         let mut filler = filler(Some(serving.handle().clone()));
         let arrivals = Arc::clone(&filler.arrivals);
         raft.block_on(async {

@@ -119,7 +119,8 @@ impl Collector for RaftCollector {
             let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
             gauge.encode(metric)?;
         }
-        let (changes, help) = (&self.leadership.leader_changes, "Elections whose winner this node has seen");
+        let changes = &self.leadership.leader_changes;
+        let help = "Elections whose winner this node has seen";
         changes.encode(encoder.encode_descriptor("raft_leader_changes", help, None, changes.metric_type())?)
     }
 }

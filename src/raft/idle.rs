@@ -34,7 +34,8 @@ async fn release_memory(log: LogStore, state: StateAccess) {
         let appended = log.metrics().appended_bytes.get();
         tokio::time::sleep(CHECK_INTERVAL).await;
         let is_idle = log.metrics().appended_bytes.get() - appended < IDLE_BYTES_MAX;
-        let (log, reader) = (log.clone(), state.reader());
+        let log = log.clone();
+        let reader = state.reader();
         if is_idle && reader.overlay_bytes() >= BUFFER_BYTES_MIN {
             reader.request_checkpoint();
         }

@@ -45,7 +45,8 @@ impl LeaderProbe {
             let mut failures = 0;
             loop {
                 let probe = async {
-                    let (request, deadline) = (Request::LeadershipStatus, clock::now() + timeout);
+                    let request = Request::LeadershipStatus;
+                    let deadline = clock::now() + timeout;
                     match self.peers.call(leader, &member, Channel::Heartbeat, &request, timeout).await {
                         // A broken pooled connection does not show that the leader has failed, so retry on a new one.
                         Err(PeerError::Call(CallError::NoAnswer { .. })) if clock::now() < deadline => {

@@ -104,7 +104,9 @@ pub(super) struct Leadership {
 
 impl Leadership {
     pub(super) fn new(me: NodeId, metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) -> Self {
-        let (contacts, leader_lacks_quorum, outage) = Default::default();
+        let contacts = Default::default();
+        let leader_lacks_quorum = Default::default();
+        let outage = Default::default();
         let never = || Arc::new(AtomicU64::new(NEVER));
         Self {
             me,
@@ -201,8 +203,10 @@ impl Leadership {
         timers: Timers,
         shutdown: CancellationToken,
     ) {
-        let (lease, pause) = (timers.election_max, timers.heartbeat);
-        let (mut last_seen, mut without_leader) = ((0, self.term()), Duration::ZERO);
+        let lease = timers.election_max;
+        let pause = timers.heartbeat;
+        let mut last_seen = (0, self.term());
+        let mut without_leader = Duration::ZERO;
         let mut changes = self.subscribe();
         let mut failed_checks = 0;
         let mut unconfirmed = None;
@@ -304,7 +308,8 @@ impl Leadership {
     /// Logs and counts each change of leader, until `shutdown`.
     pub(super) async fn log_changes(self, silence: Duration, shutdown: CancellationToken) {
         let mut changes = self.subscribe();
-        let (mut logged, mut counted_term) = (None, None);
+        let mut logged = None;
+        let mut counted_term = None;
         loop {
             let leader = self.leader_heard(silence);
             // Regained contact with the same leader is no change.

@@ -121,7 +121,8 @@ impl StorageKeeper {
         let mut ticks = tokio::time::interval(SIZE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let log_dir = data_dir_of(self.state.snapshots.dir()).join("log");
-        let (mut policy, mut is_marked) = (None, log_dir.join(CATCH_UP_MARKER).exists());
+        let mut policy = None;
+        let mut is_marked = log_dir.join(CATCH_UP_MARKER).exists();
         let mut was_short = false;
         loop {
             ticks.tick().await;
@@ -165,7 +166,8 @@ impl StorageKeeper {
         };
         // Read before the state, because a catch-up may end meanwhile.
         let is_stale = self.freshness.staleness().is_none_or(|age| age > STALE_AFTER);
-        let (reader, state_dir) = (self.state.reader(), self.state.integrity.state_dir());
+        let reader = self.state.reader();
+        let state_dir = self.state.integrity.state_dir();
         let snapshots = Arc::clone(&self.state.snapshots);
         snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
         let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;
@@ -178,7 +180,8 @@ impl StorageKeeper {
     }
 
     fn publish_limits(&self, decisions: &Decisions, sizes: &Measurements) {
-        let (gauge, reader) = (&self.state.snapshots.disk, self.state.reader());
+        let gauge = &self.state.snapshots.disk;
+        let reader = self.state.reader();
         if let Some((usage, data)) = decisions.disk {
             gauge.set(usage, data, decisions.refill, sizes.log.appended + sizes.log.copied);
             reader.set_space_for_backlog(usage.spare());

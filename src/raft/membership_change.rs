@@ -98,7 +98,8 @@ pub(super) async fn change(
     let after = |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
     let begun = || ChangeError::Unknown("the change was started, and the next leader continues it".into());
     // In a separate task, because cancelling it between two steps would leave a joint membership.
-    let (changing, grants) = (raft.clone(), grants.clone());
+    let changing = raft.clone();
+    let grants = grants.clone();
     let steps = tasks.spawn(async move {
         // Grants rest on the promises of the present voters.
         let _pause = grants.pause().await;

@@ -113,7 +113,9 @@ mod tests {
             [(0, 1, &[0][..]), (2, 1, &[0, 1, 2]), (80, 1, &[0, 20, 40, 60]), (80, 30, &[0, 30, 60])]
         {
             let spacing = RoundSpacing { latency: MS * latency, pause_min: MS * pause_min, rounds_max: 4 };
-            let (mut rounds, mut starts, began) = (RoundStarts::default(), Vec::new(), clock::now());
+            let mut rounds = RoundStarts::default();
+            let mut starts = Vec::new();
+            let began = clock::now();
             while let Some(at) = rounds.next_at(spacing) {
                 advance(at - clock::now()).await;
                 rounds.begin();

@@ -278,7 +278,8 @@ impl RaftNode {
         voters: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<Option<LogPosition>, ChangeError> {
-        let (Inner { raft, tasks, .. }, grants) = (&*self.0, &self.0.server.read_index.lease.grants);
+        let Inner { raft, tasks, .. } = &*self.0;
+        let grants = &self.0.server.read_index.lease.grants;
         tokio::select! {
             biased;
             result = membership_change::change(raft, tasks, grants, seen, members, voters, deadline) => result,

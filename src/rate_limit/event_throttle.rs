@@ -39,7 +39,8 @@ impl EventThrottle {
 impl ThrottleWindow {
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now.saturating_duration_since(since) >= Duration::from_secs(1)) {
-            (self.since, self.count) = (Some(now), 0);
+            self.since = Some(now);
+            self.count = 0;
         }
         if self.count >= PER_SECOND {
             self.suppressed += 1;
@@ -56,7 +57,8 @@ mod tests {
 
     #[test]
     fn events_over_the_limit_are_suppressed_and_counted() {
-        let (mut window, start) = (ThrottleWindow::default(), clock::now());
+        let mut window = ThrottleWindow::default();
+        let start = clock::now();
         let at = |ms| start + Duration::from_millis(ms);
         for _ in 0..PER_SECOND {
             assert_eq!(window.admit(at(0)), Some(0));

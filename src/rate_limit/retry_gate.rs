@@ -55,7 +55,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn few_of_many_callers_poll_and_all_go_on_within_one_interval() {
-        let (gate, retries) = (RetryGate::default(), Cell::new(0));
+        let gate = RetryGate::default();
+        let retries = Cell::new(0);
         let outage_ends = clock::now() + Duration::from_millis(2_500);
         let wait = async || {
             while clock::now() < outage_ends {
@@ -71,7 +72,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_long_pause_leaves_time_for_a_last_retry() {
-        let (gate, deadline) = (RetryGate::default(), clock::now() + Duration::from_millis(300));
+        let gate = RetryGate::default();
+        let deadline = clock::now() + Duration::from_millis(300);
         let _pollers = gate.pollers.try_acquire_many(POLLERS_MAX as u32).unwrap();
         gate.pause(INTERVAL, deadline).await;
         assert_eq!(clock::now(), deadline - INTERVAL);

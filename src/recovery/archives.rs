@@ -230,7 +230,9 @@ impl<'a> Archives<'a> {
     /// Replaces the newest archive, which has failed, by an equally new one. Returns the failure if there is none.
     pub(super) fn fall_back(&mut self, failure: Error) -> Result<(), Error> {
         let Some(failed) = self.newest() else { return Err(failure) };
-        let (url, name, end) = (failed.location.url.clone(), &failed.location.name, failed.plan.end);
+        let url = failed.location.url.clone();
+        let name = &failed.location.name;
+        let end = failed.plan.end;
         if !self.usable().any(|other| other.location.url != url && other.plan.end == end && !other.lacks_key()) {
             return Err(failed.with_override(failure));
         }

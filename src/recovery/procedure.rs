@@ -226,7 +226,8 @@ impl Run<'_> {
 
     /// Recovers the newest state from the node's data and the archives.
     async fn continue_survivor(&self, survivor: &Survivor, fence: Fence<'_>) -> Result<Outcome, Error> {
-        let (site, survey) = (self.site, survivor.survey());
+        let site = self.site;
+        let survey = survivor.survey();
         let configured = site.archives.targets.clone();
         let mut archives =
             Archives::compare(&self.request.access, survivor, configured, &site.parser, site.observer).await?;
@@ -278,7 +279,8 @@ impl Run<'_> {
 
     /// Restores the requested point from an archive, in place of any data that the node has.
     async fn restore(&self) -> Result<Outcome, Error> {
-        let (site, point) = (self.site, self.request.point);
+        let site = self.site;
+        let point = self.request.point;
         let mut fence = self.fence()?;
         let mut declarations: Vec<Vec<u8>> = self.nodes.states().flat_map(|state| state.declarations.clone()).collect();
         let mut seen = self.nodes.highest_revision();

@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn a_node_joins_only_a_newer_recovered_cluster() {
-        let (old, recovered) = (member("n3", 1, true), member("n2", 2, true));
+        let old = member("n3", 1, true);
+        let recovered = member("n2", 2, true);
         for (running, own, via, expected) in [
             (vec![old.clone(), recovered.clone()], Some(1), None, Ok(2)),
             (vec![old.clone(), recovered.clone()], None, None, Ok(2)),

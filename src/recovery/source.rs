@@ -170,7 +170,8 @@ fn best_source(
     point: RestorePoint,
     observer: &dyn Observer,
 ) -> Result<ArchivedSource, Error> {
-    let (mut sources, mut failure) = (Vec::new(), None);
+    let mut sources = Vec::new();
+    let mut failure = None;
     for Target { location, repository, clusters } in targets {
         let Some((_, read)) = clusters.into_iter().find(|(other, _)| *other == cluster) else { continue };
         match read.and_then(|archive| plan_from(archive, &repository, point, observer)) {
@@ -233,7 +234,9 @@ mod tests {
             written: WallTime::new(written),
             has_point,
         };
-        let (old, recovered, empty) = (rank(1, 50, 10, true), rank(2, 9_000, 20, true), rank(3, 0, 30, true));
+        let old = rank(1, 50, 10, true);
+        let recovered = rank(2, 9_000, 20, true);
+        let empty = rank(3, 0, 30, true);
         let without_point = |rank| Rank { has_point: false, ..rank };
         for (ranks, stored, chosen, why) in [
             (vec![old, recovered], None, Some(2), "the successor"),

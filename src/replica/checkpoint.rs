@@ -258,7 +258,8 @@ impl CheckpointThread {
                 let mut turn = CompactionTurn::default();
                 while let Some(work) = worker.checkpointer.wait_for_work_or_sweep() {
                     let work = turn.limit(work, worker.checkpointer.is_overlay_full());
-                    let (started, cpu_before) = (clock::now(), clock::own_thread_cpu());
+                    let started = clock::now();
+                    let cpu_before = clock::own_thread_cpu();
                     if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
                         return;
                     }
@@ -386,7 +387,8 @@ mod tests {
     #[test]
     fn compaction_does_not_pause_on_a_member_that_has_no_space_for_its_catch_up() {
         let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
-        let (checkpointer, gauge) = (machine.checkpointer(), DiskGauge::default());
+        let checkpointer = machine.checkpointer();
+        let gauge = DiskGauge::default();
         assert!(!needs_space(&checkpointer, &gauge));
         drop(gauge.block_catch_up(Some(LogPosition::default())));
         assert!(needs_space(&checkpointer, &gauge) && checkpointer.compaction_lag_percent() == 0);
@@ -436,7 +438,8 @@ mod tests {
         let mut machine = StateMachine::open(engine, StateConfig::default()).unwrap();
         machine.apply_blank(LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(1) });
         machine.publish();
-        let (metrics, fatal) = (StateMetrics::register(&mut Registry::default()), Fatal::default());
+        let metrics = StateMetrics::register(&mut Registry::default());
+        let fatal = Fatal::default();
         let thread =
             CheckpointThread::spawn(machine.checkpointer(), CheckpointDisk::default(), metrics, fatal.clone(), |_| {
                 false

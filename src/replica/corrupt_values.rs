@@ -56,17 +56,22 @@ struct ValueTable {
 
 impl CorruptValues {
     pub(super) fn open(store: &Path) -> Self {
-        let (values, file) = (Self::default(), store.join(FILE));
+        let values = Self::default();
+        let file = store.join(FILE);
         let saved = std::fs::read(&file).unwrap_or_default();
         values.add_suspects(saved.chunks(size_of::<ValueOwner>()).filter_map(|owner| owner.try_into().ok()));
-        values.change(|table| (table.file, table.saved) = (file, saved));
+        values.change(|table| {
+            table.file = file;
+            table.saved = saved;
+        });
         values
     }
 
     /// Writes the list of lost values, if it has changed. Blocks on the disk.
     pub(crate) fn save(&self) -> io::Result<()> {
         let mut table = self.table.lock();
-        let (file, list): (_, Vec<u8>) = (table.file.clone(), table.lost.iter().flatten().copied().collect());
+        let file = table.file.clone();
+        let list: Vec<u8> = table.lost.iter().flatten().copied().collect();
         let is_same = std::mem::replace(&mut table.saved, list.clone()) == list;
         drop(table);
         if is_same { Ok(()) } else { std::fs::write(file, list) }
@@ -167,7 +172,8 @@ impl CorruptValues {
     }
 
     pub(crate) fn lost(&self) -> LostValues {
-        let (table, mut lost) = (self.table.lock(), LostValues::default());
+        let table = self.table.lock();
+        let mut lost = LostValues::default();
         table
             .keys
             .iter()

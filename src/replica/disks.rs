@@ -94,7 +94,8 @@ pub(crate) fn measure(data_dir: &Path) -> Vec<Disk> {
 }
 
 fn measure_one(data_dir: &Path, parts: &[&'static str]) -> Option<Disk> {
-    let (folder, mut seen) = (data_dir.join(parts[0]), BTreeSet::new());
+    let folder = data_dir.join(parts[0]);
+    let mut seen = BTreeSet::new();
     disk_of(&folder)?;
     let files = parts.iter().filter(|part| !part.is_empty()).flat_map(|part| entries(&data_dir.join(part)));
     let own_bytes = files.filter(is_own).map(|entry| unseen_bytes(&entry, &mut seen)).sum();

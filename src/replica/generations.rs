@@ -430,7 +430,9 @@ impl Generation {
 
     /// Whether nothing was ever written into it.
     pub(crate) fn is_empty(&self) -> Result<bool, storage::Error> {
-        let (start, end, order) = (Bound::Unbounded, Bound::Unbounded, Order::Ascending);
+        let start = Bound::Unbounded;
+        let end = Bound::Unbounded;
+        let order = Order::Ascending;
         Ok(self.engine().scan(Scan { start, end, order, limit: 1, bytes_max: 1 })?.is_empty())
     }
 
@@ -446,13 +448,16 @@ impl Generation {
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        let (engine, retired, path) = (self.engine.take(), self.retired.load(Ordering::Acquire), self.path.clone());
+        let engine = self.engine.take();
+        let retired = self.retired.load(Ordering::Acquire);
+        let path = self.path.clone();
         if !retired {
             return;
         }
         // Close the engine on another thread: closing flushes, and a request may be dropping the last reference. Remove
         // the files afterwards, because closing an engine without its files would abort the process.
-        let (engines, quarantine) = (self.engines.clone(), self.quarantine.take());
+        let engines = self.engines.clone();
+        let quarantine = self.quarantine.take();
         let close = move || {
             drop(engine);
             if let Some(Err(error)) = quarantine.map(|folder| std::fs::rename(&path, folder)) {
@@ -607,7 +612,8 @@ mod tests {
     fn a_store_in_the_row_layout_is_converted_once_with_its_rows_and_value_files() {
         for is_encrypted in [false, true] {
             let dir = crate::test_support::files::store_dir().unwrap();
-            let (path, config) = (Generations::first_in(dir.path()), SledConfig::default());
+            let path = Generations::first_in(dir.path());
+            let config = SledConfig::default();
             let old: Box<dyn Engine> = if is_encrypted {
                 let keyring = encryption::unlock(dir.path(), encryption::Keyring::ephemeral());
                 Box::new(storage::EncryptedEngine::open(&path, &config, keyring).unwrap())
@@ -641,10 +647,12 @@ mod tests {
     fn a_read_reports_a_truncated_or_missing_value_file_once_but_not_a_collected_one() {
         use futures::FutureExt as _;
         let report_after = |change: fn(&Generation, PathBuf)| {
-            let (dir, integrity) = (crate::test_support::files::store_dir().unwrap(), Integrity::default());
+            let dir = crate::test_support::files::store_dir().unwrap();
+            let integrity = Integrity::default();
             let generation = Generations::new(dir.path(), 1024 * 1024).open_newest().unwrap();
             generation.report_to(&integrity);
-            let (at, mut seen) = (generation.append(&[([1; 12], "long".into())]).unwrap()[0], integrity.status());
+            let at = generation.append(&[([1; 12], "long".into())]).unwrap()[0];
+            let mut seen = integrity.status();
             change(&generation, generation.path.join("values/1"));
             let [first, second] = [(); 2].map(|()| {
                 assert_eq!(generation.read(&[1; 12], at).ok().flatten(), None);

@@ -181,7 +181,9 @@ impl Integrity {
     /// Records the state after an entry.
     pub(crate) fn note_applied(&self, applied: &Applied) {
         let Some(position) = applied.position else { return };
-        let (revision, compacted, hash) = (applied.revision, applied.compacted, applied.hash);
+        let revision = applied.revision;
+        let compacted = applied.compacted;
+        let hash = applied.hash;
         let mut marks = self.0.marks.lock();
         if marks.len() == MARKS_KEPT {
             marks.pop_front();
@@ -195,7 +197,8 @@ impl Integrity {
         self.note_applied(applied);
         self.0.status.send_modify(|status| {
             status.replacements += 1;
-            (status.corruptions, status.is_disputed) = (0, false);
+            status.corruptions = 0;
+            status.is_disputed = false;
             status.is_broken = false;
             self.update_fence(status);
         });

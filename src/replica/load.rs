@@ -18,7 +18,8 @@ pub(crate) fn load_snapshot(
     let has_space = generations.space_check();
     state::require_space(&has_space, 0)?;
     let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
-    let (generation, folder) = (generations.open_fresh()?, snapshot.folder().filter(|_| !snapshot.has_copies()));
+    let generation = generations.open_fresh()?;
+    let folder = snapshot.folder().filter(|_| !snapshot.has_copies());
     load_from(Arc::clone(&generation), &mut reader, folder, &has_space, config).inspect_err(|_| generation.discard())
 }
 
@@ -118,7 +119,8 @@ fn link_corrupt_values(
     let has_space = generations.space_check();
     state::require_space(&has_space, 0)?;
     let reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?;
-    let (mut reader, generation) = (reader.without_sha256().with_placeholders(Vec::new()), generations.open_fresh()?);
+    let mut reader = reader.without_sha256().with_placeholders(Vec::new());
+    let generation = generations.open_fresh()?;
     let started = load_from(Arc::clone(&generation), &mut reader, snapshot.folder(), &has_space, config)
         .inspect_err(|_| generation.discard())?;
     started.generation.corrupt_values.add_suspects(reader.lost_values().owners());

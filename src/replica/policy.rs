@@ -97,7 +97,8 @@ pub(crate) struct Policy {
 
 impl Policy {
     pub(crate) fn new(snapshot_log_bytes: u64, me: NodeId, now: Instant, sizes: &Measurements) -> Self {
-        let (log, newest) = (sizes.log, sizes.snapshots.files.first());
+        let log = sizes.log;
+        let newest = sizes.snapshots.files.first();
         // A large store must not take a snapshot after every restart. A small one at worst takes it too early.
         let shared = newest.filter(|file| file.surplus.is_some()).and_then(|file| file.index);
         let [purged, shared, last] = [log.purged, shared, log.last].map(Option::unwrap_or_default);
@@ -144,7 +145,8 @@ impl Policy {
         let is_idle = self.activity.is_idle(now, self.written, self.snapshot_log_bytes);
         let idle_max =
             is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, sizes.snapshots.next.rewrite));
-        let (purge, remove) = (self.purge(sizes, data, idle_max, pressure), files.removable());
+        let purge = self.purge(sizes, data, idle_max, pressure);
+        let remove = files.removable();
         // A low disk rejects writes, so wait for one more measurement if space is about to be freed.
         self.was_freeing = !self.was_freeing && pressure > Pressure::None && (purge.is_some() || !remove.is_empty());
         let may_replace = now.saturating_duration_since(self.replacement_checked_at) >= REPLACE_INTERVAL;
@@ -176,7 +178,8 @@ impl Policy {
 
     /// sled frees pages only in the course of later writes, which a member without space does not get.
     fn shrinks_state(&mut self, sizes: &Measurements, data: DataSizes, disk: DiskUsage) -> bool {
-        let (state, least) = (sizes.state, floor(disk.space, 0));
+        let state = sizes.state;
+        let least = floor(disk.space, 0);
         if !sizes.is_short || data.free_pages <= least.max(data.rows / 2) {
             self.shrunk_from = None;
             return false;
@@ -223,7 +226,8 @@ impl Policy {
         let before = std::mem::replace(&mut self.written, written);
         let newest = sizes.snapshots.files.first().map(|file| file.index);
         if newest != self.newest {
-            (self.newest, self.written_at_newest) = (newest, written);
+            self.newest = newest;
+            self.written_at_newest = written;
             self.covered = self.written_at_trigger.take().unwrap_or(before);
         }
     }
@@ -240,7 +244,8 @@ impl Policy {
     /// An estimate of the log after entry `from` up to entry `to`, without the two chunks that a purge can leave.
     fn log_between(&self, log: LogSizes, from: Option<u64>, to: Option<u64>) -> u64 {
         let [purged, from, to, last] = [log.purged, from, to, log.last].map(Option::unwrap_or_default);
-        let (entries, all) = (to.min(last).saturating_sub(from.max(purged)), last.saturating_sub(purged).max(1));
+        let entries = to.min(last).saturating_sub(from.max(purged));
+        let all = last.saturating_sub(purged).max(1);
         let bytes = u128::from(log.bytes) * u128::from(entries) / u128::from(all);
         u64::try_from(bytes).unwrap_or(log.bytes).saturating_sub(self.snapshot_log_bytes / 2)
     }
@@ -442,7 +447,8 @@ impl FilePolicy<'_> {
 
     /// The bytes of linked files that may be collected before the snapshots must release them.
     fn collectable_bytes(&self) -> u64 {
-        let (Measurements { state, snapshots, .. }, removable) = (self.sizes, self.removable());
+        let Measurements { state, snapshots, .. } = self.sizes;
+        let removable = self.removable();
         // An older snapshot counts too, because a transfer or a backup may hold it.
         let mut kept = snapshots.files.iter().filter(|file| !removable.contains(&file.index));
         let surplus = kept.clone().filter_map(|file| file.surplus).max().unwrap_or(0);

@@ -85,12 +85,15 @@ impl Preloader {
 
     /// Starts to load a file that was announced with this fingerprint.
     pub(crate) fn start(&self, file: &Arc<DataFile>, announced: Fingerprint) -> Preload {
-        let ((growing, stream), (loaded, result)) = (GrowingFile::pair(), oneshot::channel());
-        let (generations, shutdown, abort) =
-            (Arc::clone(&self.generations), self.shutdown.clone(), growing.abort_guard());
+        let (growing, stream) = GrowingFile::pair();
+        let (loaded, result) = oneshot::channel();
+        let generations = Arc::clone(&self.generations);
+        let shutdown = self.shutdown.clone();
+        let abort = growing.abort_guard();
         let stream = EvictingReader { stream, file: Arc::clone(file), at: 0, evicted: 0 };
         let out_of_space = self.has_filled_disk.child_token();
-        let (is_over_budget, has_filled_disk) = (out_of_space.clone(), self.has_filled_disk.clone());
+        let is_over_budget = out_of_space.clone();
+        let has_filled_disk = self.has_filled_disk.clone();
         let work = move || {
             let mut generations = generations.lock();
             match load(generations.as_ref()?, stream, announced) {
@@ -174,7 +177,8 @@ impl PreloadedState {
 
     /// sled can open a corrupt store as an older one, without an error.
     fn check(&self, machine: StateMachine) -> Result<StateMachine, storage::Error> {
-        let (applied, meta) = (machine.applied(), &self.summary.meta);
+        let applied = machine.applied();
+        let meta = &self.summary.meta;
         if (applied.position, applied.hash) != (meta.position, meta.hash) {
             return Err(storage::Error::Damaged("the store does not hold the state that was loaded".into()));
         }

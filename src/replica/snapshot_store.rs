@@ -165,7 +165,8 @@ impl SnapshotHandle {
         }
         count_voters(&meta.membership)?;
         let sha256 = sha256.map_or_else(OnceLock::new, OnceLock::from);
-        let (corrupt, outgrown) = (AtomicBool::new(false), AtomicBool::new(false));
+        let corrupt = AtomicBool::new(false);
+        let outgrown = AtomicBool::new(false);
         let preloaded = Mutex::default();
         let folder = folder.map(|folder| LinkedFolder::new(folder.path(&path, &meta), folder));
         Ok(Self(Arc::new(SnapshotFile {
@@ -319,7 +320,9 @@ impl SnapshotStore {
             // The log is purged up to the snapshots in this directory, so the directory itself must be durable too.
             File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)?;
         }
-        let (mut files, mut unread, mut skipped) = (Vec::new(), None, Vec::new());
+        let mut files = Vec::new();
+        let mut unread = None;
+        let mut skipped = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(io)? {
             let path = entry.map_err(io)?.path();
             let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
@@ -343,9 +346,12 @@ impl SnapshotStore {
         }
         files.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
         sharing::remove_orphaned_folders(dir, &files, &skipped).map_err(io)?;
-        let (sharing, clocks, disk) = (Sharing::default(), Clocks::default(), DiskGauge::default());
+        let sharing = Sharing::default();
+        let clocks = Clocks::default();
+        let disk = DiskGauge::default();
         let copy_marker = CopyMarker::open(dir).map_err(io)?;
-        let (files, progress) = (Mutex::new(files), progress::BuildProgress::default());
+        let files = Mutex::new(files);
+        let progress = progress::BuildProgress::default();
         Ok(Self { dir: dir.to_owned(), cluster, files, unread, sharing, progress, clocks, disk, copy_marker })
     }
 
@@ -582,8 +588,8 @@ impl SnapshotStore {
         }
         let incoming = self.dir.join(FOREIGN);
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
-        let (mut from, mut to) =
-            (snapshot::export(snapshot.path()).map_err(io)?, DataFile::create(&incoming).map_err(io)?);
+        let mut from = snapshot::export(snapshot.path()).map_err(io)?;
+        let mut to = DataFile::create(&incoming).map_err(io)?;
         std::io::copy(&mut from, &mut to).and_then(|_| to.sync_all()).map_err(io)?;
         self.adopt(&incoming, snapshot.export_digest()?.1).map(drop)
     }
@@ -627,7 +633,9 @@ impl SnapshotStore {
     }
 
     fn remove_old(&self) -> bool {
-        let (mut rank, mut newest_bytes, mut has_replaced_corrupt) = (0, None, false);
+        let mut rank = 0;
+        let mut newest_bytes = None;
+        let mut has_replaced_corrupt = false;
         self.remove_unused(|file| {
             // A corrupt shared snapshot can keep a copy of all values, and older ones may link its corrupt file.
             has_replaced_corrupt |= rank > 0 && file.is_corrupt() && file.is_shared();
@@ -693,7 +701,8 @@ mod tests {
     fn a_received_snapshot_of_another_cluster_never_gets_a_final_name() {
         let dir = tempfile::tempdir().unwrap();
         let foreign = snapshot_of(8, &dir.path().join("elsewhere"));
-        let (own, digest) = (dir.path().join("snapshots"), foreign.sha256().unwrap());
+        let own = dir.path().join("snapshots");
+        let digest = foreign.sha256().unwrap();
         let store = SnapshotStore::open(&own, ClusterId::new(7)).unwrap();
         let incoming = own.join("incoming-00.part");
         std::fs::copy(foreign.path(), &incoming).unwrap();
@@ -711,7 +720,8 @@ mod tests {
     fn a_received_snapshot_is_accepted_only_if_its_sha256_matches_the_senders_file() {
         let dir = tempfile::tempdir().unwrap();
         let sent = snapshot_of(7, &dir.path().join("leader"));
-        let (whole, digest) = (std::fs::read(sent.path()).unwrap(), sent.sha256().unwrap());
+        let whole = std::fs::read(sent.path()).unwrap();
+        let digest = sent.sha256().unwrap();
         let store = SnapshotStore::open(&dir.path().join("snapshots"), ClusterId::new(7)).unwrap();
         let adopt = |bytes: &[u8]| {
             let incoming = store.dir().join("incoming-00.part");
@@ -741,7 +751,8 @@ mod tests {
         drop(held);
         assert!(first.mark_outgrown());
         assert!(Arc::ptr_eq(&first.0, &store.write(&machine.pin()).unwrap().0), "it is held while it is rewritten");
-        let (path, old) = (first.path().to_owned(), Arc::downgrade(&first.0));
+        let path = first.path().to_owned();
+        let old = Arc::downgrade(&first.0);
         drop(first);
         let second = store.write(&machine.pin()).unwrap();
         assert!(old.upgrade().is_none() && path == second.path() && store.all().len() == 1);

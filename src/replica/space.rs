@@ -118,7 +118,8 @@ impl DiskUsage {
     /// Like [`Self::of`], with space for the leader's snapshot and a second state beside this member's own. Up to
     /// `usable` bytes of the used space count toward that, because garbage, the log and old snapshots can be freed.
     pub(super) fn with_catch_up(disk: &Disk, sizes: DataSizes, usable: u64) -> Self {
-        let (usage, needed) = (Self::of(disk, sizes), CatchUpSizes::of(disk, sizes).total());
+        let usage = Self::of(disk, sizes);
+        let needed = CatchUpSizes::of(disk, sizes).total();
         Self { reserve: usage.reserve.max(needed.saturating_sub(usable)), ..usage }
     }
 
@@ -202,7 +203,8 @@ pub(super) struct RepairSpace {
 impl RepairSpace {
     /// `None` if the repair would not fit even with the least garbage.
     pub(super) fn of(disk: &Disk, sizes: DataSizes) -> Option<Self> {
-        let (needed, usable) = (CatchUpSizes::of(disk, sizes), disk.space.free + disk.own_bytes);
+        let needed = CatchUpSizes::of(disk, sizes);
+        let usable = disk.space.free + disk.own_bytes;
         // A partial snapshot may be the repair's own download.
         let free = disk.space.free + disk.partial_snapshot_bytes;
         (usable + needed.margins >= needed.total()).then(|| Self {
@@ -358,8 +360,8 @@ impl DiskGauge {
     /// Fails unless a snapshot from the leader fits, and so does the state store that it is loaded into.
     pub(crate) fn check_incoming(&self, folder: &Path, file_bytes: u64) -> io::Result<()> {
         let Some(Measurement { sizes, .. }) = *self.latest.lock() else { return Ok(()) };
-        let (file, state) =
-            (file_bytes.saturating_sub(partial_snapshot_bytes(folder)), data_dir_of(folder).join(STATE));
+        let file = file_bytes.saturating_sub(partial_snapshot_bytes(folder));
+        let state = data_dir_of(folder).join(STATE);
         let store = file_bytes.max(sizes.rows.min(file_bytes.saturating_mul(ROWS_TIMES_MAX)));
         let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
         let same_disk = if device(folder) == device(&state) { file } else { 0 };
@@ -456,7 +458,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_leaves_the_space_that_a_checkpoint_needs() {
-        let (dir, gauge) = (tempfile::tempdir().unwrap(), DiskGauge::default());
+        let dir = tempfile::tempdir().unwrap();
+        let gauge = DiskGauge::default();
         let space = disk_of(dir.path()).unwrap();
         let check = |overlay| {
             let sizes = DataSizes { overlay, ..DataSizes::default() };
@@ -468,7 +471,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_from_the_leader_needs_space_for_its_file_and_for_a_state_store() {
-        let (dir, gauge) = (tempfile::tempdir().unwrap(), DiskGauge::default());
+        let dir = tempfile::tempdir().unwrap();
+        let gauge = DiskGauge::default();
         for part in [STATE, SNAPSHOTS] {
             fs::create_dir(dir.path().join(part)).unwrap();
         }

@@ -65,7 +65,8 @@ fn is_high(backlog: WriteBacklog) -> bool {
 
 /// The pause for the writes that took the backlog from `before` to `after`. The time that they `took` counts toward it.
 fn pause(before: WriteBacklog, after: WriteBacklog, took: Duration) -> Duration {
-    let (half, free) = (after.bytes_max / 2, after.bytes_max.saturating_sub(after.bytes));
+    let half = after.bytes_max / 2;
+    let free = after.bytes_max.saturating_sub(after.bytes);
     let ramp = after.bytes.saturating_sub(half) as f64 / half.max(1) as f64;
     let share = after.bytes.saturating_sub(before.bytes) as f64 / free.max(1) as f64;
     let records = u32::try_from(after.records.saturating_sub(before.records)).unwrap_or(u32::MAX);
@@ -128,7 +129,9 @@ mod tests {
     async fn writers_slow_down_gradually_and_outlast_a_checkpoint_of_five_seconds() {
         // The smaller rounds owe less than a tick of the timer at first.
         for round_bytes in [4_000, 150_000] {
-            let (mut throttle, started, mut bytes) = (WriteThrottle::default(), clock::now(), 0);
+            let mut throttle = WriteThrottle::default();
+            let started = clock::now();
+            let mut bytes = 0;
             while started.elapsed() < Duration::from_secs(5) {
                 let waited = throttle.wait(|| filled(bytes)).await;
                 assert!(waited <= PAUSE_MAX + 2 * PAUSE_MIN && (bytes > 64 * MIB || waited.is_zero()), "{waited:?}");
@@ -142,7 +145,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_ends_with_the_checkpoint() {
-        let (mut throttle, started) = (WriteThrottle::default(), clock::now());
+        let mut throttle = WriteThrottle::default();
+        let started = clock::now();
         throttle.charge(filled(0), filled(200 * MIB), Duration::ZERO);
         let backlog = || filled(if started.elapsed() < 2 * CHECK_INTERVAL { 200 * MIB } else { 0 });
         assert_eq!(throttle.wait(backlog).await, 2 * CHECK_INTERVAL);

@@ -94,7 +94,8 @@ impl MemberConfig {
     /// The only member of a new cluster, with small caches and no optional features. It advertises the addresses on
     /// which it listens. Set `node.origin` for a larger cluster, and `node.member.client_url` for TLS.
     pub fn new(name: &str, data_dir: impl Into<PathBuf>, client_addr: &str, peer_addr: &str) -> Self {
-        let (data_dir, client_url) = (data_dir.into(), format!("http://{client_addr}"));
+        let data_dir = data_dir.into();
+        let client_url = format!("http://{client_addr}");
         let node = NodeConfig {
             data_dir: data_dir.clone(),
             member: Member { name: name.into(), peer_addr: peer_addr.into(), client_url, ..Member::default() },

@@ -164,7 +164,8 @@ async fn listen_on_urls(
 /// Serves the metrics URLs, if there are any. They pass liveness probes at once.
 async fn start_metrics_thread(urls: &[ListenUrl], tls: Option<NodeTls>) -> Result<Option<ProbeThread>, ServerError> {
     let Some(first) = urls.first() else { return Ok(None) };
-    let (purpose, flag) = ("metrics", "--metrics-listen");
+    let purpose = "metrics";
+    let flag = "--metrics-listen";
     let listeners = listen_on_urls(urls, tls.is_some(), purpose, flag).await?;
     let failed = |source| ServerError::Listen { address: first.to_string(), purpose, flag, source };
     ProbeThread::for_metrics_urls(listeners, tls).await.map(Some).map_err(failed)
@@ -232,7 +233,8 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
     let service = Arc::new(Service::new(node.clone(), config.api.service(), options));
     let mut origins: Vec<&str> = config.console_origins.iter().map(BaseUrl::as_str).collect();
     origins.push(&config.node.member.client_url);
-    let (api_metrics, metrics) = (metrics.register(ApiMetrics::register), metrics.clone());
+    let api_metrics = metrics.register(ApiMetrics::register);
+    let metrics = metrics.clone();
     let etcd_source = config.etcd.metrics.then(|| Arc::clone(&service));
     let metrics_text = move || match &etcd_source {
         Some(service) => crate::etcd::with_etcd_names(metrics.encode(), service),
@@ -245,7 +247,8 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
 #[doc(hidden)]
 #[must_use]
 pub fn simulated_api(node: Node, etcd: EtcdConfig, metrics: ApiMetrics) -> Api {
-    let (config, options) = (ApiConfig::default(), ServiceOptions { etcd, ..ServiceOptions::default() });
+    let config = ApiConfig::default();
+    let options = ServiceOptions { etcd, ..ServiceOptions::default() };
     Api::with_service(Arc::new(Service::new(node, config.service(), options)), config, &[], metrics, String::new)
 }
 
@@ -300,7 +303,8 @@ impl Server {
 
     fn on_sockets(config: MemberConfig, clients: Listeners, peers: Listeners) -> Result<Self, ServerError> {
         config.api.validate()?;
-        let (metrics, tls) = (Metrics::new(), config.tls.clone());
+        let metrics = Metrics::new();
+        let tls = config.tls.clone();
         let transport_metrics = metrics.register(TransportMetrics::register);
         let transport = peer_transport(&config, transport_metrics.clone());
         let rotation = config.encryption_key.clone().map(|source| unlock(&config.node.data_dir, source)).transpose()?;
@@ -361,7 +365,8 @@ impl Server {
 
     /// Serves the peer port on Raft's thread. That thread ends with [`Self::stop`], or with the current runtime.
     fn serve_peers(&self, thread: RuntimeThread, peers: Listeners, tls: Option<NodeTls>, metrics: TransportMetrics) {
-        let (handler, limits) = (self.node.peer_handler_for_raft_thread(), ListenerLimits::default());
+        let handler = self.node.peer_handler_for_raft_thread();
+        let limits = ListenerLimits::default();
         {
             let _on_raft_thread = thread.handle().enter();
             listener::serve_all(tls, peers, handler, limits, metrics, self.stop_peers.clone(), &self.peers);

@@ -115,7 +115,8 @@ impl NewToken {
         let mut bytes = [0_u8; 40];
         SysRng.try_fill_bytes(&mut bytes).map_err(|error| ServiceError::Internal(error.to_string()))?;
         let (id, secret) = bytes.split_at(8);
-        let (id, secret) = (hex::encode(id), URL_SAFE_NO_PAD.encode(secret));
+        let id = hex::encode(id);
+        let secret = URL_SAFE_NO_PAD.encode(secret);
         let expires = ttl.map(|ttl| WallTime::new(clock::wall().get().saturating_add(ttl.as_millis() as u64)));
         let expires = expires.into_iter().chain(until).min();
         let token = Token { user: user.to_owned(), digest: Sha256::digest(&secret).into(), expires, note };
@@ -226,7 +227,8 @@ impl Passwords {
         let stored = stored.or_else(|| dummy_bcrypt_hash(users.user("root")?.password.as_deref()?));
         let matches = move || password_matches(&password, &stored.unwrap_or_else(|| DUMMY_HASH.clone()));
         let (is_match, _hasher) = run_hasher(hasher, matches).await?;
-        let (is_correct, now) = (is_match && has_password, clock::now());
+        let is_correct = is_match && has_password;
+        let now = clock::now();
         if is_correct {
             self.failures.lock().remove(user);
             insert_bounded(&mut self.verified.lock(), CACHE_ENTRIES_MAX, digest, now + CACHE_TTL, |until| *until > now);
@@ -320,7 +322,8 @@ impl Authenticator {
         caller: &mut Caller,
         deadline: Instant,
     ) -> Result<Principal, ServiceError> {
-        let (users, client) = (self.context.node.applied_users()?, caller.client());
+        let users = self.context.node.applied_users()?;
+        let client = caller.client();
         match credentials {
             Credentials::Nothing => Ok(Principal::Anonymous),
             Credentials::Malformed(why) => Err(Denial::Invalid(why).into()),
@@ -417,8 +420,11 @@ impl Authenticator {
 
     fn log_jwt_rejection(&self, rejection: &JwtRejection, client: Option<IpAddr>) {
         let Some(suppressed) = self.jwt_log_throttle.admit() else { return };
-        let (reason, detail, user) = (rejection.check.name(), &rejection.detail, rejection.user.as_deref());
-        let (client, left_out) = (client.map(tracing::field::display), Some(suppressed).filter(|count| *count > 0));
+        let reason = rejection.check.name();
+        let detail = &rejection.detail;
+        let user = rejection.user.as_deref();
+        let client = client.map(tracing::field::display);
+        let left_out = Some(suppressed).filter(|count| *count > 0);
         tracing::warn!(reason, %detail, user, client, left_out, "rejected a JWT");
     }
 
@@ -473,7 +479,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn repeated_wrong_passwords_block_only_that_user_for_a_while() {
-        let (passwords, users) = (Passwords::default(), Users::default());
+        let passwords = Passwords::default();
+        let users = Users::default();
         for _ in 0..FREE_FAILURES {
             assert!(!passwords.check(None, &users, "ada", "wrong".into(), later()).await.unwrap());
         }
@@ -486,9 +493,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn password_spraying_is_throttled_per_address() {
-        let (passwords, users) = (Passwords::default(), Users::default());
+        let passwords = Passwords::default();
+        let users = Users::default();
         let tried = async |client: [u8; 4], user: u32| {
-            let (client, user) = (Some(client.into()), format!("user-{user}"));
+            let client = Some(client.into());
+            let user = format!("user-{user}");
             let tried = passwords.check(client, &users, &user, "12345678".into(), later()).await;
             tried.map_err(|error| matches!(error, ServiceError::Busy(OverloadReason::SignIns)))
         };

@@ -150,7 +150,8 @@ impl Admission {
 
     /// Reserves memory for a response that is already encoded. Fails at once if there is not enough.
     pub(crate) fn answer(&self, bytes: impl Into<Bytes>) -> Result<Bytes, OverloadReason> {
-        let (bytes, budget) = (bytes.into(), self.response_budget(1));
+        let bytes = bytes.into();
+        let budget = self.response_budget(1);
         budget.require(bytes.len()).map(|()| budget.answer(bytes))
     }
 
@@ -226,7 +227,8 @@ mod tests {
     async fn a_request_that_waits_for_memory_is_not_in_flight() {
         let admission = admission();
         let _unread = admission.answer(vec![1; 80_000]).unwrap();
-        let (_reader, budget) = (admission.request().unwrap(), admission.response_budget(1));
+        let _reader = admission.request().unwrap();
+        let budget = admission.response_budget(1);
         assert!(admission.request().is_err());
         let mut waiting = pin!(budget.wait_for(20_000, clock::now() + Duration::from_secs(60)));
         assert!(poll!(&mut waiting).is_pending());
@@ -236,7 +238,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_queued_write_leaves_its_slot_to_a_request_that_waits_for_one() {
-        let (admission, deadline) = (admission(), clock::now() + Duration::from_secs(10));
+        let admission = admission();
+        let deadline = clock::now() + Duration::from_secs(10);
         let _writer = admission.request().unwrap();
         assert_eq!(
             admission.await_request(clock::now() + Duration::from_secs(1), || true).await.err(),
@@ -253,7 +256,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_wait_for_a_leader_shut_out_no_others() {
-        let (admission, has_leader) = (admission(), std::cell::Cell::new(true));
+        let admission = admission();
+        let has_leader = std::cell::Cell::new(true);
         let _waiting = admission.request().unwrap();
         let mut queued = pin!(admission.await_request(clock::now() + Duration::from_secs(10), || has_leader.get()));
         assert!(poll!(&mut queued).is_pending() && admission.request_unless_waiting(|| true).is_err());
@@ -264,7 +268,8 @@ mod tests {
     #[tokio::test]
     async fn a_speculative_poll_of_a_stream_takes_no_memory_or_scan_permit() {
         let admission = admission();
-        let (mut part, mut scan) = (pin!(admission.reserve_stream_part(40_000)), pin!(admission.scan()));
+        let mut part = pin!(admission.reserve_stream_part(40_000));
+        let mut scan = pin!(admission.scan());
         assert!(polling_ahead(|| (&mut part).now_or_never().is_none() && (&mut scan).now_or_never().is_none()));
         assert!(admission.reserve_stream_part(50_000).now_or_never().is_some());
         assert!(admission.scan().now_or_never().is_some());
@@ -273,7 +278,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn history_scans_leave_half_of_the_scan_permits_to_other_requests() {
-        let (admission, mut running) = (admission_with_scans(4), Vec::new());
+        let admission = admission_with_scans(4);
+        let mut running = Vec::new();
         let deadline = || clock::now() + Duration::from_secs(1);
         while let Some(permit) = admission.history_scan(deadline()).await {
             running.push((permit, admission.scan().await.unwrap()));

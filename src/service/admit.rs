@@ -103,7 +103,8 @@ impl Admitter {
         credentials: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
-        let (admission, has_leader) = (&self.context.admission, || self.context.node.has_leader());
+        let admission = &self.context.admission;
+        let has_leader = || self.context.node.has_leader();
         let permit = match kind.is_limited().then(|| admission.request_unless_waiting(has_leader)).transpose() {
             Err(_) if !caller.retries => Box::pin(admission.await_request(deadline, has_leader)).await?,
             permit => permit?.flatten(),

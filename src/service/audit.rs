@@ -79,7 +79,8 @@ impl AuditEvent {
 
     /// The record with the caller and the keys; `None` if there is nothing to record.
     fn take(&mut self, is_refused: bool) -> Option<Record> {
-        let (mut record, mut seen) = (self.record.take()?, std::mem::take(&mut *self.trail.seen.lock()));
+        let mut record = self.record.take()?;
+        let mut seen = std::mem::take(&mut *self.trail.seen.lock());
         seen.keys.drain(..seen.recorded);
         let is_recorded = self.is_admin_request || is_refused || !seen.keys.is_empty();
         seen.caller.fill(&mut record);
@@ -182,7 +183,8 @@ impl AuditService {
         };
         let left_out = admitted?;
         let RequestOutcome { request, request_id, code, revision, admin_body, jwt_rejection } = ended();
-        let (status, revision) = (Some(status), Some(revision));
+        let status = Some(status);
+        let revision = Some(revision);
         let mut order = admin_body.filter(|_| is_admin_request);
         if let Some(JwtRejection { check, detail, user }) = jwt_rejection {
             order = Some(serde_json::json!({ "jwt_rejected": check.name(), "detail": detail }));

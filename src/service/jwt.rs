@@ -161,8 +161,8 @@ impl Key {
             BASE64.decode(needed(name)?).map_err(|_| format!("\"{name}\" is not base64url without padding"))
         };
         let sized = |name: &str, bytes: Vec<u8>, least: usize, most: usize| {
-            let (count, allowed) =
-                (bytes.len(), if least == most { least.to_string() } else { format!("{least} to {most}") });
+            let count = bytes.len();
+            let allowed = if least == most { least.to_string() } else { format!("{least} to {most}") };
             (least..=most)
                 .contains(&count)
                 .then_some(bytes)
@@ -225,7 +225,8 @@ impl LoadedKeys {
         let set: KeySet = serde_json::from_str(&text).map_err(|error| {
             wrong(&format!("it is not a JSON Web Key Set (JWKS), which begins with {{\"keys\": [: {error}"))
         })?;
-        let (mut keys, mut errors) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut errors = Vec::new();
         for (at, jwk) in set.keys.iter().enumerate() {
             match Key::of(jwk) {
                 Ok(key) => keys.extend(key),
@@ -316,8 +317,8 @@ impl JwtKeys {
             return Err(loaded.errors.remove(0));
         }
         if loaded.keys.is_empty() {
-            let (path, why) =
-                (settings.keys.display(), "it has no public key for signatures by RSA, P-256, P-384 or Ed25519");
+            let path = settings.keys.display();
+            let why = "it has no public key for signatures by RSA, P-256, P-384 or Ed25519";
             return Err(InvalidValue::new(format!("{path}: {why}")));
         }
         Ok(Self(Arc::new(KeyStore { settings, loaded: ArcSwap::from_pointee(loaded) })))
@@ -351,7 +352,8 @@ impl JwtKeys {
 
     /// Reloads the key file when it changes, until `stop`.
     pub async fn follow_file(self, stop: CancellationToken) {
-        let (mut has_warned, mut timer) = (false, ReloadTimer::new(RELOAD_INTERVAL));
+        let mut has_warned = false;
+        let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
         while stop.run_until_cancelled(timer.wait()).await.is_some() {
             let path = self.0.settings.keys.clone();
             let Ok(read) = host::blocking(move || LoadedKeys::read(&path)).await else { continue };
@@ -393,14 +395,16 @@ mod tests {
 
     impl Issuer {
         fn new() -> Self {
-            let (algorithm, random) = (&ring::ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+            let algorithm = &ring::ECDSA_P256_SHA256_FIXED_SIGNING;
+            let random = SystemRandom::new();
             let key = ring::EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
             Self(ring::EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &random).unwrap())
         }
 
         fn jwk(&self, id: &str) -> Value {
             let public = ring::KeyPair::public_key(&self.0).as_ref();
-            let (x, y) = (BASE64.encode(&public[1..33]), BASE64.encode(&public[33..]));
+            let x = BASE64.encode(&public[1..33]);
+            let y = BASE64.encode(&public[33..]);
             json!({"kty": "EC", "crv": "P-256", "use": "sig", "kid": id, "x": x, "y": y})
         }
 
@@ -419,14 +423,17 @@ mod tests {
     fn open_at(path: &Path, text: &str) -> Result<JwtKeys, String> {
         std::fs::write(path, text).unwrap();
         let named = |name: &str| name.to_owned();
-        let (issuer, audience, claim) = (named("https://id.example"), named("quorate"), named("sub"));
+        let issuer = named("https://id.example");
+        let audience = named("quorate");
+        let claim = named("sub");
         let settings = JwtSettings { keys: path.to_owned(), issuer, audience, claim };
         JwtKeys::open(settings).map_err(|error| error.to_string())
     }
 
     #[test]
     fn a_token_is_accepted_only_with_a_valid_signature_and_valid_claims() {
-        let (issuer, other) = (Issuer::new(), Issuer::new());
+        let issuer = Issuer::new();
+        let other = Issuer::new();
         let keys = open(&json!({"keys": [other.jwk("a"), {"kty": "new"}, issuer.jwk("b")]}).to_string()).unwrap();
         let now = clock::wall().get() / 1_000;
         let header = json!({"alg": "ES256", "kid": "b"});
@@ -506,7 +513,8 @@ mod tests {
 
     #[test]
     fn a_malformed_key_is_reported_and_an_unsupported_one_is_skipped() {
-        let (issuer, bytes) = (Issuer::new(), |count: usize| BASE64.encode(vec![0xFF_u8; count]));
+        let issuer = Issuer::new();
+        let bytes = |count: usize| BASE64.encode(vec![0xFF_u8; count]);
         for (changes, expected) in [
             (json!({"kty": null}), Err(r#""kty" is missing"#)),
             (json!({"crv": 256}), Err(r#""crv" is not a string"#)),
@@ -535,7 +543,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn keys_are_reloaded_from_the_file_and_kept_while_it_is_malformed() {
-        let (old, new, file) = (Issuer::new(), Issuer::new(), tempfile::NamedTempFile::new().unwrap());
+        let old = Issuer::new();
+        let new = Issuer::new();
+        let file = tempfile::NamedTempFile::new().unwrap();
         let keys = open_at(file.path(), &json!({"keys": [old.jwk("a")]}).to_string()).unwrap();
         tokio::spawn(keys.clone().follow_file(CancellationToken::new()));
         let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX});
@@ -570,7 +580,8 @@ mod tests {
     #[test]
     fn fuzzed_keys_and_signed_tokens_are_read_or_refused() {
         let issuer = Issuer::new();
-        let (set, header) = (json!({"keys": [issuer.jwk("b")]}).to_string(), json!({"alg": "ES256", "kid": "b"}));
+        let set = json!({"keys": [issuer.jwk("b")]}).to_string();
+        let header = json!({"alg": "ES256", "kid": "b"});
         let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX, "nbf": 1});
         let keys = open(&set).unwrap();
         crate::test_support::fuzz::run([issuer.token(&header, &claims), claims.to_string(), set], |bytes| {

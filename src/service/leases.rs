@@ -95,10 +95,12 @@ fn readable_keys(
     users: &Users,
     principal: &Principal,
 ) -> Result<ReadableKeys, ServiceError> {
-    let (mut examine, mut examined) = (limit + 1, (0, 0));
+    let mut examine = limit + 1;
+    let mut examined = (0, 0);
     loop {
         let keys = view.lease_keys(id, lease, examine).map_err(ReadError::from)?;
-        let (is_all, found) = (keys.len() < examine, keys.len());
+        let is_all = keys.len() < examine;
+        let found = keys.len();
         let mut keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).collect();
         examined = (examined.0 + keys.len(), examined.1 + keys.iter().map(Bytes::len).sum::<usize>());
         keys.retain(|key| users.check(principal, Permission::Read, KeySpan::one(key)).is_ok());
@@ -128,7 +130,9 @@ impl LeaseService {
 
     async fn leases_in(&self, view: &StateView, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
         let Request { caller, deadline, operation: (mut after, limit) } = request;
-        let (users, mut leases, mut more) = (self.context.node.users(), Vec::new(), true);
+        let users = self.context.node.users();
+        let mut leases = Vec::new();
+        let mut more = true;
         // One more than the limit, so that `more` does not count other users' leases.
         while more && leases.len() <= limit {
             let view = view.clone();
@@ -156,13 +160,16 @@ impl LeaseService {
         let lease = self.context.point_reads.run(deadline, read).await?;
         let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
         self.context.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
-        let (revision, listed) = (view.revision(), lease.clone());
-        let (users, principal) = (self.context.node.users(), caller.principal.clone());
+        let revision = view.revision();
+        let listed = lease.clone();
+        let users = self.context.node.users();
+        let principal = caller.principal.clone();
         let read = move || readable_keys(&view, (id, &listed), limit, &users, &principal);
         let ReadableKeys { mut keys, is_all, has_hidden, .. } = self.context.scan(Some(deadline), read).await?;
         // etcd's clients take the list for complete.
         if has_hidden && limit > 0 && caller.principal.shares_leases() {
-            let (user, what) = (caller.user().unwrap_or_default().to_owned(), format!("the keys of the lease {id}"));
+            let user = caller.user().unwrap_or_default().to_owned();
+            let what = format!("the keys of the lease {id}");
             return Err(Denial::NotAllowed { user, right: Permission::Read, what }.into());
         }
         let more = !is_all || keys.len() > limit;
@@ -178,7 +185,8 @@ impl LeaseService {
         let Request { caller, deadline, operation: (id, key) } = request;
         let view = self.newest_view(&caller, deadline).await?;
         self.context.check(&caller, &[Permission::Read], KeySpan::one(key.as_ref()))?;
-        let (revision, keys) = (view.revision(), vec![key.as_bytes().clone()]);
+        let revision = view.revision();
+        let keys = vec![key.as_bytes().clone()];
         let find = move || match view.get(&key)? {
             Some(record) if record.meta.lease == id => view.lease(id),
             _ => Ok(None),

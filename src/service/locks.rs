@@ -166,7 +166,8 @@ fn position(view: &StateView, name: &[u8], own: &HeldLock) -> Result<Position, L
         let detail = "the lock's key was deleted while this request waited; request the lock again";
         return Err(WriteError::Rejected(Denial::Conflict(detail.to_owned()).into()).into());
     };
-    let (mut previous, mut foreign) = (None::<Record>, None);
+    let mut previous = None::<Record>;
+    let mut foreign = None;
     each_direct_key(view, name, |record| {
         // One transaction can create several claims. They are ordered by key, which is also the order of this scan.
         let created = record.meta.create_revision;
@@ -249,13 +250,15 @@ impl LockService {
 
     /// Puts the claim into the queue. An existing claim keeps its position and token, and takes the new value.
     async fn enqueue(&self, claim: &Claim, deadline: Instant) -> Result<HeldLock, LockError> {
-        let (key, mut created) = (key_of(&claim.name, claim.lease)?, Revision::ZERO);
+        let key = key_of(&claim.name, claim.lease)?;
+        let mut created = Revision::ZERO;
         // Repeats only if the claim is deleted or created again between two steps. The deadline ends it.
         loop {
             if let Some(own) = self.put_claim(claim, &key, created, deadline).await? {
                 return Ok(own);
             }
-            let (view, key) = (self.view_for_claim(claim, &key, deadline).await?, key.clone());
+            let view = self.view_for_claim(claim, &key, deadline).await?;
+            let key = key.clone();
             let existing = self.context.scan(Some(deadline), move || view.get(&key).map_err(read_failed)).await?;
             created = match existing.map(held) {
                 None => Revision::ZERO,
@@ -274,7 +277,8 @@ impl LockService {
         created: Revision,
         deadline: Instant,
     ) -> Result<Option<HeldLock>, LockError> {
-        let (value, lease) = (claim.value.clone().unwrap_or_default(), claim.lease);
+        let value = claim.value.clone().unwrap_or_default();
+        let lease = claim.lease;
         let grant = claim.grant.filter(|_| created == Revision::ZERO);
         let grant = grant.map(|ttl| TxnOp::Grant { lease, ttl_ms: ttl.as_millis() as u64 });
         let put = match claim.ttl {
@@ -283,7 +287,8 @@ impl LockService {
             }
             None => TxnOp::Put { key: key.clone(), value: value.clone(), lease },
         };
-        let (compares, success) = (vec![created_at(key, created)], grant.into_iter().chain([put]).collect());
+        let compares = vec![created_at(key, created)];
+        let success = grant.into_iter().chain([put]).collect();
         let mut reply = self.write_txn(&claim.caller, Txn { compares, success, failure: Vec::new() }, deadline).await?;
         match reply.responses.pop() {
             None => Ok(None),
@@ -328,14 +333,17 @@ impl LockService {
         until: Instant,
         has_waited: &mut bool,
     ) -> Result<HeldLock, LockError> {
-        let (caller, deadline) = (&claim.caller, until + STEP_TIMEOUT);
+        let caller = &claim.caller;
+        let deadline = until + STEP_TIMEOUT;
         let mut access =
             StreamAccess::new(&self.context.node, caller.clone(), &[Permission::Lock], Selector::Key(own.key.clone()));
         // One future for the whole wait, so that a moving queue does not postpone the renewals.
         let mut renewing = pin!(self.renew_while_waiting(claim));
         loop {
             let view = self.view_for_claim(claim, &own.key, deadline).await?;
-            let (revision, name, claimed) = (view.revision(), claim.name.clone(), own.clone());
+            let revision = view.revision();
+            let name = claim.name.clone();
+            let claimed = own.clone();
             let find = move || position(&view, &name, &claimed).map(|position| (position, view));
             let previous = match self.context.scan(Some(deadline), find).await? {
                 (Position::Holding(lock), view) => return self.redact(claim, &view, lock),
@@ -404,7 +412,8 @@ impl LockService {
         let range = range_of(name)?;
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
         let view = self.context.read(request, Some((&[Permission::Read], (&range).into()))).await?.view;
-        let (revision, name) = (view.revision(), name.to_vec());
+        let revision = view.revision();
+        let name = name.to_vec();
         Ok((self.context.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
     }
 }

@@ -57,7 +57,8 @@ impl MaintenanceService {
         self.context.check_serves_keys()?;
         self.context.check_admin(&caller)?;
         let view = read?.view;
-        let (mut hasher, mut rest) = (Box::new(Xxh3::new()), Some(KeyRange::all()));
+        let mut hasher = Box::new(Xxh3::new());
+        let mut rest = Some(KeyRange::all());
         while let Some(range) = rest {
             let view = view.clone();
             let step =

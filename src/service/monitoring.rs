@@ -107,7 +107,8 @@ impl Visibility {
         if matches!(self, Self::All) {
             return text;
         }
-        let (mut visible, mut merged) = (String::with_capacity(text.len()), BTreeSet::new());
+        let mut visible = String::with_capacity(text.len());
+        let mut merged = BTreeSet::new();
         for line in text.split_inclusive('\n') {
             let is_quota_alarm = line.starts_with("quorate_alarm{name=\"quota_");
             let label = if is_quota_alarm { ",subject=\"" } else { "{prefix=\"" };
@@ -330,7 +331,8 @@ impl MonitoringService {
     }
 
     fn redact_status(&self, caller: &Caller, mut status: NodeStatus) -> Result<NodeStatus, ServiceError> {
-        let (awaits_auth, visibility) = (self.context.node.awaits_auth(), self.visibility(caller)?);
+        let awaits_auth = self.context.node.awaits_auth();
+        let visibility = self.visibility(caller)?;
         if awaits_auth || !matches!(visibility, Visibility::All) {
             status.state_hash.clear();
         }
@@ -408,7 +410,9 @@ mod tests {
     #[test]
     fn non_administrators_see_the_details_of_public_alarms_only() {
         for (name, is_kept) in [("disk_low", true), ("sync_stuck", false), ("backup_mismatch", false), ("new", false)] {
-            let (subject, detail, action) = ("s".to_owned(), "secret".to_owned(), String::new());
+            let subject = "s".to_owned();
+            let detail = "secret".to_owned();
+            let action = String::new();
             let mut alarm = Alarm { name: name.to_owned(), subject, since: WallTime::ZERO, detail, action };
             limited().redact_alarm(&mut alarm);
             assert_eq!(alarm.detail == "secret", is_kept, "{name}");

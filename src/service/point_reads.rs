@@ -52,7 +52,8 @@ mod tests {
 
     #[tokio::test]
     async fn cold_reads_wait_in_parallel_up_to_the_limit_and_do_not_delay_cached_reads() {
-        let (reads, deadline) = (PointReads::new(), clock::now() + Duration::from_mins(10));
+        let reads = PointReads::new();
+        let deadline = clock::now() + Duration::from_mins(10);
         let disk = Arc::new(Barrier::new(COLD_READS_MAX + 1));
         let cold = |deadline| {
             let disk = Arc::clone(&disk);

@@ -40,7 +40,9 @@ mod tests {
                 version: lag.map(|_| String::new()),
             };
             let members = lags.iter().zip(1..).map(member).collect();
-            let (cluster_id, term, source) = (ClusterId::new(1), Term::ZERO, ViewSource::Leader);
+            let cluster_id = ClusterId::new(1);
+            let term = Term::ZERO;
+            let source = ViewSource::Leader;
             has_quorum_without(NodeId::new(1), &ClusterStatus { cluster_id, term, leader: None, source, members }, None)
         };
         let up = Some(0);

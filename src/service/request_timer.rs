@@ -33,7 +33,8 @@ impl TraceParent {
             2 | 35 | 52 => *byte == b'-',
             _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
         });
-        let (version, ids) = (&text[..2], [&text[3..35], &text[36..52]]);
+        let version = &text[..2];
+        let ids = [&text[3..35], &text[36..52]];
         let has_ids = ids.iter().all(|id| id.iter().any(|digit| *digit != b'0'));
         // A later version may add fields. They are not logged.
         let has_valid_end = rest.first().is_none_or(|next| version != b"00" && *next == b'-');
@@ -150,7 +151,8 @@ impl Drop for RequestTimer<'_> {
         let Some(request) = self.request.take() else { return };
         self.timers.context.node.request_stats().count_error();
         let now = clock::now();
-        let (took, times) = (now.saturating_duration_since(request.started), stages::times_at(now));
+        let took = now.saturating_duration_since(request.started);
+        let times = stages::times_at(now);
         if let Some(left_out) = self.admit_line(took, &times) {
             log(&request, (took, &times), &"cancelled", None, left_out);
         }

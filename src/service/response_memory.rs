@@ -212,7 +212,8 @@ impl ResponseBudget {
         if !is_counted(bytes) {
             return true;
         }
-        let (memory, mut state) = (&self.0.memory, self.0.state.lock());
+        let memory = &self.0.memory;
+        let mut state = self.0.state.lock();
         let is_write = state.is_write;
         if let Some((share, permit)) = &mut state.held {
             if bytes <= permit.size() {
@@ -271,7 +272,8 @@ impl ResponseBudget {
             return true;
         }
         self.0.state.lock().held = None;
-        let (memory, is_write) = (&self.0.memory, self.0.state.lock().is_write);
+        let memory = &self.0.memory;
+        let is_write = self.0.state.lock().is_write;
         let waiting = if is_write { Ok(memory.waiting.enter_over_limit(1)) } else { memory.waiting.enter(1) };
         let Ok(_waiting) = waiting else { return false };
         let wait = |share| Box::pin(async move { (share, memory.share(share).wait(bytes).await) });
@@ -284,7 +286,8 @@ impl ResponseBudget {
 
     /// Keeps the memory that the response takes until its last byte is sent, and frees the rest.
     pub(crate) fn answer(&self, bytes: impl Into<Bytes>) -> Bytes {
-        let (bytes, mut state) = (bytes.into(), self.0.state.lock());
+        let bytes = bytes.into();
+        let mut state = self.0.state.lock();
         let share = if state.is_write { Share::Writes } else { Share::MediumReads };
         let unreserved = || is_counted(bytes.len()).then(|| self.0.memory.share(share).enter_over_limit(0));
         ResponseReservation(state.held.take().map(|(_, permit)| permit).or_else(unreserved)).answer(bytes)
@@ -345,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_memory_reservation_grows_with_its_response_and_only_one_response_may_be_oversized() {
-        let (memory, sizes) = (memory(), [100_000, MIB, 7 * MIB, 100 * MIB, 101 * MIB]);
+        let memory = memory();
+        let sizes = [100_000, MIB, 7 * MIB, 100 * MIB, 101 * MIB];
         let growing = budget(&memory);
         for bytes in sizes {
             assert!(growing.try_hold(bytes));
@@ -416,7 +420,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_wait_for_response_memory_gives_up_before_the_request_deadline() {
-        let (memory, deadline) = (memory(), in_a_minute());
+        let memory = memory();
+        let deadline = in_a_minute();
         let _unread = holding(&memory, 7 * MIB);
         assert!(!budget(&memory).wait_for(MIB, deadline).await);
         assert_eq!(deadline.duration_since(clock::now()).as_secs_f32().round(), 6.0);

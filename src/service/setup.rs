@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn a_quoted_secret_matches_with_and_without_its_quotes() {
-        let (file, word) = (tempfile::NamedTempFile::new().unwrap(), "a".repeat(32));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let word = "a".repeat(32);
         std::fs::write(&file, format!("\"{word}\"\n")).unwrap();
         let secret = SetupSecret::read(file.path()).unwrap();
         assert!(secret.matches(&word) && secret.matches(&format!("\"{word}\"")));

@@ -110,7 +110,8 @@ impl SyncService {
         for sync in &mut syncs {
             if let Some(mut report) = reports.remove(&sync.name) {
                 sync.seen = report.take_source();
-                (sync.reached, sync.failed_switch) = (report.reached, report.problem);
+                sync.reached = report.reached;
+                sync.failed_switch = report.problem;
             }
         }
         Ok((syncs, true))
@@ -124,7 +125,8 @@ impl SyncService {
 
     /// Checks whether the applications of a mirror's source could use this cluster. Changes nothing.
     pub(crate) async fn check_standby(&self, request: Request<&str>) -> Result<StandbyStatus, ServiceError> {
-        let (node, Request { caller, deadline, operation: name }) = (&self.context.node, request);
+        let node = &self.context.node;
+        let Request { caller, deadline, operation: name } = request;
         self.context.authorize_admin_read(&caller, deadline).await?;
         if self.sync_status(name)?.mirror.is_feed() {
             return Err(Denial::Invalid(format!("{name} is a feed; only a mirror makes a standby")).into());
@@ -229,7 +231,8 @@ impl SyncService {
     }
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
-        let (seen, reached) = (self.context.node.source_status(name), self.context.node.synced_revision(name, mirror));
+        let seen = self.context.node.source_status(name);
+        let reached = self.context.node.synced_revision(name, mirror);
         let failed_switch = self.context.node.failed_switch(name).or_else(|| self.context.node.pause_reason(name));
         SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }

@@ -166,7 +166,8 @@ impl UserService {
     pub(crate) async fn permissions(&self, request: Request<()>) -> Result<Permissions, ServiceError> {
         let Request { caller, deadline, .. } = request;
         self.context.node.confirm_permissions(deadline).await?;
-        let (mirrors, users) = (self.context.node.mirrors(), self.context.node.applied_users()?);
+        let mirrors = self.context.node.mirrors();
+        let users = self.context.node.applied_users()?;
         caller.check(&users)?;
         let account = account_in(&users, &caller);
         let is_admin = users.check(&caller.principal, Permission::Admin, KeySpan::ALL).is_ok();
@@ -419,7 +420,8 @@ impl UserService {
         let Request { caller, deadline, .. } = request;
         self.context.node.confirm_permissions(deadline).await?;
         self.context.check_known(&caller)?;
-        let (users, sees_all) = (self.context.node.users(), self.context.check_admin(&caller).is_ok());
+        let users = self.context.node.users();
+        let sees_all = self.context.check_admin(&caller).is_ok();
         let visible = users.tokens().filter(|(_, token)| sees_all || caller.user() == Some(token.user.as_str()));
         Ok(visible.map(|(id, token)| (id.to_owned(), token.clone())).collect())
     }

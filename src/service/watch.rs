@@ -93,7 +93,9 @@ impl WatchService {
                 Some(after_revision) => after_revision,
                 None => {
                     let consistency = Consistency::Linearizable;
-                    let (min_revision, at_revision, deadline) = (None, after_revision, request.deadline);
+                    let min_revision = None;
+                    let at_revision = after_revision;
+                    let deadline = request.deadline;
                     let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
                     self.context.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
                 }

@@ -241,7 +241,8 @@ impl WriteLimiter {
 
     fn record_latency(&self, began: Instant, now: Instant) {
         let adjusted_at = self.adjusted_at.load(Relaxed);
-        let (began, now) = (self.micros(began), self.micros(now));
+        let began = self.micros(began);
+        let now = self.micros(now);
         let recent = self.recent_latency.load(Relaxed);
         self.recent_latency.store(now.saturating_sub(began).max(recent - recent / LATENCY_DECAY_DIVISOR), Relaxed);
         if began < adjusted_at {
@@ -326,7 +327,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn under_steady_overload_the_admitted_writes_have_time_to_finish() {
-        let (limiter, latency) = (limiter(128 * MIB), Duration::from_millis(900));
+        let limiter = limiter(128 * MIB);
+        let latency = Duration::from_millis(900);
         let settled = clock::now() + Duration::from_secs(15);
         let client = async |_| {
             let mut outcomes = Vec::new();
@@ -351,7 +353,9 @@ mod tests {
         write_bytes: usize,
         seconds: u64,
     ) -> (Vec<usize>, Vec<Duration>) {
-        let (mut now, mut limits, mut times) = (limiter.epoch, Vec::new(), Vec::new());
+        let mut now = limiter.epoch;
+        let mut limits = Vec::new();
+        let mut times = Vec::new();
         let mut queue = std::collections::VecDeque::new();
         let settled = now + Duration::from_secs(seconds) / 2;
         while now < limiter.epoch + Duration::from_secs(seconds) {
@@ -424,7 +428,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_writes_of_a_few_clients_are_queued_and_never_rejected() {
-        let (limiter, disk) = (limiter(128 * MIB), Mutex::new(()));
+        let limiter = limiter(128 * MIB);
+        let disk = Mutex::new(());
         let client = async || {
             for _ in 0..50 {
                 let deadline = clock::now() + Duration::from_secs(10);
@@ -441,8 +446,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_write_waits_in_arrival_order_until_shortly_before_its_deadline() {
-        let (limiter, began) = (limiter(128 * MIB), clock::now());
-        let (stuck, deadline) = (fill(&limiter, 1, 0), began + Duration::from_secs(30));
+        let limiter = limiter(128 * MIB);
+        let began = clock::now();
+        let stuck = fill(&limiter, 1, 0);
+        let deadline = began + Duration::from_secs(30);
         assert!(limiter.begin(1, || 0, true, began + Duration::from_secs(10)).await.is_err());
         assert_eq!(clock::now() - began, Duration::from_secs(9));
         let mut first = Box::pin(limiter.begin(1, || 0, true, deadline));
@@ -455,7 +462,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_large_write_waits_for_a_disk_that_is_far_behind() {
-        let (limiter, behind) = (limiter(128 * MIB), AtomicUsize::new(BACKLOG_FULL));
+        let limiter = limiter(128 * MIB);
+        let behind = AtomicUsize::new(BACKLOG_FULL);
         let mut waiting = Box::pin(limiter.begin(MIB, || behind.load(Relaxed), true, clock::now() + TARGET * 10));
         assert!(futures::poll!(&mut waiting).is_pending());
         behind.store(0, Relaxed);
@@ -464,7 +472,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_and_small_writes_do_not_shut_each_other_out() {
-        let (limiter, deadline) = (limiter(128 * MIB), clock::now() + Duration::from_secs(10));
+        let limiter = limiter(128 * MIB);
+        let deadline = clock::now() + Duration::from_secs(10);
         let large = limiter.try_begin(16 * MIB, 0).expect("one write is admitted, however large");
         let mut queued = Box::pin(limiter.begin(MIB, || 0, true, deadline));
         assert!(futures::poll!(&mut queued).is_pending());
@@ -478,7 +487,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_queue_rejects_only_writes_whose_clients_retry() {
         for (bytes, places) in [(1, IN_FLIGHT_MAX / 2), (MIB, 4)] {
-            let (limiter, deadline) = (limiter(8 * MIB), clock::now() + Duration::from_secs(10));
+            let limiter = limiter(8 * MIB);
+            let deadline = clock::now() + Duration::from_secs(10);
             let _stuck = fill(&limiter, bytes, 0);
             let mut queued: Vec<_> =
                 (0..places).map(|_| Box::pin(limiter.begin(bytes, || 0, true, deadline))).collect();

@@ -421,7 +421,8 @@ fn each_put(branch: &[TxnOp], visit: &mut dyn FnMut(&Key, &Bytes) -> Result<(), 
 /// Authorizes a command that is about to be applied, by the rules of the cluster's format level.
 pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> Result<(), TxnAbort> {
     let state = LeaseState { store, revision: applied.revision, internal_revision: applied.internal.turn };
-    let (level, needed) = (applied.level, Level::CHECKED_APPLY);
+    let level = applied.level;
+    let needed = Level::CHECKED_APPLY;
     if level < Level::ETCD_AUTH && command.principal.shares_leases() {
         return Err(Rejection::LevelTooLow { level, needed: Level::ETCD_AUTH }.into());
     }

@@ -110,7 +110,8 @@ mod tests {
             assert_eq!(machine.reader().view().directory_id(URL).unwrap(), Some(recorded), "after {id}");
         }
 
-        let (pinned, copy) = (machine.pin(), Arc::new(MemoryEngine::new()));
+        let pinned = machine.pin();
+        let copy = Arc::new(MemoryEngine::new());
         load(&*copy, pinned.applied(), pinned.records()).unwrap();
         let view = StateMachine::open(copy, StateConfig::default()).unwrap().reader().view();
         assert_eq!([URL, "file:///srv/other"].map(|url| view.directory_id(url).unwrap()), [Some(3), None]);

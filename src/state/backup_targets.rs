@@ -282,7 +282,8 @@ mod tests {
         let after = machine.applied().clone();
         assert_eq!((after.revision, after.hash), (before.revision, before.hash));
         assert_eq!(after.targets.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["a", "b"]);
-        let (pinned, copy) = (machine.pin(), Arc::new(MemoryEngine::new()));
+        let pinned = machine.pin();
+        let copy = Arc::new(MemoryEngine::new());
         load(&*copy, pinned.applied(), pinned.records()).unwrap();
         assert_eq!(StateMachine::open(copy, StateConfig::default()).unwrap().applied(), &after);
         machine.publish();

@@ -425,7 +425,8 @@ mod tests {
             request: None,
             operation: Operation::Quota(change),
         };
-        let (prefix, since) = (Bytes::from("p/"), Revision::new(300));
+        let prefix = Bytes::from("p/");
+        let since = Revision::new(300);
         vec![
             command(QuotaChange::Set { prefix: prefix.clone(), limit_bytes: 1_000, force: true }),
             command(QuotaChange::Remove { prefix: prefix.clone() }),

@@ -62,7 +62,8 @@ impl PageBuilder<'_> {
         if self.entries() >= self.read.limit {
             return Ok(false);
         }
-        let (meta, has_value) = (live.meta, subtree.is_none() && !self.read.keys_only);
+        let meta = live.meta;
+        let has_value = subtree.is_none() && !self.read.keys_only;
         let value = if has_value { self.view.store.users.value(key, live)? } else { Bytes::new() };
         self.bytes += (self.size)(subtree.as_ref().unwrap_or(key), &value);
         if self.bytes > self.read.bytes_max && self.entries() > 0 {
@@ -77,7 +78,8 @@ impl PageBuilder<'_> {
 
     /// Ends the page. The next one starts with this key.
     fn end_before(self, key: &Bytes) -> Result<BrowsePage, Error> {
-        let (whole, order) = (Interval::from(&self.read.range), self.read.order);
+        let whole = Interval::from(&self.read.range);
+        let order = self.read.order;
         let front = whole.before(edge_before(key, order), order);
         Ok(BrowsePage { rest: whole.after(&front, order).map(range_of).transpose()?, ..self.page })
     }
@@ -137,7 +139,8 @@ impl StateView {
 
     /// The length of a key's value, and the value if it has at most `bytes_max` bytes. Blocks on the disk.
     pub(crate) fn short_value(&self, key: &Key, bytes_max: u64) -> Result<Option<(u64, Option<Bytes>)>, Error> {
-        let (space, key) = (&self.store.users, key.as_bytes());
+        let space = &self.store.users;
+        let key = key.as_bytes();
         let Some(live) = space.find(key, self.revision())? else { return Ok(None) };
         let len = space.value_len(key, &live)?;
         Ok(Some((len, (len <= bytes_max).then(|| space.value(key, live)).transpose()?)))

@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn only_a_cache_with_few_lookups_is_cleared() {
-        let (cache, revision) = (LatestCache::new(1 << 20, |_| None), crate::types::Revision::new(1));
+        let cache = LatestCache::new(1 << 20, |_| None);
+        let revision = crate::types::Revision::new(1);
         let meta =
             RecordMeta { create_revision: revision, mod_revision: revision, version: 1, lease: Default::default() };
         cache.set(Bytes::from("a"), CachedRecord { meta, value: Bytes::new() });

@@ -186,7 +186,8 @@ impl Checkpointer {
             return Ok(CheckpointReport { records: 0, bytes: 0, applied: Arc::clone(&durable) });
         };
         let applied = &frozen[0].applied;
-        let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
+        let records = frozen.iter().map(|frozen| frozen.layer.len()).sum();
+        let mut bytes = 0;
         if **applied != **durable {
             let budget = &mut DiskBudget::new(&*self.store.engine, page_bytes, wait_for_space);
             let [users, internal] = self.store.spaces();
@@ -284,7 +285,8 @@ fn write_records<'a>(
     mut chain: impl FnMut(&Bytes) -> Result<VersionChain, Error>,
     file_refs: &BTreeMap<RecordId, FileRef>,
 ) -> Result<Vec<(&'a Bytes, Vec<u8>)>, LayerError> {
-    let (mut rows, mut pointers) = (Vec::with_capacity(layer.len()), Vec::new());
+    let mut rows = Vec::with_capacity(layer.len());
+    let mut pointers = Vec::new();
     for (key, versions) in layer.iter() {
         let mut chain = chain(key)?;
         for version in versions.as_slice() {

@@ -217,7 +217,10 @@ impl Checkpointer {
         };
         let engine = &*self.store.spaces()[space].engine;
         // The batch is built without the `compaction` lock, because this reads many rows and the writer needs the lock.
-        let (batch, report, removed, files) = Default::default();
+        let batch = Default::default();
+        let report = Default::default();
+        let removed = Default::default();
+        let files = Default::default();
         let kept = (space == 0 && self.store.published.load().level >= Level::CHECKED_APPLY).then_some(to);
         let mut step =
             CompactionStep { engine, progress, batch, report, records: 0, removed, files, kept, records_max };
@@ -362,7 +365,10 @@ impl CompactionStep<'_> {
         let is_delete = decode_meta(record_id, body)?.1.is_none();
         let is_kept = self.kept == Some(record_id.revision);
         let final_delete = (is_delete && !is_kept && self.is_newest(key, record_id)?).then_some(record_id);
-        let (mut rows, mut external, mut removed, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut external = Vec::new();
+        let mut removed = Vec::new();
+        let mut bytes = 0;
         let mut freed = None;
         for obsolete in links.previous.into_iter().chain(final_delete) {
             rows.push(StorageKey::Record(obsolete).encode());
@@ -436,7 +442,8 @@ impl CompactionStep<'_> {
         bytes_max: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, Error> {
         use std::ops::Bound::{Excluded, Included};
-        let (start, end) = (start.encode(), end.encode());
+        let start = start.encode();
+        let end = end.encode();
         let order = Order::Ascending;
         self.engine.scan(Scan { start: Included(&start), end: Excluded(&end), order, limit, bytes_max })
     }

@@ -43,7 +43,8 @@ impl Compare {
 impl Compare {
     /// Evaluates any comparison but [`Self::unchanged_since`], in the log or on a view.
     pub(super) fn holds<'a, R: RecordReader<'a>>(&self, reader: &mut R) -> Result<bool, R::Error> {
-        let ((space, at), key) = (reader.source(), self.key.as_bytes());
+        let (space, at) = reader.source();
+        let key = self.key.as_bytes();
         let CompareTarget::Every { end, target } = &self.target else {
             return self.holds_for(reader, &self.target, key, space.find(key, at)?);
         };

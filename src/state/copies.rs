@@ -78,9 +78,11 @@ impl StateReader {
 
     fn kept_bytes(&self, command: &Command) -> Result<CopyEstimate, Error> {
         let Some(txn) = command.operation.txn() else { return Ok(CopyEstimate::default()) };
-        let (mut current, mut max) = (0, 0);
+        let mut current = 0;
+        let mut max = 0;
         for key in txn.kept_keys() {
-            let (key, view) = (key.as_ref(), self.view());
+            let key = key.as_ref();
+            let view = self.view();
             let has =
                 |permission| self.applied().users.check(&command.principal, permission, KeySpan::one(key)).is_ok();
             // Skip keys that the caller may not access: a rejection for lack of disk space would reveal their size.

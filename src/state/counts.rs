@@ -163,13 +163,15 @@ impl CountIndex {
                 return IndexStep { unknown: part(start, bucket), ..step };
             };
             // Merge adjacent, nearly empty buckets by recounting them, or a queue workload would pile them up.
-            let (mut last, mut together) = (None, bucket.keys());
+            let mut last = None;
+            let mut together = bucket.keys();
             while let Some((_, next)) = buckets.next_if(|(start, next)| {
                 last.unwrap_or(bucket).end.as_ref() == Some(*start)
                     && next.ends_within(rest)
                     && together + next.keys() <= BUCKET_KEYS / 2
             }) {
-                (last, together) = (Some(next), together + next.keys());
+                last = Some(next);
+                together += next.keys();
             }
             if let Some(last) = last {
                 return IndexStep { unknown: part(start, last), is_indexable: true, ..step };

@@ -140,7 +140,8 @@ mod tests {
 
     /// Changes 2,000 small rows, whose estimates add up to 32 MiB. Returns the number of flushes, and the most unflushed bytes.
     fn unflushed_with(free: u64) -> (u64, u64) {
-        let (directory, config) = (tempfile::tempdir().unwrap(), SledConfig::default());
+        let directory = tempfile::tempdir().unwrap();
+        let config = SledConfig::default();
         let cache = SharedCache::new(&config);
         let engine = PagedEngine::simulated(MemoryEngine::new(), directory.path(), &config, cache).unwrap();
         let wait_for_space = |_| Some(free);

@@ -80,7 +80,8 @@ pub(super) fn search(
         check_key(key, found, record_id)?;
         next = links.towards(at);
         if next.is_some_and(|next| next >= record_id) {
-            let (revision, key) = (record_id.revision, key.escape_ascii());
+            let revision = record_id.revision;
+            let key = key.escape_ascii();
             return Err(Error::Damaged(format!("revision {revision} of {key} links to a later one")));
         }
     }
@@ -138,7 +139,9 @@ fn check_key(key: &[u8], found: &[u8], record_id: RecordId) -> Result<(), Error>
     if key == found {
         return Ok(());
     }
-    let (revision, key, found) = (record_id.revision, key.escape_ascii(), found.escape_ascii());
+    let revision = record_id.revision;
+    let key = key.escape_ascii();
+    let found = found.escape_ascii();
     Err(Error::Damaged(format!("revision {revision} should have the key {key}, but has {found}")))
 }
 
@@ -186,7 +189,9 @@ mod tests {
 
     /// Versions of `k` at the revisions from 1 on; the last one has its value in three parts.
     fn history(versions: u64) -> (MemoryEngine, VersionChain) {
-        let (engine, mut chain, mut batch) = (MemoryEngine::new(), VersionChain::default(), Batch::new());
+        let engine = MemoryEngine::new();
+        let mut chain = VersionChain::default();
+        let mut batch = Batch::new();
         for revision in 1..=versions {
             let change = put(if revision == versions { 2 * PART_BYTES + 1 } else { 1 });
             let links = chain.append(record_id(revision));
@@ -259,7 +264,8 @@ mod tests {
             .commit(vec![Write::Delete(StorageKey::Part { record_id: record_id(3), part: 1 }.encode().into())])
             .unwrap();
         let text = corruption_message(record(&engine, b"k", record_id(3)));
-        let (len, left) = (2 * PART_BYTES + 1, PART_BYTES + 1);
+        let len = 2 * PART_BYTES + 1;
+        let left = PART_BYTES + 1;
         assert_eq!(text, format!("a value of revision 3 has {len} bytes, but {left} were found"));
     }
 

@@ -140,7 +140,8 @@ pub(super) fn count_up_to(
     limit: usize,
 ) -> Result<usize, Error> {
     let range = KeyRange::prefix(prefix.to_vec()).map_err(|error| Error::Damaged(error.to_string()))?;
-    let (mut scan, mut count) = (LiveScan::new(space, &range, revision_of(at), Order::Ascending, limit), 0);
+    let mut scan = LiveScan::new(space, &range, revision_of(at), Order::Ascending, limit);
+    let mut count = 0;
     while count < limit && scan.next()?.is_some() {
         count += 1;
     }

@@ -83,10 +83,14 @@ impl RecordSpace {
 impl StateView {
     /// The versions of a key, from the one in effect at this view's revision backwards. Blocks on the disk.
     pub(crate) fn key_history(&self, key: &Key, read: HistoryRead, size: EntrySize) -> Result<KeyHistory, Error> {
-        let (space, key, applied) = (&self.store.users, key.as_bytes(), self.store.published.load_full());
+        let space = &self.store.users;
+        let key = key.as_bytes();
+        let applied = self.store.published.load_full();
         // The compaction revision may have passed this view's revision, which stays readable while the view exists.
         let compacted = applied.compacted.min(self.revision());
-        let (mut versions, mut bytes, mut at) = (Vec::<KeyVersion>::new(), 0, self.revision());
+        let mut versions = Vec::<KeyVersion>::new();
+        let mut bytes = 0;
+        let mut at = self.revision();
         loop {
             let live = space.find(key, at)?;
             let changed = match &live {
@@ -103,7 +107,8 @@ impl StateView {
                     Some(PutVersion { meta: live.meta, value: None, value_bytes: space.value_len(key, &live)? })
                 }
                 Some(live) => {
-                    let (meta, value) = (live.meta, space.value(key, live)?);
+                    let meta = live.meta;
+                    let value = space.value(key, live)?;
                     Some(PutVersion { meta, value_bytes: value.len() as u64, value: Some(value) })
                 }
             };

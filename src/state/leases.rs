@@ -329,7 +329,8 @@ impl StateView {
 
     /// Like [`Self::leases`], each with a number that orders leases by the time of their grant.
     pub(crate) fn numbered_leases(&self, after: LeaseId, limit: usize) -> Result<Vec<(LeaseId, Lease, u64)>, Error> {
-        let (space, after) = (&self.store.internal, Some(InternalKey::Lease(after)));
+        let space = &self.store.internal;
+        let after = Some(InternalKey::Lease(after));
         let found = internal::dated_page(space, &[internal_keys::LEASE], after, self.internal_revision, limit)?;
         found.into_iter().map(|(key, lease, at)| Ok((lease_id(&key)?, Lease::decode(&lease)?, at.get()))).collect()
     }

@@ -174,7 +174,8 @@ fn fill_hashed<E>(
     if !engine.scan(all)?.is_empty() {
         return Err(LoadError::NotEmpty);
     }
-    let (section, budget) = (Section::new(engine, internal::SECTION), LoadBudget::new(has_space));
+    let section = Section::new(engine, internal::SECTION);
+    let budget = LoadBudget::new(has_space);
     let mut records = records.peekable();
     let mut next = |is_internal| {
         records.next_if(|next| next.as_ref().map_or(true, |next| next.record.is_internal() == is_internal))
@@ -280,7 +281,9 @@ fn read<E>(
     records: impl Iterator<Item = Result<LocatedRecord, E>>,
     ready: &SyncSender<Chunk>,
 ) -> Result<SpaceTotals, LoadError<E>> {
-    let (mut chunk, mut bytes, mut sum) = (Chunk::new(), 0, SpaceTotals::default());
+    let mut chunk = Chunk::new();
+    let mut bytes = 0;
+    let mut sum = SpaceTotals::default();
     for record in records {
         let LocatedRecord { record, hash, file_ref } = record.map_err(LoadError::Records)?;
         sum.hash = sum.hash.wrapping_add(hash);
@@ -390,8 +393,8 @@ impl Default for KeyFilter {
 impl KeyFilter {
     /// Adds a key by its hash. Returns `true` if the key is certainly new.
     fn insert(&mut self, hash: u64) -> bool {
-        let (word, bits) =
-            (&mut self.0[(hash >> 12) as usize % FILTER_WORDS], 1 << (hash & 63) | 1 << (hash >> 6 & 63));
+        let word = &mut self.0[(hash >> 12) as usize % FILTER_WORDS];
+        let bits = 1 << (hash & 63) | 1 << (hash >> 6 & 63);
         let is_new = *word & bits != bits;
         *word |= bits;
         is_new
@@ -401,7 +404,8 @@ impl KeyFilter {
 impl PendingPointers<'_> {
     /// Makes a record the newest version of its key, and returns its row.
     fn add<'r>(&mut self, loaded: &'r LocatedRecord, level: Level) -> Result<RecordRow<'r>, LayerError> {
-        let (key, change) = (loaded.record.key.as_bytes(), &loaded.record.change);
+        let key = loaded.record.key.as_bytes();
+        let change = &loaded.record.change;
         let hash = xxh3_64(key);
         let is_new = self.seen.insert(hash);
         let index = if is_new { None } else { self.index_of(hash, key) };
@@ -440,7 +444,8 @@ impl PendingPointers<'_> {
 
 /// Commits the batches that it receives, and flushes the engine periodically.
 fn write(engine: &dyn Engine, budget: &LoadBudget<'_>, rows: &Receiver<WriterMessage>) -> Result<(), Error> {
-    let (mut chunks, mut unflushed) = (0, 0);
+    let mut chunks = 0;
+    let mut unflushed = 0;
     for rows in rows {
         match rows {
             WriterMessage::Batch(batch) => budget.commit(engine, batch)?,

@@ -203,7 +203,8 @@ impl FileTable {
         let rows = rows_between(engine, StorageKey::ValueFile(0), StorageKey::ValueFile(u64::MAX))?;
         let linked = values.linked()?;
         for (key, row) in rows {
-            let (file, FileUsage { live, bytes }) = (decode_file_key(&key)?, FileUsage::decode(&row)?);
+            let file = decode_file_key(&key)?;
+            let FileUsage { live, bytes } = FileUsage::decode(&row)?;
             let Some(found) = files.get_mut(&file).filter(|found| found.bytes >= bytes) else {
                 return Err(Error::Damaged(format!("value file {file} is missing, or shorter than {bytes} bytes")));
             };
@@ -445,15 +446,13 @@ mod tests {
         const BYTES: u64 = 1 << 20;
         let full = |bytes| FileUsage { live: bytes, bytes };
         let files = (0..FILES).map(|file| (file, full(BYTES))).collect();
-        let (mut table, mut peak, mut moved) = (
-            FileTable {
-                files,
-                limits: GarbageLimits { percent: budget_percent, ..GarbageLimits::default() },
-                ..FileTable::default()
-            },
-            0,
-            0,
-        );
+        let mut table = FileTable {
+            files,
+            limits: GarbageLimits { percent: budget_percent, ..GarbageLimits::default() },
+            ..FileTable::default()
+        };
+        let mut peak = 0;
+        let mut moved = 0;
         for file in FILES..6 * FILES {
             table.files.values_mut().for_each(|used| used.live -= used.live / FILES);
             let mut appended = BYTES;
@@ -488,8 +487,10 @@ mod tests {
         let lag_if_collection_frees = |freed: u64| {
             let usage = |live: u64, bytes: u64| FileUsage { live: live << 20, bytes: bytes << 20 };
             let files = (0..20).map(|file| (file, usage(0, freed))).chain([(20, usage(10, 200))]);
-            let (mut old, mut table) = (files.collect::<BTreeMap<_, _>>(), FileTable::default());
-            (table.files, table.limits.percent) = (old.split_off(&20), Some(25));
+            let mut old = files.collect::<BTreeMap<_, _>>();
+            let mut table = FileTable::default();
+            table.files = old.split_off(&20);
+            table.limits.percent = Some(25);
             for (file, emptied) in old {
                 table.note_written(UpdatedUsage([(21 + file, usage(2, 2))].into()), 2 << 20);
                 table.files.insert(file, emptied);

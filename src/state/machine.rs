@@ -275,7 +275,8 @@ impl StateMachine {
         let resumes = self.interrupted.is_some();
         if let Some(entry) = self.interrupted.take() {
             assert_eq!(entry.position, position, "an interrupted entry is applied next");
-            (self.applied, outcomes) = (entry.applied, entry.outcomes);
+            self.applied = entry.applied;
+            outcomes = entry.outcomes;
         }
         for command in &commands[outcomes.len()..] {
             match apply_command(&self.store, &mut self.applied, position.term, command) {
@@ -318,7 +319,8 @@ impl StateMachine {
     /// no revision has two meanings. Does nothing if the revision is not later.
     pub fn skip_to(&mut self, revision: Revision) {
         if revision > self.applied.revision {
-            (self.applied.revision, self.applied.compacted) = (revision, revision);
+            self.applied.revision = revision;
+            self.applied.compacted = revision;
             self.store.boundary.lock().clone_from(&self.applied);
         }
     }

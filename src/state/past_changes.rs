@@ -79,7 +79,8 @@ impl RecordSpace {
         chunk_rows: usize,
     ) -> Result<(Vec<Bytes>, Option<KeyRange>), Error> {
         // Each source is complete only before the first key that its chunk lacks.
-        let (mut keys, mut cuts) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut cuts = Vec::new();
         for layer in self.layers().newest_first() {
             let mut rows = layer.range(&Interval::from(range), Order::Ascending);
             let changed = rows.by_ref().take(chunk_rows).filter(|(_, versions)| versions.newest().revision > after);
@@ -88,7 +89,8 @@ impl RecordSpace {
         }
         let start = StorageKey::Latest { key: range.start() }.encode();
         let end = range.end().map_or(StorageKey::LatestEnd, |key| StorageKey::Latest { key }).encode();
-        let (start, end) = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
+        let start = Bound::Included(&start[..]);
+        let end = Bound::Excluded(&end[..]);
         let scan = Scan { start, end, order: Order::Ascending, limit: chunk_rows + 1, bytes_max: usize::MAX };
         for (index, (key, pointer)) in self.engine.scan(scan)?.iter().enumerate() {
             if index == chunk_rows {
@@ -144,10 +146,13 @@ impl RecordSpace {
             };
             return Ok((rows.map(change).collect(), 0));
         }
-        let (start, end) = (StorageKey::Record(first).encode(), StorageKey::Record(before).encode());
-        let (start, end) = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
+        let start = StorageKey::Record(first).encode();
+        let end = StorageKey::Record(before).encode();
+        let start = Bound::Included(&start[..]);
+        let end = Bound::Excluded(&end[..]);
         let scan = Scan { start, end, order: Order::Descending, limit: CHUNK_ROWS, bytes_max: CHUNK_BYTES };
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
         for (id, body) in self.engine.scan(scan)? {
             let id = decode_record_key(&id)?;
             let (key, meta) = decode_meta(id, &body)?;
@@ -177,7 +182,8 @@ impl StateView {
     }
 
     fn last_revision_with(&self, is_early: impl Fn(TimeBounds) -> bool) -> Revision {
-        let (mut low, mut high) = (0, self.revision().get());
+        let mut low = 0;
+        let mut high = self.revision().get();
         while low < high {
             let middle = low + (high - low).div_ceil(2);
             (low, high) =
@@ -232,14 +238,16 @@ impl StateView {
         from: ChangePosition,
         mut accept: impl FnMut(&PastChange) -> bool,
     ) -> Result<Option<ChangePosition>, Error> {
-        let (space, first) = (&self.store.users, RecordId::first_of(after.next()));
+        let space = &self.store.users;
+        let first = RecordId::first_of(after.next());
         let mut before = from.0.min(ChangePosition::after(self.revision()).0);
         if first < before
             && let Some(changes) = space.chained_changes(range, after, (before, self.revision()))?
         {
             return Ok(changes.iter().find(|change| !accept(change)).map(|change| ChangePosition(change.id.next())));
         }
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         while first < before {
             let (changes, chunk_bytes) = space.last_changes(first, before)?;
             if changes.is_empty() {
@@ -252,7 +260,8 @@ impl StateView {
                 {
                     return Ok(Some(ChangePosition(before)));
                 }
-                (before, rows) = (change.id, rows + 1);
+                before = change.id;
+                rows += 1;
             }
             bytes += chunk_bytes;
         }

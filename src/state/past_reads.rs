@@ -226,7 +226,9 @@ impl PastReader<'_> {
         }
         self.held_bytes += if self.is_stored { stored_bytes } else { bytes };
         let no_revision = Span { min: Revision::new(2), max: Revision::new(1) };
-        (query.revision, query.modified, query.sort) = (Revision::ZERO, no_revision, SortBy::Key);
+        query.revision = Revision::ZERO;
+        query.modified = no_revision;
+        query.sort = SortBy::Key;
         Ok(Slot::Read(result))
     }
 

@@ -94,7 +94,8 @@ impl Grant {
     /// Whether an access that needs this permission on `keys` may touch a key of this grant.
     #[must_use]
     pub fn meets(&self, right: Permission, keys: KeySpan<'_>) -> bool {
-        let (prefix, start) = (&self.prefix[..], keys.start);
+        let prefix = &self.prefix[..];
+        let start = keys.start;
         let meets = match keys.end {
             End::Single => start.starts_with(prefix),
             End::Open => start < prefix || start.starts_with(prefix),
@@ -303,8 +304,8 @@ mod tests {
 
     #[test]
     fn several_roles_cover_a_range_only_if_they_leave_no_gap() {
-        let (one, other) =
-            (Coverage::of(&[grant(Permission::Read, "a")]), Coverage::of(&[grant(Permission::Read, "b")]));
+        let one = Coverage::of(&[grant(Permission::Read, "a")]);
+        let other = Coverage::of(&[grant(Permission::Read, "b")]);
         let range = |start, end| KeySpan::between(start, Some(end));
         assert!(covers(&[&one, &other], Permission::Read, range(b"a", b"c")));
         assert!(!covers(&[&one], Permission::Read, range(b"a", b"b\0")));

@@ -40,7 +40,8 @@ impl PinnedState {
     pub(super) fn new(store: Arc<Store>, keys: KeyTotal, applied: impl FnOnce() -> Applied) -> Self {
         let (hold, [users, internal]) = CompactionHold::begin_without_waiting(&store);
         let mut applied = applied();
-        (applied.removed, applied.internal.removed) = (users, internal);
+        applied.removed = users;
+        applied.internal.removed = internal;
         Self { store, applied, keys, hold }
     }
 
@@ -73,7 +74,8 @@ impl PinnedState {
     pub fn keys(&self) -> Result<u64, Error> {
         self.hold.wait_for_removal();
         self.keys.get_or_count(|| {
-            let (revision, internal_revision) = (self.applied.revision, self.applied.internal.turn);
+            let revision = self.applied.revision;
+            let internal_revision = self.applied.internal.turn;
             let view = StateView::new(Arc::clone(&self.store), self.store.read_epoch(), revision, internal_revision);
             view.count_by_reading(&KeyRange::all())
         })

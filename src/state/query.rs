@@ -86,7 +86,8 @@ impl Rank {
 impl Query {
     /// A query of the current state in key order, without filters.
     pub(super) fn plain(selector: Selector, limit: u32, keys_only: bool) -> Self {
-        let (modified, created) = Default::default();
+        let modified = Default::default();
+        let created = Default::default();
         Self {
             selector,
             limit,
@@ -114,7 +115,9 @@ impl Query {
         reader: &mut R,
         selected: impl Iterator<Item = Result<(Bytes, LiveValue), Error>>,
     ) -> Result<QueryResult, R::Error> {
-        let (limit, mut result, mut best) = (self.limit as usize, QueryResult::default(), Vec::new());
+        let limit = self.limit as usize;
+        let mut result = QueryResult::default();
+        let mut best = Vec::new();
         for next in selected {
             let (key, live) = next?;
             result.count += 1;

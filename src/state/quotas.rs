@@ -223,7 +223,8 @@ impl Quotas {
 
     fn insert(&mut self, at: usize, declared: QuotaRule) -> Result<(), Rejection> {
         let taken: usize = self.declared.iter().map(|declared| declared.prefix.len()).sum();
-        let (limit, limit_bytes) = (QUOTAS_MAX as u64, QUOTA_PREFIXES_BYTES_MAX as u64);
+        let limit = QUOTAS_MAX as u64;
+        let limit_bytes = QUOTA_PREFIXES_BYTES_MAX as u64;
         let len = declared.prefix.len();
         if self.declared.len() >= QUOTAS_MAX || taken + len > QUOTA_PREFIXES_BYTES_MAX || len > KEY_BYTES_MAX {
             return Err(Rejection::TooManyQuotas { limit, limit_bytes });

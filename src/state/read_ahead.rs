@@ -21,7 +21,8 @@ pub(super) fn start<'a>(engine: &dyn Engine, pointers: impl Iterator<Item = &'a 
         let body = engine.get(&StorageKey::Record(record_id).encode()).ok()??;
         Some(decode_file_ref(&body).ok()??.location)
     });
-    let (mut cached_in_a_row, mut bytes) = (0, 0);
+    let mut cached_in_a_row = 0;
+    let mut bytes = 0;
     for location in locations {
         bytes += location.stored_bytes();
         if cached_in_a_row == CACHED_IN_A_ROW_MAX || bytes > BYTES_MAX {

@@ -115,7 +115,8 @@ impl StateReader {
             Ok(applied) => applied.revision,
             Err(rejection) => return Ok(Err(rejection)),
         };
-        let (mut total, mut longest) = (0, 0);
+        let mut total = 0;
+        let mut longest = 0;
         for (range, revision) in txn.history_reads() {
             // Skip a compacted or future revision: `apply` reports that error.
             let Ok(_view) = self.view_at(revision) else { continue };
@@ -128,7 +129,8 @@ impl StateReader {
             while live <= KEYS_MAX && scan.next()?.is_some() {
                 live += 1;
             }
-            (total, longest) = (total + scan.rows(), longest.max(scan.rows()));
+            total += scan.rows();
+            longest = longest.max(scan.rows());
             if total - longest > HISTORY_ROWS_MAX {
                 return Ok(Err(Rejection::Malformed(format!(
                     "its ranges at past revisions pass more than {HISTORY_ROWS_MAX} keys, including deleted ones; \

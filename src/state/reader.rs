@@ -145,7 +145,8 @@ impl StateReader {
     ) -> Result<Result<(Vec<VersionedRecord>, Revision), ViewError>, Error> {
         let _read_epoch = self.store.read_epoch();
         let published = self.store.published.load();
-        let (newest, oldest) = (published.revision, published.compacted);
+        let newest = published.revision;
+        let oldest = published.compacted;
         if after < oldest {
             return Ok(Err(ViewError::Compacted { requested: after.next(), oldest }));
         }
@@ -160,7 +161,8 @@ impl StateReader {
         records_max: usize,
         bytes_max: usize,
     ) -> Result<(Vec<VersionedRecord>, Revision), Error> {
-        let (mut records, mut bytes): (Vec<VersionedRecord>, _) = (Vec::new(), 0);
+        let mut records: Vec<VersionedRecord> = Vec::new();
+        let mut bytes = 0;
         for record in ChangeScan::new(&self.store.users, after.next(), newest) {
             let record = record?;
             let is_full = records.len() >= records_max || bytes >= bytes_max;

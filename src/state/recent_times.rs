@@ -76,7 +76,8 @@ mod tests {
             timeline.note(WallTime::new(revision * 1_000), Revision::new(revision), 1);
         }
         let mut times = RecentTimes::new(&timeline, Revision::new(3));
-        let (newest, now) = (Revision::new(4), WallTime::new(900_000));
+        let newest = Revision::new(4);
+        let now = WallTime::new(900_000);
         timeline.note(now, newest, 1);
         times.note(newest, now);
         let latest =

@@ -92,7 +92,8 @@ impl VersionedRecord {
             self.each_field(|field| hasher.update(field));
             return hasher.digest128();
         }
-        let (mut all, mut len) = ([0; HASHED_AT_ONCE_BYTES], 0);
+        let mut all = [0; HASHED_AT_ONCE_BYTES];
+        let mut len = 0;
         self.each_field(|field| {
             all[len..][..field.len()].copy_from_slice(field);
             len += field.len();

@@ -81,7 +81,8 @@ impl StateView {
     /// The memory for the response of a transaction on this state, whichever branch runs. Blocks on the disk.
     pub(crate) fn txn_bytes(&self, txn: &Txn, limits: SizeLimits<'_>) -> Result<usize, QueryError> {
         // A write reads the past ranges of all its branches in advance (`past_reads`), so their sizes add up.
-        let (bytes_max, adds_branches) = (limits.bytes_max, txn.reads_past_ranges() && !txn.is_read_only());
+        let bytes_max = limits.bytes_max;
+        let adds_branches = txn.reads_past_ranges() && !txn.is_read_only();
         capped(Measure { view: self, limits, adds_branches }.txn(txn, &mut Vec::new()), bytes_max)
     }
 }
@@ -159,7 +160,8 @@ impl Measure<'_, '_> {
         if query.limit == 0 || !(self.limits.may_read)(&query.selector) {
             return Ok(0);
         }
-        let (space, limit) = (&self.view.store.users, query.limit as usize);
+        let space = &self.view.store.users;
+        let limit = query.limit as usize;
         let size = |key: &[u8], live: &LiveValue| {
             let has_value = !query.keys_only || query.sort == SortBy::Value;
             let value = if has_value { space.value_len(key, live)? as usize } else { 0 };
@@ -172,12 +174,17 @@ impl Measure<'_, '_> {
         let is_sorted = query.sort != SortBy::Key;
         let order = if query.descending { Order::Descending } else { Order::Ascending };
         let mut scan = LiveScan::new(space, range, at, order, if is_sorted { usize::MAX } else { limit });
-        let (mut records, mut total, mut largest, mut bytes) = (0, 0, 0, 0);
+        let mut records = 0;
+        let mut total = 0;
+        let mut largest = 0;
+        let mut bytes = 0;
         while is_sorted || records < limit {
             match scan.next_within(self.limits.rows_max)? {
                 ScanStep::Key(key, live) if query.accepts(&live) => {
                     let record = size(&key, &live)?;
-                    (records, total, largest) = (records + 1, total + record, record.max(largest));
+                    records += 1;
+                    total += record;
+                    largest = record.max(largest);
                     // A sorted query holds up to twice its limit.
                     bytes = total.min(largest.saturating_mul(limit).saturating_mul(2));
                 }

@@ -217,7 +217,8 @@ pub(super) fn store(
     if applied.level < Level::STORED_RESPONSES {
         return Ok(Ok(()));
     }
-    let (at, internal_revision) = (command.proposed_at, applied.internal.turn);
+    let at = command.proposed_at;
+    let internal_revision = applied.internal.turn;
     let response = StoredResponse { fingerprint: request.fingerprint, at, reply: reply.clone() };
     let response = postcard::to_stdvec(&response).expect("plain data is always serialized");
     if response.len() > RESPONSE_BYTES_MAX {

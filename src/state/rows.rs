@@ -293,7 +293,8 @@ impl Pointer {
         let Some((&POINTER_FORMAT, rest)) = bytes.split_first() else { return Err(corrupt()) };
         let Ok((PointerRow { put, chain }, [])) = postcard::take_from_bytes(rest) else { return Err(corrupt()) };
         let RecordId { revision: mod_revision, sub } = chain.newest().ok_or_else(corrupt)?;
-        let (deleted, value_len) = (put.is_none(), put.as_ref().and_then(|put| put.external));
+        let deleted = put.is_none();
+        let value_len = put.as_ref().and_then(|put| put.external);
         let meta = put.map_or(RecordMeta { mod_revision, ..RecordMeta::default() }, |put| put.meta(mod_revision));
         Ok(Self { meta, sub, deleted, value_len, chain })
     }

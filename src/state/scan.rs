@@ -202,7 +202,8 @@ impl<'a> LiveScan<'a> {
 
     /// Reads the next chunk: a part of a gap, or rows up to the next gap.
     fn fill(&mut self, rest: Interval) -> Result<(), Error> {
-        let (store, order) = (self.store, self.order);
+        let store = self.store;
+        let order = self.order;
         let layers = store.layers();
         let first_gap = if self.skips_gaps { layers.gaps.first_in(&rest, order) } else { None };
         let mut covered = match first_gap {
@@ -438,7 +439,8 @@ impl<'a> ChangeScan<'a> {
         if from >= end {
             return Ok(None);
         }
-        let (start, end) = (StorageKey::Record(from).encode(), StorageKey::Record(end).encode());
+        let start = StorageKey::Record(from).encode();
+        let end = StorageKey::Record(end).encode();
         let pairs = self.store.engine.scan(Scan {
             start: Bound::Included(&start),
             end: Bound::Excluded(&end),
@@ -446,10 +448,12 @@ impl<'a> ChangeScan<'a> {
             limit: CHUNK_KEYS_MAX,
             bytes_max: RECORD_CHUNK_BYTES_MAX,
         })?;
-        let (mut bytes, mut last) = (0, None);
+        let mut bytes = 0;
+        let mut last = None;
         chunk.reserve(pairs.len());
         for (key, body) in &pairs {
-            let (engine, record_id) = (&*self.store.engine, decode_record_key(key)?);
+            let engine = &*self.store.engine;
+            let record_id = decode_record_key(key)?;
             last = Some(record_id.next());
             if self.kind.is_some() && !self.is_wanted(decode_links(body)?.0) {
                 continue;

@@ -158,8 +158,10 @@ pub(super) fn rows_between(
     first: StorageKey<'_>,
     last: StorageKey<'_>,
 ) -> Result<Vec<(Bytes, Bytes)>, Error> {
-    let (first, last) = (first.encode(), last.encode());
-    let (start, end) = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+    let first = first.encode();
+    let last = last.encode();
+    let start = Bound::Included(&first[..]);
+    let end = Bound::Included(&last[..]);
     engine.scan(Scan { start, end, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX })
 }
 
@@ -295,7 +297,8 @@ mod tests {
         let mut declared = marker();
         let declaration = Bytes::from_static(b"d");
         declared.targets.apply(&TargetChange::Add { name: "n".into(), declaration }).unwrap();
-        let (plain, bytes) = (postcard::to_stdvec(&marker()).unwrap(), declared.encode());
+        let plain = postcard::to_stdvec(&marker()).unwrap();
+        let bytes = declared.encode();
         assert_eq!(bytes, framed::seal(*b"QAPL", 3, &[&plain[..], b"\x01\x01n\x01d"].concat()));
         assert_eq!(Applied::decode(&bytes).unwrap(), declared);
         assert!(Applied::decode(&framed::seal(*b"QAPL", 3, &plain)).is_err());
@@ -306,7 +309,8 @@ mod tests {
         let mut raised = marker();
         raised.level = Level::COMPACTION;
         raised.timeline.note(WallTime::new(300), Revision::new(7), 5);
-        let (plain, bytes) = (postcard::to_stdvec(&marker()).unwrap(), raised.encode());
+        let plain = postcard::to_stdvec(&marker()).unwrap();
+        let bytes = raised.encode();
         // No targets, the level, the latest time, bytes written, and one sample.
         assert_eq!(bytes, framed::seal(*b"QAPL", 4, &[&plain[..], b"\0\x02\xAC\x02\x05\x01\xAC\x02\x07\x05"].concat()));
         assert_eq!(Applied::decode(&bytes).unwrap(), raised);
@@ -315,10 +319,12 @@ mod tests {
     #[test]
     fn from_level_three_on_the_marker_appends_internal_revision_and_quotas_and_omits_targets() {
         let mut raised = marker();
-        (raised.level, raised.internal.turn) = (Level::QUOTAS, InternalRevision::new(300));
+        raised.level = Level::QUOTAS;
+        raised.internal.turn = InternalRevision::new(300);
         let prefix = Bytes::from_static(b"p");
         raised.change_quotas(&QuotaChange::Set { prefix, limit_bytes: 300, force: true }).unwrap();
-        let (plain, bytes) = (postcard::to_stdvec(&marker()).unwrap(), raised.encode());
+        let plain = postcard::to_stdvec(&marker()).unwrap();
+        let bytes = raised.encode();
         // No targets, the level, an empty timeline and the internal revision. Then one quota: prefix, limit, counting
         // since revision 260, forced, no change in usage.
         let rest = b"\0\x03\0\0\0\xAC\x02\x01\x01p\xAC\x02\x01\x84\x02\x01\0";

@@ -208,7 +208,8 @@ impl RecordScrub {
 
     /// Checks that a read of a stored record's key, at its revision, finds that record.
     fn look_up(&self, record: &VersionedRecord) -> Result<(), Error> {
-        let (space, key) = (&self.store.users, record.key.as_bytes());
+        let space = &self.store.users;
+        let key = record.key.as_bytes();
         // The pointer of a record in the overlay may not be written yet.
         if space.layers().first().is_some_and(|first| first <= RecordId { revision: record.revision, sub: record.sub })
         {
@@ -239,7 +240,8 @@ impl RecordScrub {
     fn read_internal_index(&mut self, start: Bytes, step: &mut ScrubStep) -> Result<Option<Bytes>, Error> {
         let Some(expected) = &mut self.internal else { return Ok(None) };
         let corrupt = || Error::Damaged("the index of internal records does not match the records".into());
-        let (space, at) = (&self.store.internal, self.applied.internal.revision());
+        let space = &self.store.internal;
+        let at = self.applied.internal.revision();
         let mut scan = LiveScan::over(space, Interval { start, end: None }, at, Order::Ascending, usize::MAX);
         while let Some((key, live)) = scan.next()? {
             if step.is_full() {

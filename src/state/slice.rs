@@ -109,8 +109,8 @@ impl StateReader {
             (Err(error), _) | (_, Err(error)) => return Ok(Err(error)),
             views => views,
         };
-        let (space, mut contents) =
-            (&self.store.users, SliceContents { covered: slice.clone(), entries: Vec::new(), bytes: 0 });
+        let space = &self.store.users;
+        let mut contents = SliceContents { covered: slice.clone(), entries: Vec::new(), bytes: 0 };
         match slice.clone() {
             Slice::Changes { after, upto } => {
                 let mut last = after;

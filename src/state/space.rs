@@ -120,7 +120,9 @@ impl LiveValue {
     pub(super) fn from_version(revision: Revision, change: &Change) -> Option<Self> {
         match change {
             Change::Put { create_revision, version, lease, value } => {
-                let (create_revision, version, lease) = (*create_revision, *version, *lease);
+                let create_revision = *create_revision;
+                let version = *version;
+                let lease = *lease;
                 let meta = RecordMeta { create_revision, mod_revision: revision, version, lease };
                 Some(Self { meta, value: ValueSource::Here(value.clone()) })
             }
@@ -132,13 +134,15 @@ impl LiveValue {
 impl RecordSpace {
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
         let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
-        let (layers, paged_counts) = (RwLock::default(), Mutex::default());
+        let layers = RwLock::default();
+        let paged_counts = Mutex::default();
         Self { engine, cache, layers, paged_counts, rows_read: AtomicU64::new(0) }
     }
 
     pub(super) fn open_at(&self, revision: Revision) {
         let mut layers = self.layers.write();
-        (layers.complete_after, layers.gaps) = (Some(revision), Gaps::new(revision));
+        layers.complete_after = Some(revision);
+        layers.gaps = Gaps::new(revision);
     }
 
     /// Adds an interval to the gap index, after a scan at revision `at` found `deleted` tombstones and no live key in

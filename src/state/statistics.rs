@@ -38,12 +38,14 @@ impl StateReader {
         let _read_epoch = self.store.read_epoch();
         // The total belongs to this revision only between two entries.
         let boundary = self.store.boundary.lock();
-        let (revision, total) = (boundary.revision, self.store.users.layers().total.clone());
+        let revision = boundary.revision;
+        let total = self.store.users.layers().total.clone();
         if total.known().is_some() || !self.store.can_freeze() {
             return Ok(());
         }
         drop(boundary);
-        let (range, mut keys) = (KeyRange::all(), 0);
+        let range = KeyRange::all();
+        let mut keys = 0;
         let mut scan = LiveScan::new(&self.store.users, &range, revision, Order::Ascending, usize::MAX);
         while scan.next()?.is_some() {
             if is_cancelled() {

@@ -166,7 +166,8 @@ impl Store {
     /// The bytes of the overlay that count toward its hard limit. One atomic delete can fill the whole overlay, and other
     /// writes must not wait for its checkpoint. So its part above the soft limit is exempt, up to the hard limit's size.
     pub(super) fn limited_overlay_bytes(&self) -> usize {
-        let (mut bytes, mut delete_bytes) = (0, 0);
+        let mut bytes = 0;
+        let mut delete_bytes = 0;
         for space in self.spaces() {
             let layers = space.layers();
             bytes += layers.bytes();

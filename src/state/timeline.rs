@@ -113,7 +113,8 @@ impl Timeline {
             return Some((newest.next(), time));
         }
         let (older, newer) = self.samples.split_at(self.samples.partition_point(|sample| sample.at <= time));
-        let (first, before) = (older.first()?, older.last()?);
+        let first = older.first()?;
+        let before = older.last()?;
         let span = self.latest.get().saturating_sub(first.at.get());
         let interval = SAMPLE_INTERVAL_MIN_MS.max(span / SAMPLES_MAX as u64 * 2);
         // A long gap between two samples is idle time. The writes before it are not recent.
@@ -167,7 +168,8 @@ mod tests {
         let mut timeline = written(minutes);
         assert!(timeline.samples.len() <= SAMPLES_MAX);
         for day in 3..100 {
-            let (minute, found) = (day * 24 * 60, |found: Option<Revision>| found.unwrap().get());
+            let minute = day * 24 * 60;
+            let found = |found: Option<Revision>| found.unwrap().get();
             let found = found(timeline.revision_at(WallTime::new(minute * MINUTE), Revision::new(minutes)));
             assert!((minute - minutes / 50..=minute).contains(&found), "{found} for {minute}");
         }

@@ -84,7 +84,8 @@ fn run(
     principal: &Principal,
     order: ChangeOrder,
 ) -> Result<TxnEffects, TxnAbort> {
-    let (level, needed) = (applied.level, Level::EXTENDED_TXNS);
+    let level = applied.level;
+    let needed = Level::EXTENDED_TXNS;
     if level < needed && txn.is_extended() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
     }
@@ -296,7 +297,8 @@ impl TxnContext<'_> {
             }
             Selector::Range(range) => {
                 let limit = limit as usize;
-                let (store, mut bytes) = (self.store, self.bytes);
+                let store = self.store;
+                let mut bytes = self.bytes;
                 let mut live_keys = self.live_keys(range, limit);
                 while let Some((key, live)) = live_keys.next()? {
                     count += 1;
@@ -306,7 +308,8 @@ impl TxnContext<'_> {
                         records.push(Record { key: stored_key(key)?, value, meta: live.meta });
                     }
                 }
-                (self.keys_passed, self.bytes) = (live_keys.passed, bytes);
+                self.keys_passed = live_keys.passed;
+                self.bytes = bytes;
             }
         }
         Ok(OpReply::Get { records, count, keys_only })

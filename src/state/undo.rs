@@ -353,7 +353,8 @@ impl Planner<'_> {
         self.granted.extend(grant.map(|(lease, _)| lease));
         if is_batch {
             let value = old.map(|old| self.space.value(key, old)).transpose()?;
-            let (key, txn) = (stored_key(key.clone())?, &mut self.page.txn);
+            let key = stored_key(key.clone())?;
+            let txn = &mut self.page.txn;
             txn.compares.push(if current.is_none() && self.applied.level >= Level::UNCHANGED_GUARDS {
                 Compare::unchanged_since(key.clone(), self.undo.preview)
             } else {

@@ -91,7 +91,8 @@ impl StateView {
     pub(crate) fn stored_usage(&self, read: &UsageRead, range: &KeyRange) -> Result<(UsageSums, Option<Bytes>), Error> {
         let space = &self.store.users;
         let mut scan = LiveScan::new(space, range, self.revision(), Order::Ascending, read.rows_max);
-        let (mut sums, mut read_bytes) = (UsageSums::default(), 0);
+        let mut sums = UsageSums::default();
+        let mut read_bytes = 0;
         let next = loop {
             match scan.next_within(read.rows_max)? {
                 ScanStep::End => break None,
@@ -123,10 +124,13 @@ impl StateView {
         from: Revision,
         to: Revision,
     ) -> Result<(UsageSums, Option<Revision>), Error> {
-        let (space, oldest) = (&self.store.users, self.store.published.load().compacted.next());
+        let space = &self.store.users;
+        let oldest = self.store.published.load().compacted.next();
         let overhead = space.engine.values().map_or(0, |values| values.overhead_bytes());
         let mut sums = UsageSums { is_compacted: from < oldest, ..UsageSums::default() };
-        let (mut read_bytes, mut last, mut next) = (0, Revision::ZERO, None);
+        let mut read_bytes = 0;
+        let mut last = Revision::ZERO;
+        let mut next = None;
         for (rows, found) in ChangeScan::new(space, from.max(oldest), to.min(self.revision())).shallow().enumerate() {
             let ShallowRecord { record, file_ref } = found?;
             // A page has whole revisions. The limits of a transaction bound their size.

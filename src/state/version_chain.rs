@@ -116,7 +116,8 @@ mod tests {
 
     /// Searches by links alone. Returns the revision found, and the number of records visited.
     fn find(chain: &VersionChain, links: &BTreeMap<RecordId, VersionLinks>, at: u64) -> (Option<u64>, usize) {
-        let (at, mut steps) = (Revision::new(at), 0);
+        let at = Revision::new(at);
+        let mut steps = 0;
         let mut next = chain.towards(at);
         while let Some(record_id) = next {
             steps += 1;
@@ -130,7 +131,8 @@ mod tests {
 
     /// Versions at the even revisions from 2 on.
     fn history(versions: u64, restarted_after: Option<u64>) -> (VersionChain, BTreeMap<RecordId, VersionLinks>) {
-        let (mut chain, mut links) = (VersionChain::default(), BTreeMap::new());
+        let mut chain = VersionChain::default();
+        let mut links = BTreeMap::new();
         for version in 1..=versions {
             let record_id = record_id(2 * version);
             links.insert(record_id, chain.append(record_id));

@@ -105,7 +105,8 @@ pub struct Digest {
 impl Digest {
     /// The digest of these keys and values.
     pub(crate) fn of<'a>(records: impl ExactSizeIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
-        let (mut hasher, keys) = (Xxh3::new(), records.len() as u64);
+        let mut hasher = Xxh3::new();
+        let keys = records.len() as u64;
         records.for_each(|(key, value)| Self::add(&mut hasher, key, value));
         Self { keys, hash: hasher.digest128(), is_leased: false, last: None }
     }
@@ -194,7 +195,8 @@ impl StateView {
     /// The local disk failed.
     pub fn bytes(&self, range: &KeyRange, is_cancelled: impl Fn() -> bool) -> Result<Option<u64>, Error> {
         let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, usize::MAX);
-        let (mut keys, mut bytes) = (0_usize, 0);
+        let mut keys = 0_usize;
+        let mut bytes = 0;
         while let Some((key, live)) = scan.next()? {
             bytes += key.len() as u64 + self.store.users.value_len(&key, &live)?;
             keys += 1;
@@ -213,7 +215,9 @@ impl StateView {
     pub fn digest(&self, range: &KeyRange, skip: usize, keys: usize, bytes_max: usize) -> Result<Digest, Error> {
         let mut scan =
             LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, keys).with_read_ahead(true);
-        let (mut hasher, mut bytes, mut last) = (Xxh3::new(), 0, None);
+        let mut hasher = Xxh3::new();
+        let mut bytes = 0;
+        let mut last = None;
         let mut digest = Digest { keys: 0, hash: 0, is_leased: false, last: None };
         while let Some((key, live)) = scan.next()? {
             if digest.keys as usize >= keys || bytes > bytes_max {
@@ -244,7 +248,8 @@ impl StateView {
             }
         }
         let Some((key, live)) = first else { return Ok(None) };
-        let (meta, value) = (live.meta, self.store.users.value(&key, live)?);
+        let meta = live.meta;
+        let value = self.store.users.value(&key, live)?;
         Ok(Some(Record { key: stored_key(key)?, value, meta }))
     }
 

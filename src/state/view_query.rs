@@ -57,7 +57,8 @@ impl StateView {
     /// The revision that a query reads. It may precede the view's revision, because the view's read epoch keeps every
     /// version from the compaction revision on.
     pub(super) fn revision_of(&self, query: &Query) -> Result<Revision, ViewError> {
-        let (requested, newest) = (query.revision, self.revision());
+        let requested = query.revision;
+        let newest = self.revision();
         if requested == Revision::ZERO {
             return Ok(newest);
         }
@@ -116,7 +117,8 @@ impl ViewReader<'_, '_> {
     }
 
     fn query(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
-        let (space, at) = (&self.view.store.users, self.view.revision_of(query)?);
+        let space = &self.view.store.users;
+        let at = self.view.revision_of(query)?;
         let interval = match &query.selector {
             Selector::Range(range) => Interval::from(range),
             Selector::Key(key) => {

@@ -326,7 +326,9 @@ pub fn a_scan_at_a_pinned_revision_is_exact<M: Medium>(medium: &M) {
             done.store(true, Ordering::Release);
         });
         for order in [Order::Ascending, Order::Descending] {
-            let (engine, complete, done) = (&engine, &complete, &done);
+            let engine = &engine;
+            let complete = &complete;
+            let done = &done;
             scope.spawn(move || {
                 loop {
                     let last = done.load(Ordering::Acquire);
@@ -374,7 +376,8 @@ pub fn stable_keys_are_seen_while_others_come_and_go<M: Medium>(medium: &M) {
             done.store(true, Ordering::Release);
         });
         for order in [Order::Ascending, Order::Descending] {
-            let (engine, done) = (&engine, &done);
+            let engine = &engine;
+            let done = &done;
             scope.spawn(move || {
                 loop {
                     let last = done.load(Ordering::Acquire);

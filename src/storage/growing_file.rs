@@ -127,7 +127,8 @@ mod tests {
             if is_encrypted {
                 encryption::unlock(dir.path(), Keyring::ephemeral());
             }
-            let (file, (growing, mut reader)) = (file_in(&dir, &[]), GrowingFile::pair());
+            let file = file_in(&dir, &[]);
+            let (growing, mut reader) = GrowingFile::pair();
             let reading = std::thread::spawn(move || {
                 let mut read = Vec::new();
                 reader.read_to_end(&mut read).map(|_| read)

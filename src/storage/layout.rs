@@ -79,7 +79,8 @@ pub(crate) fn copy_store(
     File::open(to_path).and_then(|folder| folder.sync_all()).map_err(failed)?;
     let mut last: Option<Bytes> = None;
     loop {
-        let (start, end) = (last.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let start = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let end = Bound::Unbounded;
         let rows = from.scan(Scan {
             start,
             end,

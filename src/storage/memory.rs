@@ -339,7 +339,8 @@ impl Values for MemoryEngine {
     fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
         let mut state = self.state.write();
         state.count_write(FaultPoint::Commit, "append")?;
-        let (before, mut locations) = (state.unflushed.len(), Vec::new());
+        let before = state.unflushed.len();
+        let mut locations = Vec::new();
         let long = &mut state.values;
         for (owner, value) in values {
             if long.length(long.current) >= FILE_BYTES {

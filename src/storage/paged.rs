@@ -143,7 +143,8 @@ impl PagedEngine {
         if !unpins {
             return Ok(());
         }
-        (writer.removed_pieces, writer.journal.pinned_bytes) = (0, 0);
+        writer.removed_pieces = 0;
+        writer.journal.pinned_bytes = 0;
         let unpinned = index.write().unpin();
         unpinned.into_iter().for_each(|(id, page)| cache.insert(id, page));
         Ok(())

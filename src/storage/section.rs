@@ -53,7 +53,8 @@ impl<E: Deref<Target: Engine> + Send + Sync> Engine for Section<E> {
         };
         // The underlying engine counts the prefix towards `bytes_max`, but this section must not.
         let bytes_max = scan.bytes_max.saturating_add(scan.limit.saturating_mul(self.prefix.len()));
-        let (start, end) = (start.as_ref().map(|key| &key[..]), end.as_ref().map(|key| &key[..]));
+        let start = start.as_ref().map(|key| &key[..]);
+        let end = end.as_ref().map(|key| &key[..]);
         let mut pairs = self.whole.scan(Scan { start, end, bytes_max, ..scan })?;
         let mut bytes = 0;
         let fits = pairs.iter_mut().take_while(|(key, value)| {

@@ -334,7 +334,8 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
     }
 
     fn reopen_after(&self, while_closed: impl FnOnce()) -> Result<(), Error> {
-        let (mut handles, started) = (self.handles.write(), clock::now());
+        let mut handles = self.handles.write();
+        let started = clock::now();
         let old = handles.take();
         // After a panic here, a leaked handle may still hold the lock. Opening then reports that.
         if catch_unwind(AssertUnwindSafe(|| drop(old))).is_ok() {
@@ -391,8 +392,10 @@ fn prepare(path: &Path, sync: SyncFiles) -> Result<(), Error> {
 
 /// Starts the watchdog, which marks the engine as broken if a call is stuck.
 fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<FirstFailure>>) -> Result<Watchdog, Error> {
-    let (path, limit, on_endless, broken) =
-        (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
+    let path = path.to_owned();
+    let limit = config.endless_after;
+    let on_endless = config.on_endless;
+    let broken = Arc::clone(broken);
     let on_stuck = move || {
         let text = format!("sled is stuck in a call to {}, after {limit:?} of CPU time", path.display());
         let error = Error::Damaged(text);

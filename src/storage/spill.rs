@@ -133,7 +133,9 @@ impl Spill {
     #[must_use]
     pub fn new(folder: &Path, bytes: u64) -> Option<Self> {
         let capacity = bytes.min(CAPACITY_MAX) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-        let (folder, writing, ring) = (folder.to_owned(), Mutex::default(), Mutex::default());
+        let folder = folder.to_owned();
+        let writing = Mutex::default();
+        let ring = Mutex::default();
         (capacity > 0).then_some(Self { folder, capacity, reserve: |size| size / FREE_DIVISOR, writing, ring })
     }
 
@@ -164,7 +166,8 @@ impl Spill {
     /// [`Self::write`] afterwards.
     pub fn put(&self, key: &[u8], value: &[&[u8]]) {
         let value_len: usize = value.iter().map(|piece| piece.len()).sum();
-        let (hash, len) = (xxh3_64(key), (HEAD_BYTES + key.len() + value_len).next_multiple_of(UNIT));
+        let hash = xxh3_64(key);
+        let len = (HEAD_BYTES + key.len() + value_len).next_multiple_of(UNIT);
         let ring = &mut *self.ring.lock();
         ring.forget(hash);
         let end = ring.waiting.len();
@@ -208,7 +211,9 @@ impl Spill {
         loop {
             let ring = self.ring.lock();
             let Some(block) = ring.waiting.get(..BLOCK_BYTES).filter(|_| !ring.is_stopped) else { return Ok(()) };
-            let (block, file, position) = (block.to_vec(), ring.file.clone(), ring.written);
+            let block = block.to_vec();
+            let file = ring.file.clone();
+            let position = ring.written;
             drop(ring);
             let file = match file {
                 Some(file) => file,
@@ -218,7 +223,8 @@ impl Spill {
             file.write_all_at(&block, position % self.capacity)?;
             let mut ring = self.ring.lock();
             ring.waiting.drain(..BLOCK_BYTES);
-            (ring.file, ring.written) = (Some(file), position + BLOCK_BYTES as u64);
+            ring.file = Some(file);
+            ring.written = position + BLOCK_BYTES as u64;
         }
     }
 
@@ -294,8 +300,10 @@ mod tests {
 
     #[test]
     fn a_key_returns_its_last_value_or_none_when_the_ring_wraps_around() {
-        let ((spill, folder), mut random) = (spill(), SmallRng::seed_from_u64(1));
-        let (mut model, mut hits) = (BTreeMap::new(), 0);
+        let (spill, folder) = spill();
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut model = BTreeMap::new();
+        let mut hits = 0;
         for step in 0..40_000_u32 {
             let key = random.random_range(0..5_000_u32).to_le_bytes();
             if let Some(value) = spill.get(&key) {

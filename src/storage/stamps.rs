@@ -174,7 +174,8 @@ pub(super) fn close(store: &Path) -> io::Result<()> {
 }
 
 fn close_within(store: &Path, time: Duration) -> io::Result<()> {
-    let (mut stamps, deadline) = (Stamps::of(true, files(store)?), clock::now() + time);
+    let mut stamps = Stamps::of(true, files(store)?);
+    let deadline = clock::now() + time;
     for (path, _) in stamps.files.each(store) {
         let Some(checksum) = checksum(&path, Some(deadline))? else { return Ok(()) };
         stamps.checksums.push(checksum);
@@ -184,7 +185,9 @@ fn close_within(store: &Path, time: Duration) -> io::Result<()> {
 
 /// The checksum of a file; `None` if the deadline passes first.
 fn checksum(path: &Path, deadline: Option<Instant>) -> io::Result<Option<Checksum>> {
-    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Xxh3::new(), vec![0; CHECKSUM_BUFFER_BYTES]);
+    let mut file = File::open(path)?;
+    let mut hasher = Xxh3::new();
+    let mut buffer = vec![0; CHECKSUM_BUFFER_BYTES];
     while deadline.is_none_or(|deadline| clock::now() < deadline) {
         match file.read(&mut buffer)? {
             0 => return Ok(Some(hasher.digest().to_le_bytes())),
@@ -215,7 +218,8 @@ fn invalid(text: impl Into<String>) -> io::Error {
 }
 
 fn different_slab<'a>(stamps: &'a Stamps, found: &'a StampedFiles) -> Option<&'a str> {
-    let (stamped, found) = (&stamps.files.slabs, &found.slabs);
+    let stamped = &stamps.files.slabs;
+    let found = &found.slabs;
     let mut names = stamped.keys().chain(found.keys());
     let different = names.find(|name| match (stamped.get(*name), found.get(*name)) {
         (Some(stamp), Some(found)) if stamps.at_rest => stamp != found,
@@ -384,7 +388,9 @@ mod tests {
 
     #[test]
     fn after_an_interrupted_flush_files_may_be_slightly_newer_than_recorded_but_not_older() {
-        let (soon, long_after, before) = (Duration::from_secs(5), Duration::from_secs(100), Duration::from_secs(1));
+        let soon = Duration::from_secs(5);
+        let long_after = Duration::from_secs(100);
+        let before = Duration::from_secs(1);
         for (name, bytes, time, fine) in [
             ("slabs/64", 64, NOON + soon, true),
             ("slabs/64", 192, NOON, true),

@@ -224,7 +224,8 @@ impl WriterState {
 
     /// Writes values until the file is full or one sync step is reached, but at least one.
     fn write(current: &mut CurrentFile, file_bytes: u64, values: &[(ValueOwner, Bytes)]) -> io::Result<Vec<Location>> {
-        let (mut locations, mut heads) = (Vec::new(), Vec::new());
+        let mut locations = Vec::new();
+        let mut heads = Vec::new();
         let begin = current.end;
         for (owner, value) in values {
             if current.end >= file_bytes.min(begin + SYNC_EVERY_BYTES) {
@@ -238,7 +239,8 @@ impl WriterState {
         }
         let pieces = heads.iter().zip(values).flat_map(|(head, (_, value))| [IoSlice::new(head), IoSlice::new(value)]);
         let mut pieces: Vec<IoSlice<'_>> = pieces.collect();
-        let (mut file, mut rest) = (&*current.file, &mut pieces[..]);
+        let mut file = &*current.file;
+        let mut rest = &mut pieces[..];
         while !rest.is_empty() {
             match file.write_vectored(rest) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -388,7 +390,8 @@ impl Values for ValueFiles {
     fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error> {
         self.writing.lock().close(file);
         let error = |source| self.error("read", file, source);
-        let (mut found, mut offset) = (Vec::new(), from.max(PREAMBLE_BYTES));
+        let mut found = Vec::new();
+        let mut offset = from.max(PREAMBLE_BYTES);
         let Some(opened) = self.opened(file).map_err(error)? else { return Ok(found) };
         if let Some(heads) = &opened.heads {
             return linked::list(heads, file, from, limit).map_err(error);

@@ -102,7 +102,8 @@ fn any_stuck(
         let Some(taken) = clock::thread_cpu(thread) else { continue };
         let (seen, since) = running.entry(thread).or_insert((call_edges, taken));
         if *seen != call_edges {
-            (*seen, *since) = (call_edges, taken);
+            *seen = call_edges;
+            *since = taken;
         } else if taken.saturating_sub(*since) >= limit {
             return true;
         }
@@ -145,7 +146,8 @@ mod tests {
     fn many_short_calls_and_a_blocked_call_are_not_reported_as_stuck() {
         let (calls, found) = watched();
         let own_thread = clock::own_thread().unwrap();
-        let (enough, since) = (AtomicBool::new(false), clock::thread_cpu(own_thread).unwrap());
+        let enough = AtomicBool::new(false);
+        let since = clock::thread_cpu(own_thread).unwrap();
         thread::scope(|scope| {
             scope.spawn(|| {
                 let _call = calls.begin();

@@ -46,7 +46,8 @@ pub(super) fn install(node: &Node, files: SyncFiles) {
 /// Periodically checks the token and certificate files of all syncs, and reports unusable ones. Never returns.
 pub(super) async fn watch_files(node: Node, files: SyncFiles) {
     loop {
-        let (mirrors, files) = (node.mirrors(), files.clone());
+        let mirrors = node.mirrors();
+        let files = files.clone();
         let check = move || {
             let problem = |(name, mirror): (&str, &Mirror)| {
                 let declaration = serde_json::from_slice(&mirror.declaration).ok()?;
@@ -135,7 +136,8 @@ async fn check_export(
         return Err(failed(why));
     }
     let reply = source.client.export_users(None).await.map_err(|error| failed(export_failure(&error)))?;
-    let (own, cluster) = (node.status_without_sizes().cluster_id, ClusterId::new(reply.value.cluster_id));
+    let own = node.status_without_sizes().cluster_id;
+    let cluster = ClusterId::new(reply.value.cluster_id);
     check_source_identity(&MirrorProgress::default(), own, cluster, reply.revision).map_err(failed)?;
     if allows_loop { Ok(()) } else { refuse_loop(&reply.value, own).map_err(failed) }
 }
@@ -167,7 +169,8 @@ async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -
         return Ok(());
     }
     let loss = if level >= Level::CHECKED_APPLY {
-        let (view, name) = (local_view(node, None).await?, name.to_owned());
+        let view = local_view(node, None).await?;
+        let name = name.to_owned();
         let found = host::blocking(move || view.has_long_source_lease(&name)).await;
         if !found.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))? {
             return Ok(());
@@ -247,7 +250,8 @@ fn check_source_not_switching(name: &str, syncs: &[SyncInfo]) -> Result<(), Stri
 async fn has_leased_keys(source: &Source, parts: &[SyncPart]) -> Result<bool, Interrupt> {
     let options = ListOptions { page_records: Some(PAGE_KEYS), keys_only: true, ..ListOptions::default() };
     for part in parts {
-        let (keys, mut cursor) = (range(&part.from, None)?, None);
+        let keys = range(&part.from, None)?;
+        let mut cursor = None;
         loop {
             let page = source.client.list_page(&keys, cursor.as_deref(), options).await?.value;
             if page.items.iter().any(|record| record.lease != 0) {

@@ -55,7 +55,8 @@ impl SyncRunner {
         at: &mut MirrorProgress,
     ) -> Result<(), Interrupt> {
         // The prefix and the last key of the range that is compared key by key, because its digests differ.
-        let (mut by_key, mut listing) = (None, None);
+        let mut by_key = None;
+        let mut listing = None;
         let mut fallback = Fallback::default();
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = parts.get(comparing.part as usize) else {
@@ -79,8 +80,8 @@ impl SyncRunner {
             let remote =
                 source_page(&mut self.pager, &source.client, part, &comparing, at.revision, &mut listing).await?;
             let local = self.local_page(&part.into, comparing.behind.as_ref()).await?;
-            let (repaired, mut page) =
-                (comparing.repaired, remote.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len()));
+            let repaired = comparing.repaired;
+            let mut page = remote.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len());
             let steps = differences(at, comparing, remote, local, &part.into, self.is_first_copy());
             page.repairs = steps.iter().flat_map(|step| &step.now.comparing).any(|now| now.repaired > repaired);
             if at.revision > Revision::ZERO && steps.iter().any(|step| !step.writes.is_empty()) {
@@ -162,7 +163,8 @@ impl SyncRunner {
                 Err(_) => return Ok(DigestComparison::Differs(Some(last.clone()))),
             }
         }
-        let (view, skip) = (self.view(None).await?, part.into.len());
+        let view = self.view(None).await?;
+        let skip = part.into.len();
         let local = host::blocking(move || view.digest(&own, skip, remote.keys as usize + 1, usize::MAX)).await;
         let local = local.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))?;
         // A local key with a lease would expire, so it counts as different and is written again.
@@ -260,7 +262,9 @@ fn differences(
     let within = |(key, _): &(Bytes, Option<Bytes>)| end.as_ref().is_none_or(|end| key <= end);
     let mut remote = remote.records.into_iter().take_while(within).peekable();
     let mut local = local.records.into_iter().take_while(within).peekable();
-    let (mut steps, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut steps = Vec::new();
+    let mut writes = Vec::new();
+    let mut bytes = 0;
     loop {
         let order = match (remote.peek(), local.peek()) {
             (Some((remote, _)), Some((local, _))) => remote.cmp(local),

@@ -213,7 +213,8 @@ impl EventBuilder {
             StatusEvent::Progress(to) => ("quorate.progress", to, json!({ "revision": to.get() })),
             StatusEvent::Gap(after, to) => ("quorate.gap", to, json!({ "behind": after.get(), "revision": to.get() })),
         };
-        let (name, number) = (kind.trim_start_matches("quorate."), self.status_events.fetch_add(1, Ordering::Relaxed));
+        let name = kind.trim_start_matches("quorate.");
+        let number = self.status_events.fetch_add(1, Ordering::Relaxed);
         let id = format!("{}/{revision}/{name}/{:016x}-{number}", self.cluster, self.run);
         self.event(id, kind, None, &data)
     }
@@ -251,7 +252,8 @@ mod tests {
     }
 
     fn record(key: &'static str, value: Vec<u8>) -> Record {
-        let (key, value) = (key.into(), Some(value.into()));
+        let key = key.into();
+        let value = Some(value.into());
         Record { key, value, create_revision: 3, mod_revision: 9, version: 2, lease: 0 }
     }
 
@@ -297,7 +299,8 @@ mod tests {
 
     #[test]
     fn a_key_that_is_not_a_valid_cloud_event_subject_appears_only_in_the_event_data() {
-        let (builder, server) = (builder("a/", ""), server(DatarefForm::Value));
+        let builder = builder("a/", "");
+        let server = server(DatarefForm::Value);
         for key in ["a/", "a/x\n", "a/\0", "a/\u{7f}", "a/\u{85}", "a/\u{fdd0}", "a/\u{ffff}", "a/\u{1fffe}"] {
             let event = read(&builder.change(&put(key, "1"), &server)[0]);
             assert_eq!((event.get("subject"), &event["data"]["key"]), (None, &json!(&key[2..])), "{key:?}");
@@ -307,7 +310,8 @@ mod tests {
 
     #[test]
     fn a_redelivered_change_keeps_its_event_id_and_each_listing_gets_new_event_ids() {
-        let (builders, server) = ([(); 2].map(|()| builder("", "")), server(DatarefForm::Value));
+        let builders = [(); 2].map(|()| builder("", ""));
+        let server = server(DatarefForm::Value);
         let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1"), &server));
         assert_eq!(one, other);
         let listed = builders
@@ -340,7 +344,8 @@ mod tests {
 
     #[test]
     fn the_dataref_of_a_listed_key_names_the_revision_of_the_listing() {
-        let (record, server) = (record("k", vec![b'x'; 1_000]), server(DatarefForm::ValueInHistory));
+        let record = record("k", vec![b'x'; 1_000]);
+        let server = server(DatarefForm::ValueInHistory);
         let mut event = builder("", "").listed(record, &part("", ""), Revision::new(40), &server);
         assert!(event.use_dataref());
         assert_eq!(read(&event)["dataref"], "http://n1:7480/v1/kv/k?revision=40");

@@ -81,7 +81,8 @@ impl SyncRunner {
         let builder = EventBuilder::new(own, declaration.data.clone());
         let sink = declaration.sink.as_deref().unwrap_or_default().parse::<Sink>();
         let sink = sink.map_err(|error| Interrupt::Failed(error.to_string()))?;
-        let (files, replacement) = (self.files.clone(), self.sink.clone());
+        let files = self.files.clone();
+        let replacement = self.sink.clone();
         let mut connection = SinkConnection {
             declaration: declaration.clone(),
             sink,
@@ -95,7 +96,8 @@ impl SyncRunner {
         self.observe_revision(self.node.revision());
         // Connect at once, so that a wrong address is reported even if there is nothing to deliver.
         connection.connect().await.map_err(Interrupt::Failed)?;
-        let (mut at, mut has_delivered) = (mirror.progress, true);
+        let mut at = mirror.progress;
+        let mut has_delivered = true;
         if at.source != Some(own) {
             // A zero cluster id means that a replica was corrupt. Undelivered changes are intact, but any event already
             // delivered may be wrong.
@@ -165,7 +167,8 @@ impl SyncRunner {
     /// Delivers the changes up to now, before a snapshot. The sink may be ahead of the saved progress, and an older
     /// snapshot would overwrite its newer values.
     async fn catch_up(&mut self, connection: &mut SinkConnection, at: &mut MirrorProgress) -> Result<(), Interrupt> {
-        let (to, mut watcher) = (self.view(None).await?.revision(), self.watcher(connection, at)?);
+        let to = self.view(None).await?.revision();
+        let mut watcher = self.watcher(connection, at)?;
         while watcher.delivered() < to {
             self.deliver_next(connection, &mut watcher, at, clock::now() + POLL_INTERVAL).await?;
         }
@@ -220,7 +223,8 @@ impl SyncRunner {
         mut at: MirrorProgress,
     ) -> Result<(), Interrupt> {
         let mut watcher = self.watcher(connection, &at)?;
-        let (mut saved_at, mut notified_at) = (clock::now(), clock::now());
+        let mut saved_at = clock::now();
+        let mut notified_at = clock::now();
         while let Some(period) = connection.declaration.period_ms.map(Duration::from_millis) {
             let to = self.node.revision();
             while watcher.delivered() < to {

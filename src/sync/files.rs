@@ -65,7 +65,9 @@ impl SyncFiles {
     ) -> Result<T, String> {
         let path = |name: &Option<String>| name.as_deref().map(|name| self.path(name)).transpose();
         let SyncDeclaration { cacert_file, cert_file, cert_key_file, .. } = declaration;
-        let (authorities, certificate, key) = (path(cacert_file)?, path(cert_file)?, path(cert_key_file)?);
+        let authorities = path(cacert_file)?;
+        let certificate = path(cert_file)?;
+        let key = path(cert_key_file)?;
         build(authorities.as_deref(), certificate.as_deref().zip(key.as_deref())).map_err(|error| error.to_string())
     }
 

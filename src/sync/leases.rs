@@ -61,7 +61,8 @@ impl SyncRunner {
             return self.apply_steps(was, steps.into_iter().map(|leased| leased.step).collect()).await;
         }
         look_up_ttls(&source.client, parts, &mut steps).await?;
-        let (name, was) = (self.name.clone(), was.clone());
+        let name = self.name.clone();
+        let was = was.clone();
         self.propose(MirrorChange::TakeLeased { name, was, steps, completes_leases: false }).await
     }
 
@@ -78,7 +79,8 @@ impl SyncRunner {
         let read = ReadOptions { revision: Some(at.revision), ..ReadOptions::default() };
         let options = ListOptions { read, page_records: Some(SCAN_KEYS), keys_only: true, ..ListOptions::default() };
         for part in parts.iter().filter(|_| at.revision != Revision::ZERO) {
-            let (keys, mut cursor) = (range(&part.from, None)?, None);
+            let keys = range(&part.from, None)?;
+            let mut cursor = None;
             loop {
                 let page = self.pager.page(&source.client, (&keys, cursor.as_deref()), options, false).await?;
                 let outdated = self.outdated_leases(part, &page.items).await?;
@@ -94,7 +96,8 @@ impl SyncRunner {
             }
         }
         if self.lacks_leases() {
-            let (name, was) = (self.name.clone(), at.clone());
+            let name = self.name.clone();
+            let was = at.clone();
             self.propose(MirrorChange::TakeLeased { name, was, steps: Vec::new(), completes_leases: true }).await?;
         }
         Ok(())
@@ -111,7 +114,8 @@ impl SyncRunner {
             let keys = local_keys(std::slice::from_ref(part), &record.key).filter(|key| Key::new(key.clone()).is_ok());
             wanted.extend(keys.map(|key| (key, lease_of(record))));
         }
-        let (view, name) = (self.view(None).await?, self.name.clone());
+        let view = self.view(None).await?;
+        let name = self.name.clone();
         let compare = move || {
             let mut outdated = Vec::new();
             for (key, lease) in wanted {

@@ -18,7 +18,8 @@ const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 impl SyncRunner {
     /// Runs one round.
     pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-        let (source, handled) = (self.connect(declaration).await?, self.handled_faults());
+        let source = self.connect(declaration).await?;
+        let handled = self.handled_faults();
         let faults = tokio::select! {
             biased;
             faults = source.wait_for_fault(&handled) => faults,
@@ -33,7 +34,9 @@ impl SyncRunner {
         mirror: Mirror,
         declaration: &SyncDeclaration,
     ) -> Result<(), Interrupt> {
-        let (progress, parts, contacted_at) = (mirror.progress, &declaration.data, self.status.at);
+        let progress = mirror.progress;
+        let parts = &declaration.data;
+        let contacted_at = self.status.at;
         let newest = match self.verify_source(source, parts, &progress).await {
             Ok(newest) => newest,
             Err(error) => {
@@ -160,7 +163,8 @@ impl SyncRunner {
             let brings = |part: &SyncPart| declaration.data.iter().any(|own| overlap(&part.into, &own.from));
             is_active && sync.sink.is_none() && sync.data.iter().any(brings)
         };
-        let (mut upstream, mut trouble) = (BTreeSet::new(), None);
+        let mut upstream = BTreeSet::new();
+        let mut trouble = None;
         for sync in theirs.into_iter().filter(feeds_the_source_keys) {
             let clusters: Vec<u64> = sync.source_cluster_id.into_iter().chain(sync.upstream).collect();
             if clusters.contains(&own) {

@@ -77,7 +77,8 @@ struct Context {
 
 /// Runs the syncs of a started node until it stops. `files` is the directory with their secrets and certificates.
 pub(crate) async fn run(node: Node, files: PathBuf, stopping: CancellationToken) {
-    let (files, tasks) = (SyncFiles(files), TaskTracker::new());
+    let files = SyncFiles(files);
+    let tasks = TaskTracker::new();
     checks::install(&node, files.clone());
     host::spawn(&tasks, stopping.clone().run_until_cancelled_owned(checks::watch_files(node.clone(), files.clone())));
     supervise(Context { node, files, client: Client::builder(), sink: None, tasks, stopping }).await;
@@ -86,20 +87,23 @@ pub(crate) async fn run(node: Node, files: PathBuf, stopping: CancellationToken)
 /// Runs only the feeds of a started node, and delivers their events to `sink`. For the simulation, which has no sockets or files.
 #[doc(hidden)]
 pub async fn keep_feeds(node: Node, sink: EventSink, stopping: CancellationToken) {
-    let (files, tasks) = (SyncFiles(PathBuf::new()), TaskTracker::new());
+    let files = SyncFiles(PathBuf::new());
+    let tasks = TaskTracker::new();
     supervise(Context { node, files, client: Client::builder(), sink: Some(sink), tasks, stopping }).await;
 }
 
 /// Runs the mirrors of a started node, and hands their requests to `send`. For the simulation.
 #[doc(hidden)]
 pub async fn keep_mirrors(node: Node, send: Arc<SendFn>, stopping: CancellationToken) {
-    let (files, tasks) = (SyncFiles(PathBuf::new()), TaskTracker::new());
+    let files = SyncFiles(PathBuf::new());
+    let tasks = TaskTracker::new();
     supervise(Context { node, files, client: Client::builder().simulated(send), sink: None, tasks, stopping }).await;
 }
 
 /// Runs one sync. Never returns.
 async fn run_sync(context: Context, runner: SyncRunner, is_feed: bool) {
-    let (name, copier) = (runner.name.clone(), Arc::clone(&runner.user_copier));
+    let name = runner.name.clone();
+    let copier = Arc::clone(&runner.user_copier);
     // Boxed, because the future contains the clients of all sinks.
     let keys = Box::pin(runner.run());
     if is_feed {
@@ -134,7 +138,8 @@ async fn supervise(context: Context) {
         });
         for (name, mirror) in mirrors.iter() {
             if !running.contains_key(name) && wanted(name).is_some() {
-                let (stop, declaration) = (stopping.child_token(), mirror.declaration.clone());
+                let stop = stopping.child_token();
+                let declaration = mirror.declaration.clone();
                 let runner = SyncRunner::new(context.clone(), name.to_owned(), updates.clone());
                 host::spawn(
                     tasks,

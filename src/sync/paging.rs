@@ -69,7 +69,8 @@ mod tests {
             let keys: u32 = query.split('&').find_map(|pair| pair.strip_prefix("limit=")).unwrap().parse().unwrap();
             (key_time * keys, r#"{"revision":1,"count":0,"items":[]}"#)
         });
-        let (mut pager, options) = (Pager::default(), ListOptions { page_records: Some(500), ..Default::default() });
+        let mut pager = Pager::default();
+        let options = ListOptions { page_records: Some(500), ..Default::default() };
         for round in 1..9 {
             if pager.page(&client, (&KeyRange::all(), None), options, true).await.is_ok() {
                 return round;

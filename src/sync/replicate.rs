@@ -60,11 +60,13 @@ impl SyncRunner {
         let options = WatchOptions { from_revision: Some(at.revision.next()), ..WatchOptions::default() };
         let selector = Selector::Range(covering_range(parts.iter().map(|part| part.from.as_str()))?);
         let mut messages = pin!(source.client.watch_once(&selector, options));
-        let (mut received, began) = (at.revision, clock::now());
+        let mut received = at.revision;
+        let began = clock::now();
         let mut pending = PendingSteps { source, parts, at, steps: Vec::new(), keys: 0, bytes: 0, proposed_at: began };
         // `probed` is the newest source revision that a probe reported. `overdue` is its value at the last progress
         // notification, which the watch must reach by the next one.
-        let (mut probed, mut overdue) = (Revision::ZERO, Revision::ZERO);
+        let mut probed = Revision::ZERO;
+        let mut overdue = Revision::ZERO;
         loop {
             let is_over = match until {
                 Some(until) => pending.at.revision >= until,
@@ -99,7 +101,8 @@ impl SyncRunner {
                     if leader.is_none() || revision < overdue.get() {
                         return Err(self.try_next_member());
                     }
-                    (received, overdue) = (received.max(Revision::new(revision)), probed);
+                    received = received.max(Revision::new(revision));
+                    overdue = probed;
                 }
                 Some(Ok(WatchMessage::Compacted { .. })) => {
                     self.flush(&mut pending).await?;
@@ -166,7 +169,8 @@ impl SyncRunner {
 
     /// Proposes the pending steps.
     async fn flush(&mut self, pending: &mut PendingSteps<'_>) -> Result<(), Interrupt> {
-        (pending.keys, pending.bytes) = (0, 0);
+        pending.keys = 0;
+        pending.bytes = 0;
         let Some(now) = pending.steps.last().map(|leased| leased.step.now.clone()) else { return Ok(()) };
         let steps = std::mem::take(&mut pending.steps);
         self.apply_leased_steps(pending.source, pending.parts, &pending.at, steps).await?;
@@ -174,7 +178,8 @@ impl SyncRunner {
         if self.node.mirrors().get(&self.name).is_none_or(|mirror| mirror.progress != now) {
             return Err(Interrupt::Changed);
         }
-        (pending.at, pending.proposed_at) = (now, clock::now());
+        pending.at = now;
+        pending.proposed_at = clock::now();
         Ok(())
     }
 }
@@ -224,7 +229,8 @@ fn invalid_key(key: &Key, local_len: usize) -> String {
 
 /// The step for the changes of one revision of the source.
 pub(super) fn step(at: &MirrorProgress, parts: &[SyncPart], revision: u64, events: Vec<WatchEvent>) -> LeasedStep {
-    let (mut writes, mut leases) = (Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut leases = Vec::new();
     for event in events {
         let (lease, key, value) = match event {
             WatchEvent::Put { record, .. } => (lease_of(&record), record.key, Some(record.value.unwrap_or_default())),

@@ -128,7 +128,9 @@ impl From<CopyError> for Interrupt {
 impl SyncRunner {
     pub(super) fn new(context: Context, name: String, mirrors: latest_value::Receiver<Mirrors>) -> Self {
         let Context { node, files, client, sink, tasks, stopping } = context;
-        let (status, attempt, unsynced) = (SourceStatus::default(), SwitchoverAttempt::inherited(), VecDeque::new());
+        let status = SourceStatus::default();
+        let attempt = SwitchoverAttempt::inherited();
+        let unsynced = VecDeque::new();
         let user_copier = Arc::new(Mutex::new(UserCopier::new(node.clone(), name.clone())));
         Self {
             node,

@@ -118,7 +118,8 @@ async fn send_by_key<F: Future<Output = Result<(), DeliveryError>>>(
     for event in events.drain(..) {
         by_key.entry(event.key.clone()).or_default().push(event);
     }
-    let (send, has_failed) = (&send, &AtomicBool::new(false));
+    let send = &send;
+    let has_failed = &AtomicBool::new(false);
     let lane = |mut lane: Vec<Event>| async move {
         for at in 0..lane.len() {
             if has_failed.load(Ordering::Relaxed) {

@@ -49,7 +49,8 @@ impl Source {
             builder = builder.token(token);
         }
         let urls = &declaration.source;
-        let (mut position, mut unreachable) = (first % urls.len().max(1), None);
+        let mut position = first % urls.len().max(1);
+        let mut unreachable = None;
         for _ in 0..urls.len() {
             match probe(&single(&builder, &urls[position])?).await {
                 Err(error) if is_member_failure(&error) => {

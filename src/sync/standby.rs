@@ -71,7 +71,8 @@ async fn check_users(
     mirror: &Mirror,
     deadline: Instant,
 ) -> Vec<StandbyWarning> {
-    let (users, mirrors) = (node.users(), node.mirrors());
+    let users = node.users();
+    let mirrors = node.mirrors();
     // Without authentication, every application is served.
     if !users.auth_enabled() {
         return Vec::new();
@@ -118,9 +119,11 @@ async fn check_copies(
     if mirror.is_paused {
         return Err(format!("the mirror is paused; run 'quorate sync resume {sync}'"));
     }
-    let (source, mut copier) = (connect(files, mirror).await?, UserCopier::new(node.clone(), sync.to_owned()));
+    let source = connect(files, mirror).await?;
+    let mut copier = UserCopier::new(node.clone(), sync.to_owned());
     // The entries that have differed in every comparison so far. Others are only in transit.
-    let (began, mut pending) = (clock::now(), None::<BTreeSet<EntryId>>);
+    let began = clock::now();
+    let mut pending = None::<BTreeSet<EntryId>>;
     loop {
         let why = match copier.plan(&source.client).await {
             Ok(plan) => {
@@ -142,7 +145,8 @@ async fn check_copies(
 
 fn clash_warnings(sync: &str, clashes: &[(EntryId, ClashReason)]) -> Vec<StandbyWarning> {
     let describe = |(id, reason): &(EntryId, ClashReason)| {
-        let (kind, name) = (id.kind.name(), shell_word(&id.name));
+        let kind = id.kind.name();
+        let name = shell_word(&id.name);
         let remove =
             format!("quorate auth {kind} {} {name}", if id.kind == EntryKind::Token { "revoke" } else { "remove" });
         match reason {

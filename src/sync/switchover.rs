@@ -130,7 +130,8 @@ impl SyncRunner {
 
     async fn switch_forward(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let reverse = ReverseMirror::new(&self.node, &self.name, declaration).map_err(Interrupt::Failed)?;
-        let (source, parts) = (self.connect(declaration).await?, &declaration.data);
+        let source = self.connect(declaration).await?;
+        let parts = &declaration.data;
         // Check only the source's cluster id: `complete_switch` may have raised the mirror's revision above the
         // source's.
         let identity = MirrorProgress { revision: Revision::ZERO, ..mirror.progress.clone() };
@@ -222,7 +223,8 @@ impl SyncRunner {
 
     /// Makes the source writable again and returns to following, unless the switchover is past its commit point.
     async fn roll_back(&mut self, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-        let (name, reason) = (self.name.clone(), self.attempt.reason.clone());
+        let name = self.name.clone();
+        let reason = self.attempt.reason.clone();
         let remedy = format!("if the source refuses writes, run 'quorate sync promote {name}' there");
         let mut outcome = "the switchover failed and was rolled back".to_owned();
         if self.attempt.may_be_fenced {
@@ -245,7 +247,8 @@ impl SyncRunner {
         self.node.set_failed_switch(&name, Some(format!("{outcome}: {reason}")));
         // Only a pause clears the switching state, and a pause stops this runner, so another task must resume the mirror.
         let (done, finished) = tokio::sync::oneshot::channel();
-        let (node, stopping) = (self.node.clone(), self.stopping.clone());
+        let node = self.node.clone();
+        let stopping = self.stopping.clone();
         host::spawn(&self.tasks, async move {
             stopping.run_until_cancelled(pause_and_resume(node, name)).await;
             let _ = done.send(());

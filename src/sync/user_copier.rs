@@ -155,7 +155,8 @@ impl UserCopier {
 
     /// Rejects a source that was replaced or has lost data: the users that it lacks would be removed here.
     fn check_source(&self, mirror: &Mirror, reply: &Response<UserExportReply>) -> Result<CopyContext, CopyError> {
-        let (own, source) = (self.node.ids_and_term().0, mirror.progress.source.ok_or(CopyError::Changed)?);
+        let own = self.node.ids_and_term().0;
+        let source = mirror.progress.source.ok_or(CopyError::Changed)?;
         // The end of a switchover may raise the mirror's revision above the source's.
         let has_lost_data = reply.revision < mirror.progress.revision && !mirror.is_switching;
         if reply.value.cluster_id != source.get() || has_lost_data {

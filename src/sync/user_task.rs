@@ -23,7 +23,9 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Copies users whenever the mirror is set to. Never returns.
 pub(super) async fn run(context: Context, name: String, copier: Arc<Mutex<UserCopier>>) {
-    let (node, mut source, mut reported) = (&context.node, None, None);
+    let node = &context.node;
+    let mut source = None;
+    let mut reported = None;
     loop {
         let is_copying = node.users().copying_sync() == Some(name.as_str());
         let passed = if is_copying { Box::pin(pass(&context, &name, &mut source, &copier)).await } else { Ok(()) };

@@ -9,7 +9,9 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 /// A writer to all outputs, and the files that can't be opened. It includes standard error if there is such a file, or
 /// no output.
 pub(super) fn open(outputs: &[String]) -> (BoxMakeWriter, Vec<(&str, io::Error)>) {
-    let (mut writers, mut failures, mut has_stderr) = (Vec::new(), Vec::new(), false);
+    let mut writers = Vec::new();
+    let mut failures = Vec::new();
+    let mut has_stderr = false;
     for output in outputs {
         match output.as_str() {
             // systemd sends standard error to the journal.

@@ -12,7 +12,8 @@ pub const PLAIN_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 #[must_use]
 pub fn plain_text(open_metrics: &str) -> String {
     let mut plain = String::with_capacity(open_metrics.len());
-    let (mut help, mut is_left_out) = ("", false);
+    let mut help = "";
+    let mut is_left_out = false;
     for line in open_metrics.lines() {
         // Hold HELP back until TYPE is read: in this format both lines need the series' suffix, such as `_total`.
         if let Some(described) = line.strip_prefix("# HELP ") {

@@ -68,7 +68,8 @@ pub(crate) fn ran_in_child_process() -> bool {
     let output = env::current_exe()
         .and_then(|program| Command::new(program).args(["--exact", &name]).env(IN_CHILD, "1").output())
         .expect("the test program can start itself");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && stdout.contains(" 1 passed;"), "{stdout}{stderr}");
     true
 }

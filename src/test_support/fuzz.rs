@@ -45,7 +45,8 @@ pub(crate) fn run(examples: impl IntoIterator<Item = impl AsRef<[u8]>>, mut pars
     assert!(examples.iter().any(|example| parse(example)), "the parser accepts none of the examples");
     let mut random = SmallRng::seed_from_u64(setting("QUORATE_TEST_FUZZ_SEED"));
     let end = Instant::now() + Duration::from_secs(setting("QUORATE_TEST_FUZZ_SECONDS"));
-    let (mut inputs, mut taken) = (0, 0);
+    let mut inputs = 0;
+    let mut taken = 0;
     while inputs < INPUTS_MIN || Instant::now() < end {
         let mut input = examples.choose(&mut random).expect("the list is not empty").clone();
         for _ in 0..*[1, 1, 2, 5].choose(&mut random).expect("the list is not empty") {
@@ -64,8 +65,10 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
         let begin = random.random_range(0..=len);
         begin..len.min(begin + random.random_range(1..=16))
     };
-    let (here, there) = (span(input.len()), span(other.len()));
-    let (at, edge) = (here.start, EDGES.choose(random).expect("the list is not empty").to_vec());
+    let here = span(input.len());
+    let there = span(other.len());
+    let at = here.start;
+    let edge = EDGES.choose(random).expect("the list is not empty").to_vec();
     let (replaced, new) = match random.random_range(0..9) {
         0 => (at..at + 1, vec![input.get(at).unwrap_or(&0) ^ (1 << random.random_range(0..8))]),
         1 => (at..at + 1, vec![random.random()]),

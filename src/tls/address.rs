@@ -83,7 +83,8 @@ impl AddressCheck {
         if is_known || dns_names.is_empty() {
             return is_known;
         }
-        let (permit, check) = (Arc::clone(&self.lookups).acquire_owned().await, Arc::clone(self));
+        let permit = Arc::clone(&self.lookups).acquire_owned().await;
+        let check = Arc::clone(self);
         let lookup = move || {
             let _permits = (permit, caller_permit);
             let Some(host) = check.find_host(&dns_names, ip) else { return false };

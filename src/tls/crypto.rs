@@ -159,7 +159,8 @@ fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
 
 /// The provider with the cipher suites that the settings allow. rustls offers no version that has no suite.
 pub(super) fn provider(settings: &TlsSettings) -> Result<CryptoProvider, InvalidValue> {
-    let (mut provider, names) = (default_provider(), &settings.cipher_suites);
+    let mut provider = default_provider();
+    let names = &settings.cipher_suites;
     let is_missing = |name: &&String| !provider.cipher_suites.iter().any(|suite| is_named(suite, name));
     let missing: Vec<&String> = names.iter().filter(is_missing).collect();
     let is_obsolete = |name: &str| ["TLS_RSA_WITH_", "_CBC_", "_RC4_"].iter().any(|part| name.contains(part));

@@ -205,7 +205,8 @@ mod tests {
         let (root, by_root) = issue("root", 2300, key(), None);
         let (intermediate, by_intermediate) = issue("intermediate", 2100, key(), Some(&by_root));
         let (node, _) = issue("node", 2200, key(), Some(&by_intermediate));
-        let (at, mut found) = (|year| Some(expiry(year, ChainLink::Node).at), ChainExpiry::default());
+        let at = |year| Some(expiry(year, ChainLink::Node).at);
+        let mut found = ChainExpiry::default();
         found.add(std::slice::from_ref(&node), &[]);
         assert_eq!(found, ChainExpiry { node: at(2200), ca: None });
         found.add(&[node, intermediate], &[root]);

@@ -43,7 +43,8 @@ pub(super) struct Identity {
 
 impl Identity {
     pub(super) fn read(certificate_file: &Path, key_file: &Path) -> Result<Self, InvalidValue> {
-        let (mut chain, key) = (pem::certificates(certificate_file)?, pem::key(key_file)?);
+        let mut chain = pem::certificates(certificate_file)?;
+        let key = pem::key(key_file)?;
         let leaf = chain.iter().enumerate().find_map(|(at, certificate)| Some((at, key_of(certificate, &key)?)));
         let Some((position, key)) = leaf else {
             if let Some(why) = why_unusable(&key) {
@@ -102,7 +103,8 @@ fn key_of(certificate: &CertificateDer<'_>, key: &PrivateKeyDer<'_>) -> Option<P
 /// matches; Java's keytool omits it.
 fn with_public_point(key: &PrivateKeyDer<'_>, public_key_info: &[u8]) -> Option<PrivateKeyDer<'static>> {
     let mut public = elements(public_key_info);
-    let ((_, algorithm), (_, point)) = (public.next()?, public.next()?);
+    let (_, algorithm) = public.next()?;
+    let (_, point) = public.next()?;
     let scalar = ec_scalar(key)?;
     // The point is two bytes of header and two coordinates. Some programs drop a scalar's leading zeros, or add one.
     let zeros = scalar.iter().take_while(|byte| **byte == 0).count();
@@ -152,7 +154,8 @@ mod tests {
 
     fn read(certificates: &str, key: &str) -> Result<Identity, String> {
         let folder = tempfile::tempdir().unwrap();
-        let (certificate_file, key_file) = (folder.path().join("a.crt"), folder.path().join("a.key"));
+        let certificate_file = folder.path().join("a.crt");
+        let key_file = folder.path().join("a.key");
         std::fs::write(&certificate_file, certificates).unwrap();
         std::fs::write(&key_file, key).unwrap();
         let folder = format!("{}/", folder.path().display());
@@ -175,7 +178,8 @@ mod tests {
     #[test]
     fn an_ec_key_without_its_public_point_is_read() {
         for curve in [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384] {
-            let (key, other) = (KeyPair::generate_for(curve).unwrap(), KeyPair::generate_for(curve).unwrap());
+            let key = KeyPair::generate_for(curve).unwrap();
+            let other = KeyPair::generate_for(curve).unwrap();
             let whole = PrivateKeyDer::Pkcs8(key.serialize_der().into());
             let (_, algorithm) = elements(der::content(whole.secret_der()).unwrap()).nth(1).unwrap();
             let fields = [der::encode(INTEGER, &[1]), der::encode(OCTET_STRING, ec_scalar(&whole).unwrap())];

@@ -87,7 +87,8 @@ impl LoadedTls {
         node: &str,
         mut provider: Arc<CryptoProvider>,
     ) -> Result<(), InvalidValue> {
-        let (identity, ca_file) = (settings.identity(), settings.ca.as_deref());
+        let identity = settings.identity();
+        let ca_file = settings.ca.as_deref();
         let server = self.read_identity(settings.peer_files(), ca_file, node)?;
         let caller = self.read_identity(settings.caller_files(), ca_file, node)?;
         let verifier = Arc::new(peer_verifier(settings, self.cluster.as_ref())?);

@@ -199,7 +199,8 @@ mod tests {
             |bytes: &[u8]| tempfile::NamedTempFile::new().inspect(|file| std::fs::write(file, bytes).unwrap()).unwrap();
         let der = crate::tls::pem::certificates(file(issued.certificate.as_bytes()).path()).unwrap();
         crate::test_support::fuzz::run([&der[0][..], issued.certificate.as_bytes(), issued.key.as_bytes()], |bytes| {
-            let (der, file) = (CertificateDer::from(bytes), file(bytes));
+            let der = CertificateDer::from(bytes);
+            let file = file(bytes);
             member(&der).is_ok()
                 | user(&der, None, true).is_some()
                 | crate::tls::leaf::Leaf::new(bytes).has_host("localhost")

@@ -179,7 +179,8 @@ impl NodeTls {
         }
         let loaded = self.0.loaded.load_full();
         let stream = accept(loaded.from_clients.as_ref(), stream, &self.0.client_log).await?;
-        let (cluster, by_common_name) = (loaded.client_cluster.as_ref(), self.0.settings.client_common_name);
+        let cluster = loaded.client_cluster.as_ref();
+        let by_common_name = self.0.settings.client_common_name;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let user = certificate.and_then(|certificate| names::user(certificate, cluster, by_common_name));
         let user = user.map(|user| user.to_string());
@@ -257,7 +258,8 @@ impl NodeTls {
 
     /// Loads the files again when they change, and at once on SIGHUP, until `stop`.
     pub async fn reload_on_change(self, stop: CancellationToken) {
-        let (mut last_error, mut failed) = (String::new(), 0_u64);
+        let mut last_error = String::new();
+        let mut failed = 0_u64;
         let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
         for checks in 0_u64.. {
             self.warn_of_expiry(checks);
@@ -280,7 +282,10 @@ impl NodeTls {
                     tracing::warn!(%error, "the certificates can't be reloaded; the previous ones remain in use");
                 }
                 // The files are replaced one by one and may briefly mismatch, so warn only if the error repeats.
-                Err(error) if error.to_string() != last_error => (last_error, failed) = (error.to_string(), 0),
+                Err(error) if error.to_string() != last_error => {
+                    last_error = error.to_string();
+                    failed = 0;
+                }
                 Err(_) if !failed.is_multiple_of(CHECKS_PER_WARNING) => failed += 1,
                 Err(error) => {
                     failed += 1;

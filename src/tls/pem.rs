@@ -109,7 +109,8 @@ fn is_comment(line: &str) -> bool {
 fn blocks(text: &str) -> Vec<Block<'_>> {
     let mut parts = text.split(BEGIN);
     let mut before = parts.next().unwrap_or_default();
-    let (mut blocks, mut in_comment) = (Vec::new(), false);
+    let mut blocks = Vec::new();
+    let mut in_comment = false;
     for (number, part) in parts.enumerate() {
         let prefix = before.rsplit('\n').next().unwrap_or_default();
         if number == 0 || before.contains('\n') {
@@ -246,7 +247,8 @@ mod tests {
         let issued = ca.member("n1".parse().unwrap(), &[], 10).unwrap();
         let clean = format!("{}{}", issued.certificate, issued.key);
         fs::write(&path, &clean).unwrap();
-        let (certificate, key_) = (certificates(&path).unwrap(), key(&path).unwrap());
+        let certificate = certificates(&path).unwrap();
+        let key_ = key(&path).unwrap();
         let utf16: Vec<u8> = [0xFEFF].into_iter().chain(clean.encode_utf16()).flat_map(u16::to_le_bytes).collect();
         let texts: [Vec<u8>; 13] = [
             clean.replace('\n', " ").into(),
@@ -343,7 +345,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let pem = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap().files().key;
-        let (secret, one_line) = (pem.lines().nth(2).unwrap(), pem.replace('\n', " "));
+        let secret = pem.lines().nth(2).unwrap();
+        let one_line = pem.replace('\n', " ");
         let mut errors = vec![key(Path::new(&pem)).unwrap_err().to_string()];
         for text in [
             one_line.replacen("KEY-----", "KEY", 1),

@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn a_tls_setting_without_effect_is_an_error() {
         let files = TlsFiles { certificate: "a".into(), key: "b".into(), authority: "c".into(), clients: None };
-        let (base, file) = (|| TlsSettings::from(files.clone()), || Some(PathBuf::from("d")));
+        let base = || TlsSettings::from(files.clone());
+        let file = || Some(PathBuf::from("d"));
         assert_eq!((base().check(), TlsSettings::default().check()), (Ok(()), Ok(())));
         for (settings, start) in [
             (TlsSettings { peer_key: file(), ..base() }, "--tls-peer-cert and --tls-peer-key"),

@@ -44,9 +44,10 @@ pub(crate) struct MtlsServer {
 
 impl MtlsServer {
     pub(crate) async fn start() -> Self {
-        let (folder, ca) =
-            (tempfile::tempdir().unwrap(), CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap());
-        let (own, authority) = (folder.path().join("node.pem"), folder.path().join("ca.crt"));
+        let folder = tempfile::tempdir().unwrap();
+        let ca = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap();
+        let own = folder.path().join("node.pem");
+        let authority = folder.path().join("ca.crt");
         let issued = ca.member("n1".parse().unwrap(), &[], 10).unwrap();
         std::fs::write(&own, format!("{}{}", issued.certificate, issued.key)).unwrap();
         std::fs::write(&authority, ca.files().certificate).unwrap();

@@ -179,8 +179,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_connection_comes_from_the_source_ip() {
-        let (listener, ip) =
-            (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), IpAddr::from([127, 0, 0, 9]));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let ip = IpAddr::from([127, 0, 0, 9]);
         let _stream = connect(listener.local_addr().unwrap(), Some(ip)).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().1.ip(), ip);
     }

@@ -288,10 +288,8 @@ mod tests {
     async fn consecutive_frames_of_any_size_arrive_intact() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (mut sender, mut receiver) = (
-            FramedConnection::new(stream).unwrap(),
-            FramedConnection::new(listener.accept().await.unwrap().0).unwrap(),
-        );
+        let mut sender = FramedConnection::new(stream).unwrap();
+        let mut receiver = FramedConnection::new(listener.accept().await.unwrap().0).unwrap();
         let sizes = [0, 1, 8191, 8192, FIRST_BUFFER_BYTES, FIRST_BUFFER_BYTES + 1, 0, 5_000_000, 3, FRAME_BYTES_MAX];
         let sending = async {
             for size in sizes {

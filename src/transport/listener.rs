@@ -141,7 +141,8 @@ impl ListenerContext {
             let _ = stream.try_write(&handshake::answer(SUPPORTED_VERSIONS, Err(HandshakeRejection::Busy)));
             return;
         };
-        let (context, guards) = (Arc::clone(self), (slot, self.metrics.connection_opened()));
+        let context = Arc::clone(self);
+        let guards = (slot, self.metrics.connection_opened());
         tracker.spawn(async move {
             let _guards = guards;
             if let Err(end) = context.serve_connection(stream, uses_tls).await {

@@ -151,7 +151,8 @@ impl MemoryTransport {
         request: Bytes,
         sent: &mut bool,
     ) -> Result<Bytes, &'static str> {
-        let (network, from) = (&self.network, self.address.as_str());
+        let network = &self.network;
+        let from = self.address.as_str();
         if !network.pass(from, to).await {
             return Err("the link is cut");
         }
@@ -200,7 +201,8 @@ impl MemoryTransport {
                 Err(_elapsed) => "the deadline passed",
             }
         };
-        let (peer, reason) = (to.to_owned(), reason.to_owned());
+        let peer = to.to_owned();
+        let reason = reason.to_owned();
         Err(if sent { CallError::NoAnswer { peer, reason } } else { CallError::Unreachable { peer, reason } })
     }
 }

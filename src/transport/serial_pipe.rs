@@ -33,7 +33,9 @@ impl Pipe for SerialPipe {
     fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
             let call = self.call.get_or_insert_with(|| {
-                let (transport, peer, channel) = (Arc::clone(&self.transport), self.peer.clone(), self.channel);
+                let transport = Arc::clone(&self.transport);
+                let peer = self.peer.clone();
+                let channel = self.channel;
                 let request = self.unsent.pop_front();
                 Box::pin(async move {
                     match request {

@@ -355,7 +355,8 @@ impl TcpTransport {
 
     /// Sends a request and reads its response.
     async fn exchange(&self, call: &mut Call<'_>, request: &[u8]) -> Result<Bytes, ExchangeError> {
-        let (peer, pool) = (call.peer, call.peer.pool(call.channel));
+        let peer = call.peer;
+        let pool = call.peer.pool(call.channel);
         let Ok(_slot) = pool.slots.acquire().await else {
             return Err(ExchangeError::NotSent("the transport is closed".to_owned()));
         };

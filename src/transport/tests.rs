@@ -100,9 +100,11 @@ async fn assert_answers(rig: &dyn Rig) {
 }
 
 async fn calls_on_all_channels_at_once_get_their_own_answers(rig: &mut dyn Rig) {
-    let (transport, address) = (rig.transport(), rig.address());
+    let transport = rig.transport();
+    let address = rig.address();
     let calls = (0..300).map(|call| {
-        let (transport, address) = (Arc::clone(&transport), address.clone());
+        let transport = Arc::clone(&transport);
+        let address = address.clone();
         tokio::spawn(async move {
             let request = Bytes::from(format!("call {call}"));
             let channel = Channel::ALL[call % Channel::ALL.len()];

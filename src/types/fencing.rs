@@ -45,7 +45,8 @@ mod tests {
     #[test]
     fn a_cluster_restored_from_any_earlier_state_starts_above_every_revision_used_so_far() {
         let mut random = SmallRng::seed_from_u64(1);
-        let (mut now, mut states) = (NOW, vec![3, UNSEEN_REVISIONS + 3]);
+        let mut now = NOW;
+        let mut states = vec![3, UNSEEN_REVISIONS + 3];
         for _ in 0..1_000 {
             let start = Revision::new(*states.choose(&mut random).unwrap()).above_unseen(WallTime::new(now)).get();
             assert!(states.iter().all(|seen| *seen < start));

@@ -67,7 +67,8 @@ impl ValueField {
 
 /// Splits byte strings into those that are UTF-8, and the others in base64.
 pub(super) fn split(all: &[Bytes]) -> (Vec<String>, Vec<String>) {
-    let (mut texts, mut others) = (Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut others = Vec::new();
     for bytes in all {
         match std::str::from_utf8(bytes) {
             Ok(text) => texts.push(text.to_owned()),

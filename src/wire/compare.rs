@@ -125,7 +125,8 @@ impl TryFrom<CompareFields> for Compare {
             (raw.start.take(), raw.start_base64.take()),
             (raw.end.take(), raw.end_base64.take()),
         ];
-        let (op, selector) = (raw.op, Selector::read(sent, false)?);
+        let op = raw.op;
+        let selector = Selector::read(sent, false)?;
         let target = CompareTarget::try_from(raw)?;
         Ok(match selector {
             Some(Selector::Key(key)) => Self { key, target, op },

@@ -86,7 +86,8 @@ impl Serialize for LeaseInfo {
 impl LeaseInfo {
     pub(crate) fn new(lease: LeaseReply, remaining_seconds: u64, keys: Vec<Bytes>, mut more_keys: bool) -> Self {
         let LeaseReply { id, ttl_seconds } = lease;
-        let (mut texts, mut others) = (Vec::new(), Vec::new());
+        let mut texts = Vec::new();
+        let mut others = Vec::new();
         // Reserve space for the other fields.
         let mut bytes = 1_024;
         for key in keys {

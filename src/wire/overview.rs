@@ -101,7 +101,8 @@ impl ClusterReply {
     pub fn zones(&self) -> Vec<ZoneStatus> {
         let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();
         for member in &self.members {
-            let (zone, votes) = (zones.entry(&member.zone).or_default(), member.role == MemberRole::Voter);
+            let zone = zones.entry(&member.zone).or_default();
+            let votes = member.role == MemberRole::Voter;
             zone.voters += u64::from(votes);
             zone.learners += u64::from(!votes);
             zone.reachable_voters += u64::from(votes && member.reachable);
@@ -229,7 +230,8 @@ mod tests {
                 "zone": zone, "role": role, "reachable": reachable });
             serde_json::from_value::<MemberInfo>(fields).unwrap()
         };
-        let (up, down) = (|zone| (zone, "voter", true), |zone| (zone, "voter", false));
+        let up = |zone| (zone, "voter", true);
+        let down = |zone| (zone, "voter", false);
         let members = [up("a"), up("a"), up("b"), down("b"), up("c"), ("d", "learner", true)].map(member).to_vec();
         let quorum = QuorumInfo::of(&members);
         let cluster = ClusterReply { cluster_id: 1, term: 1, leader: None, view: ViewSource::Local, members, quorum };

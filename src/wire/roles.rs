@@ -42,7 +42,9 @@ impl TryFrom<RangeRightFields> for RangeRight {
     type Error = String;
 
     fn try_from(raw: RangeRightFields) -> Result<Self, String> {
-        let (key, start, end) = ((raw.key, raw.key_base64), (raw.start, raw.start_base64), (raw.end, raw.end_base64));
+        let key = (raw.key, raw.key_base64);
+        let start = (raw.start, raw.start_base64);
+        let end = (raw.end, raw.end_base64);
         let is_given = |(plain, base64): &(Option<String>, Option<String>)| plain.is_some() || base64.is_some();
         // A forgotten bound must not grant more than was meant.
         let is_complete = is_given(&start) == is_given(&end);

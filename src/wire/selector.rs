@@ -30,7 +30,8 @@ impl Selector {
     /// Decodes `key`, `prefix`, `start` and `end`, and combines them with [`Self::of_parts`].
     pub(super) fn read([key, prefix, start, end]: [FieldPair; 4], both_bounds: bool) -> Result<Option<Self>, String> {
         let part = |name, (plain, base64)| bytestring::take(name, plain, base64);
-        let (key, prefix) = (part(KEY, key)?, part(PREFIX, prefix)?);
+        let key = part(KEY, key)?;
+        let prefix = part(PREFIX, prefix)?;
         Self::of_parts(key, prefix, part(START, start)?, part(END, end)?, both_bounds)
     }
 

@@ -272,7 +272,8 @@ impl SyncDeclaration {
             [("period_ms", self.period_ms, PERIOD_MS), ("verify_ms", self.verify_ms, VERIFY_MS)]
         {
             if value.is_some_and(|value| !allowed.contains(&value)) {
-                let (least, most) = (allowed.start(), allowed.end());
+                let least = allowed.start();
+                let most = allowed.end();
                 return Err(Invalid::request(format!("`{name}` must be {least} to {most}")));
             }
         }

@@ -114,13 +114,15 @@ impl TryFrom<WatchEventFields> for WatchEvent {
 
     fn try_from(raw: WatchEventFields) -> Result<Self, String> {
         let key = bytestring::need(KEY, raw.key, raw.key_base64)?;
-        let (mod_revision, prev) = (raw.mod_revision, raw.prev);
+        let mod_revision = raw.mod_revision;
+        let prev = raw.prev;
         let event = match raw.kind.as_str() {
             "put" => {
                 let value = Some(bytestring::need(VALUE, raw.value, raw.value_base64)?);
                 let number = |name: &str, number: Option<u64>| number.ok_or_else(|| format!("`{name}` is missing"));
                 let create_revision = number("create_revision", raw.create_revision)?;
-                let (version, lease) = (number("version", raw.version)?, number("lease", raw.lease)?);
+                let version = number("version", raw.version)?;
+                let lease = number("lease", raw.lease)?;
                 Self::Put { record: Record { key, value, create_revision, mod_revision, version, lease }, prev }
             }
             "delete" => Self::Delete { key, mod_revision, prev },

@@ -172,7 +172,8 @@ mod tests {
     async fn a_connection_closed_while_idle_is_detected_and_reports_the_request_as_unsent() {
         for checks_first in [true, false] {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let (host, port) = ("127.0.0.1".to_owned(), listener.local_addr().unwrap().port());
+            let host = "127.0.0.1".to_owned();
+            let port = listener.local_addr().unwrap().port();
             let endpoint =
                 Endpoint { host, port, authority: HeaderValue::from_static("h"), tls: None, authorization: None };
             let closed = serve_once(listener);
@@ -192,7 +193,8 @@ mod tests {
     #[tokio::test]
     async fn a_rejected_certificate_does_not_leave_the_outcome_unknown() {
         let server = tls::tests::MtlsServer::start().await;
-        let (host, authority) = ("127.0.0.1".to_owned(), HeaderValue::from_static("h"));
+        let host = "127.0.0.1".to_owned();
+        let authority = HeaderValue::from_static("h");
         let endpoint =
             Endpoint { host, port: server.port, authority, tls: Some(server.client_tls()), authorization: None };
         let request = Request::put("/").header("host", "h").body(Full::default()).unwrap();

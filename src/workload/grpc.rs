@@ -12,10 +12,13 @@ use crate::tls::{ClientTls, Stream};
 
 /// Connects at once. If the connection breaks, the next call opens a new one. A call is never retried.
 pub(super) async fn connect(endpoint: &Endpoint) -> io::Result<Client> {
-    let (host, port, tls) = (endpoint.host.clone(), endpoint.port, endpoint.tls.as_ref().map(ClientTls::for_http2));
+    let host = endpoint.host.clone();
+    let port = endpoint.port;
+    let tls = endpoint.tls.as_ref().map(ClientTls::for_http2);
     let scheme = if tls.is_some() { "https" } else { "http" };
     let connector = tower::service_fn(move |_| {
-        let (host, tls) = (host.clone(), tls.clone());
+        let host = host.clone();
+        let tls = tls.clone();
         async move {
             let stream = Names::system().connect(&host, port, Server::Unverified).await?;
             stream.set_nodelay(true)?;

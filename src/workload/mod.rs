@@ -216,7 +216,9 @@ pub fn run_with(
     let (running, done) = mpsc::sync_channel::<()>(1);
     let mut handles = Vec::new();
     for (thread, stats) in thread_stats.iter().enumerate() {
-        let (plan, stats, running) = (plan.clone(), stats.clone(), running.clone());
+        let plan = plan.clone();
+        let stats = stats.clone();
+        let running = running.clone();
         let share = |of: usize| (thread..of).step_by(threads).collect::<Vec<usize>>();
         let watchers = if let Kind::Watch { watchers } = config.kind { share(watchers) } else { Vec::new() };
         let clients = share(config.clients);

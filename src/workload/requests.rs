@@ -91,7 +91,8 @@ impl Plan {
                     Operation::Get => build(endpoint, Method::GET, path(""), Bytes::new()),
                     Operation::Stale => build(endpoint, Method::GET, path("?consistency=stale"), Bytes::new()),
                     Operation::Txn => {
-                        let (own, other) = (self.text(key), self.text(self.key(random)));
+                        let own = self.text(key);
+                        let other = self.text(self.key(random));
                         let value = self.value(random);
                         let body = json!({
                             "compare": [{"key": own, "target": "version", "op": ">=", "value": 0}],
@@ -146,7 +147,8 @@ impl Plan {
                 if let Some(last) = end.last_mut() {
                     *last += 1;
                 }
-                let (start, end) = (BASE64.encode(&self.config.key_prefix), BASE64.encode(end));
+                let start = BASE64.encode(&self.config.key_prefix);
+                let end = BASE64.encode(end);
                 let body = json!({"create_request": {"key": start, "range_end": end}});
                 build(endpoint, Method::POST, "/v3/watch".to_owned(), body.to_string().into())
             }
@@ -167,7 +169,8 @@ impl Plan {
             }
             Protocol::EtcdGateway => {
                 let put = |key| {
-                    let (key, value) = (BASE64.encode(self.text(key)), BASE64.encode(self.value(random)));
+                    let key = BASE64.encode(self.text(key));
+                    let value = BASE64.encode(self.value(random));
                     json!({"requestPut": {"key": key, "value": value}})
                 };
                 ("/v3/kv/txn", json!({"success": keys.map(put).collect::<Vec<_>>()}))

@@ -56,7 +56,9 @@ impl Counts {
         let histogram = || {
             Histogram::new_with_bounds(1, LATENCY_MAX_US, LATENCY_DIGITS).expect("the bounds and digits are constants")
         };
-        let (reads, writes, refusals) = (histogram(), histogram(), histogram());
+        let reads = histogram();
+        let writes = histogram();
+        let refusals = histogram();
         Self { reads, writes, refusals, refused: 0, unavailable: 0, unknown: 0, errors: BTreeMap::new() }
     }
 
@@ -228,7 +230,8 @@ impl StatsReader {
     }
 
     pub(super) fn progress(&mut self) -> Progress {
-        let (now, total) = (clock::now(), self.total());
+        let now = clock::now();
+        let total = self.total();
         let all = total.all();
         let mut recent = all.clone();
         // Counts only grow, so subtracting can't fail.

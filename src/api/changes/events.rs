@@ -46,13 +46,16 @@ pub(super) struct Group {
 
 impl Group {
     fn of(change: &PastChange) -> Self {
-        let (revision, deletes, key) = (change.revision(), u64::from(change.is_delete), change.key.clone());
+        let revision = change.revision();
+        let deletes = u64::from(change.is_delete);
+        let key = change.key.clone();
         Self { first: revision, last: revision, puts: 1 - deletes, deletes, shared: key.len(), key }
     }
 
     fn add(&mut self, older: Self) {
         let common = self.key.iter().zip(&older.key).take_while(|(one, other)| one == other).count();
-        let (puts, deletes) = (self.puts.saturating_add(older.puts), self.deletes.saturating_add(older.deletes));
+        let puts = self.puts.saturating_add(older.puts);
+        let deletes = self.deletes.saturating_add(older.deletes);
         *self = Self { last: self.last, puts, deletes, shared: common.min(self.shared).min(older.shared), ..older };
     }
 }
@@ -125,7 +128,10 @@ impl<'a> EventCollector<'a> {
         }
         let start_unix_ms = shown_time(self.view, group.last).map(|at| at - at % self.grouping.period_ms);
         match self.periods.last_mut().filter(|period| period.start_unix_ms == start_unix_ms) {
-            Some(period) => (period.puts, period.deletes) = (period.puts + group.puts, period.deletes + group.deletes),
+            Some(period) => {
+                period.puts += group.puts;
+                period.deletes += group.deletes;
+            }
             None => self.periods.push(ChangePeriod { start_unix_ms, puts: group.puts, deletes: group.deletes }),
         }
         // A small transaction that also puts is an edit, such as a rename, and no part of a burst.
@@ -163,7 +169,8 @@ impl<'a> EventCollector<'a> {
 
     fn report(&mut self, group: &Group) {
         // Copy the key, which may be a slice of a large record.
-        let (time, key) = (self.view.time_of(group.first), Bytes::copy_from_slice(&group.key));
+        let time = self.view.time_of(group.first);
+        let key = Bytes::copy_from_slice(&group.key);
         let folder = key.iter().take(group.shared).rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
         self.events.push(ChangeEvent {
             first_revision: group.first.get(),

@@ -126,7 +126,8 @@ impl TransferPreview {
     pub(crate) fn new(preview: node::TransferPreview) -> Self {
         let node::TransferPreview { leader, target, term, lag_entries, warnings } = preview;
         let would_move = leader.0 != target.0;
-        let (leader, to) = (leader.into(), target.into());
+        let leader = leader.into();
+        let to = target.into();
         Self { dry_run: true, leader, to, term: term.get(), would_move, lag_entries, warnings }
     }
 }

@@ -43,10 +43,13 @@ impl WatchEvent {
     #[must_use]
     #[doc(hidden)]
     pub fn from_state(record: &VersionedRecord) -> Self {
-        let (key, mod_revision) = (record.key.as_bytes().clone(), record.revision.get());
+        let key = record.key.as_bytes().clone();
+        let mod_revision = record.revision.get();
         match &record.change {
             Change::Put { create_revision, version, lease, value } => {
-                let (create_revision, version, lease) = (create_revision.get(), *version, lease.get());
+                let create_revision = create_revision.get();
+                let version = *version;
+                let lease = lease.get();
                 let value = Some(value.clone());
                 Self::Put { record: Record { key, value, create_revision, mod_revision, version, lease }, prev: None }
             }
@@ -98,7 +101,8 @@ impl DigestReply {
     #[must_use]
     #[doc(hidden)]
     pub fn from_state(revision: Revision, digest: Digest) -> Self {
-        let (keys, text) = (digest.keys, digest.to_hex());
+        let keys = digest.keys;
+        let text = digest.to_hex();
         Self { revision: revision.get(), keys, digest: text, last: digest.last.map(Key::into_bytes) }
     }
 }

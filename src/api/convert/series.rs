@@ -9,8 +9,10 @@ impl SeriesReply {
     /// The newest points, which cover `window`.
     pub(crate) fn of(cluster: &ClusterSeries, window: Duration) -> Self {
         let points = (window.div_duration_f64(SERIES_STEP).ceil() as usize).clamp(1, SERIES_POINTS_MAX);
-        let (skipped, step_seconds) = (SERIES_POINTS_MAX - points, SERIES_STEP.as_secs());
-        let (mut members, mut links) = (Vec::new(), Vec::new());
+        let skipped = SERIES_POINTS_MAX - points;
+        let step_seconds = SERIES_STEP.as_secs();
+        let mut members = Vec::new();
+        let mut links = Vec::new();
         for (id, member, response) in &cluster.members {
             let (status, report) = match response {
                 MemberResponse::Report(report) => (SeriesStatus::Ok, Some(report)),

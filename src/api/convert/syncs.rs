@@ -60,7 +60,8 @@ mod tests {
     #[test]
     fn an_invalid_setting_is_rejected_by_name() {
         let data = serde_json::json!([{ "from": "a/" }]);
-        let (source, webhook) = (serde_json::json!(["http://a:1"]), "https://a/b");
+        let source = serde_json::json!(["http://a:1"]);
+        let webhook = "https://a/b";
         for (json, why) in [
             (serde_json::json!({ "data": data }), "either `source`"),
             (serde_json::json!({ "data": data, "source": source, "sink": webhook }), "either `source`"),

@@ -60,7 +60,8 @@ fn a_keys_only_get_returns_no_value_field() {
     let asked = |op: &state::TxnOp| matches!(op, state::TxnOp::Get { keys_only: true, .. });
     assert_eq!(txn.success.iter().map(asked).collect::<Vec<_>>(), [true, false]);
     let answered = |keys_only| {
-        let (key, meta) = (crate::types::Key::new("a").unwrap(), state::RecordMeta::default());
+        let key = crate::types::Key::new("a").unwrap();
+        let meta = state::RecordMeta::default();
         let records = vec![state::Record { key, value: Bytes::new(), meta }];
         serde_json::to_value(TxnOpReply::from(state::OpReply::Get { records, count: 1, keys_only })).unwrap()
     };

@@ -28,8 +28,9 @@ impl ClusterOverview {
             voters.filter(|voter| Some(voter.zone.as_str()) != zone).map(|voter| NodeId::new(voter.id)).collect()
         };
         let votes = |voters: BTreeSet<NodeId>| voters.len() as u64 + u64::from(witness.supports(&voters));
-        let (voters, reachable, replicas) =
-            (cluster.quorum.voters + 1, votes(reachable_outside(None)), witness.replicas());
+        let voters = cluster.quorum.voters + 1;
+        let reachable = votes(reachable_outside(None));
+        let replicas = witness.replicas();
         let needed = voters / 2 + 1;
         let spare = if replicas.is_empty() { reachable.saturating_sub(needed) } else { 0 };
         cluster.quorum = QuorumInfo { voters, needed, reachable, spare };

@@ -25,7 +25,8 @@ through_service!(TransferError, MemberError, BackupError);
 fn every_failure() -> Vec<(&'static str, Failure)> {
     let bound = Duration::from_secs(2);
     let one = Revision::new(1);
-    let (id, some) = (NodeId::new(9), || "n2".to_owned());
+    let id = NodeId::new(9);
+    let some = || "n2".to_owned();
     vec![
         ("a parameter, a header or the body is malformed", Invalid::request("x").into()),
         ("a key is empty, too long or badly encoded", Invalid::key("x").into()),

@@ -83,7 +83,10 @@ impl<'a> Messages<'a> {
     /// Chooses the encoding of each revision's message, and computes the size of the output.
     fn new(batch: &'a ChangeBatch, keys_only: bool) -> Self {
         let changes: Vec<_> = batch.iter().collect();
-        let (mut layouts, mut omitted, mut bytes, mut first) = (Vec::new(), Vec::new(), 0, 0);
+        let mut layouts = Vec::new();
+        let mut omitted = Vec::new();
+        let mut bytes = 0;
+        let mut first = 0;
         for events in changes.chunk_by(|one, next| one.0.record.revision == next.0.record.revision) {
             let mut encoding = Encoding::Text;
             let mut len = MESSAGE_OVERHEAD_BYTES;

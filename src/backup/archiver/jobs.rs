@@ -96,7 +96,8 @@ impl<S: LogSource> JobContext<S> {
         let context = Arc::clone(self);
         Box::pin(async move {
             let LogUpload { after, upto, .. } = shipment;
-            let (settings, source) = (&context.settings, &context.source);
+            let settings = &context.settings;
+            let source = &context.source;
             let entries = match source.entries(after, upto.position.index, settings.flush_bytes).await {
                 Ok(entries) => entries,
                 Err(SourceError::Gone { purged }) => return Ok(JobOutcome::Gone { after, purged }),
@@ -107,7 +108,8 @@ impl<S: LogSource> JobContext<S> {
                 shipment.is_confirmed = Some(source.confirm(upto).await);
             }
             let state = (last == Some(upto.position) && shipment.is_confirmed == Some(true)).then_some(upto.state);
-            let (repository, cluster) = (&context.repository, context.cluster);
+            let repository = &context.repository;
+            let cluster = context.cluster;
             let object = store_entries(repository, cluster, after, entries, state, &settings.recipients).await?;
             // New entries are never throttled, but they use up bandwidth that the other jobs wait for.
             context.bandwidth.count(object.bytes);

@@ -138,7 +138,8 @@ impl<S: LogSource> Archiver<S> {
     /// Archives whenever `active` is true, and returns once its sender is dropped. The future can be cancelled at any
     /// point.
     pub async fn run(self, mut active: latest_value::Receiver<bool>) {
-        let (mut pauses, mut was_archiving) = (pauses(), false);
+        let mut pauses = pauses();
+        let mut was_archiving = false;
         let mut sent = 0;
         while let Err(error) = self.standby_and_archive(&mut active, &mut was_archiving).await {
             let sent_now = self.handle.status().borrow().sent_objects();
@@ -270,7 +271,8 @@ impl<S: LogSource> Archiver<S> {
             AttemptError::Archive(_) => (false, false),
             AttemptError::RolledBack(_) => (false, true),
         };
-        let (backup, error) = (&self.context.settings.name, error.to_string());
+        let backup = &self.context.settings.name;
+        let error = error.to_string();
         self.handle.update_status(|status| {
             status.healthy = false;
             if lost {
@@ -280,7 +282,10 @@ impl<S: LogSource> Archiver<S> {
                     status.lost = Some(ArchiveLoss { since: clock::wall(), what: error.clone(), upto });
                 }
                 // Lost data must no longer be reported as archived.
-                (status.archived, status.shipped, status.full, status.covered_at) = (None, None, None, None);
+                status.archived = None;
+                status.shipped = None;
+                status.full = None;
+                status.covered_at = None;
             }
             if broken {
                 let since = status.broken.take().map_or_else(clock::wall, |broken| broken.since);

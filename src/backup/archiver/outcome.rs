@@ -91,7 +91,8 @@ impl<S: LogSource> Worker<'_, S> {
     }
 
     async fn record_log_upload(&mut self, shipment: LogUpload, stored: &UploadedObject) -> Result<(), ArchiveError> {
-        let (sent, last) = (&stored.object, LogPosition::from(stored.object.last));
+        let sent = &stored.object;
+        let last = LogPosition::from(stored.object.last);
         match self.append(stored, Vec::new()).await {
             Err(ArchiveError::Chain(CatalogueError::Overtaken)) => {
                 // The other node may have archived the same entries. Continue from the new end of the archive.
@@ -109,7 +110,8 @@ impl<S: LogSource> Worker<'_, S> {
         self.archived = known.unwrap_or(self.archived);
         self.handle.update_status(|status| {
             count(&mut status.sent_log, sent);
-            (status.objects, status.object_bytes) = (status.objects + 1, status.object_bytes + sent.bytes);
+            status.objects += 1;
+            status.object_bytes += sent.bytes;
             let revision = known.or(status.archived.map(|archived| archived.revision)).unwrap_or_default();
             status.archived = Some(ArchivedPosition { position: last, revision }).max_by_position(status.archived);
             status.shipped = Some(last);
@@ -134,7 +136,8 @@ impl<S: LogSource> Worker<'_, S> {
             let since = status.gap.filter(|gap| gap.after == after).map_or(since, |gap| gap.since);
             status.gap = Some(Gap { after, until: bridge.map(|bridge| bridge.index), since });
         });
-        let (backup, begins) = (&self.context.settings.name, purged.index.get() + 1);
+        let backup = &self.context.settings.name;
+        let begins = purged.index.get() + 1;
         match bridge {
             Some(bridge) => {
                 tracing::warn!(
@@ -172,7 +175,8 @@ impl<S: LogSource> Worker<'_, S> {
         self.urgent = true;
         self.handle.clear_snapshot_request();
         if !is_listed {
-            let (backup, position) = (&self.context.settings.name, object.last.index);
+            let backup = &self.context.settings.name;
+            let position = object.last.index;
             tracing::info!(backup, position, "full snapshot skipped: another node has already archived one");
             self.handle.update_status(|status| status.full_under_way = false);
             self.mark_healthy();
@@ -184,13 +188,15 @@ impl<S: LogSource> Worker<'_, S> {
         // Schedule from the end of the upload, so that a slow upload does not make the next one due at once.
         let made_at = newest.map_or(WallTime::ZERO, |full| full.at).max(clock::wall());
         self.full_at = self.context.settings.full.next_after(made_at);
-        let (backup, position) = (&self.context.settings.name, object.last.index);
+        let backup = &self.context.settings.name;
+        let position = object.last.index;
         tracing::info!(backup, position, bytes = object.bytes, "full snapshot archived");
         self.shipped = self.shipped.or(Some(object.last.into()));
         self.archived = self.archived.max(newest.map_or(Revision::ZERO, |full| full.revision));
         self.handle.update_status(|status| {
             count(&mut status.sent_full, &object);
-            (status.objects, status.object_bytes) = (status.objects + 1, status.object_bytes + object.bytes);
+            status.objects += 1;
+            status.object_bytes += object.bytes;
             status.full_under_way = false;
             status.full = newest;
             let revision = newest.map_or(Revision::ZERO, |full| full.revision);
@@ -216,7 +222,8 @@ impl<S: LogSource> Worker<'_, S> {
                         self.chain.objects().fold((0, 0), |(count, sum), one| (count + 1, sum + one.bytes));
                     self.handle.update_status(|status| {
                         count(&mut status.sent_merged, &stored.object);
-                        (status.objects, status.object_bytes) = (objects, bytes);
+                        status.objects = objects;
+                        status.object_bytes = bytes;
                     });
                     // Check again at once: another group of log objects may be ready to merge.
                     self.merge_at = clock::now();
@@ -257,7 +264,8 @@ impl<S: LogSource> Worker<'_, S> {
     /// without which the later log can't be restored.
     async fn append(&mut self, stored: &UploadedObject, drops: Vec<String>) -> Result<(), ArchiveError> {
         stored.check()?;
-        let (repository, author) = (&self.context.repository, &self.context.author);
+        let repository = &self.context.repository;
+        let author = &self.context.author;
         let adds = vec![stored.object.clone()];
         let required: Vec<String> = self.full_name.iter().chain([&stored.object.name]).cloned().collect();
         Ok(self.chain.append_beside(repository, author, adds, drops, &required).await?)

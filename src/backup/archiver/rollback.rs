@@ -54,7 +54,8 @@ impl RollbackCheck {
     async fn load(&self) -> Result<Option<String>, String> {
         let kept = self.finding.lock().clone();
         let Some((folder, name)) = self.file.as_ref().filter(|_| kept.is_none()) else { return Ok(kept) };
-        let (path, shown) = (folder.join(name), folder.join(name));
+        let path = folder.join(name);
+        let shown = folder.join(name);
         let why = match host::blocking(move || std::fs::read_to_string(path)).await {
             Ok(Ok(finding))
                 if finding.split_once('\n').is_some_and(|(_, message)| message.starts_with(ROLLED_BACK)) =>

@@ -149,7 +149,8 @@ impl ArchiverHandle {
     /// have existed only on the nodes' disks.
     #[must_use]
     pub fn new(exposure: Histogram) -> Self {
-        let (status, notify) = (latest_value::Sender::default(), Notify::new());
+        let status = latest_value::Sender::default();
+        let notify = Notify::new();
         Self { status, notify, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
     }
 

@@ -188,7 +188,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
     pub(super) fn sync_with_chain(&mut self) {
         let segments = self.chain.segments();
         let newest = self.newest_full();
-        let (name, newest) = (newest.map(|full| full.name.clone()), newest.and_then(full_status));
+        let name = newest.map(|full| full.name.clone());
+        let newest = newest.and_then(full_status);
         self.full_name = name;
         let full = newest.map(|full| full.position);
         let log = segments.last().map(|last| LogPosition::from(last.last));
@@ -208,7 +209,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
             status.archived = end.map(|position| ArchivedPosition { position, revision }).max_by_position(reported);
             status.shipped = self.shipped;
             status.full = newest;
-            (status.objects, status.object_bytes) = (objects, bytes);
+            status.objects = objects;
+            status.object_bytes = bytes;
         });
     }
 
@@ -328,7 +330,10 @@ impl<'a, S: LogSource> Worker<'a, S> {
     pub(super) fn mark_healthy(&self) {
         let is_healthy = |status: &ArchiverStatus| status.healthy && status.failing.is_none();
         if !is_healthy(&self.handle.status().borrow()) {
-            self.handle.update_status(|status| (status.healthy, status.failing) = (true, None));
+            self.handle.update_status(|status| {
+                status.healthy = true;
+                status.failing = None;
+            });
             tracing::info!(backup = self.context.settings.name, "archiving resumed");
         }
     }
@@ -336,7 +341,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
 
 pub(super) fn full_status(full: &Object) -> Option<SnapshotStatus> {
     let (state, (at, _)) = full.state.zip(full.times)?;
-    let (position, revision) = (full.last.into(), Revision::new(state.revision));
+    let position = full.last.into();
+    let revision = Revision::new(state.revision);
     debug_assert_eq!(full.kind, Kind::Full);
     Some(SnapshotStatus { position, revision, at: WallTime::new(at), bytes: full.bytes })
 }

@@ -45,8 +45,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_chain_is_read_up_to_its_first_gap_after_the_newest_base_manifest() {
-        let (repository, cluster) = (Faults::repository().0, ClusterId::new(7));
-        let (mut written, layout) = (Catalogue::empty(cluster), Layout::new(cluster));
+        let repository = Faults::repository().0;
+        let cluster = ClusterId::new(7);
+        let mut written = Catalogue::empty(cluster);
+        let layout = Layout::new(cluster);
         for _ in 0..BASE_EVERY + 9 {
             written.append(&repository, "n1", vec![], vec![]).await.unwrap();
         }

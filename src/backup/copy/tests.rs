@@ -22,7 +22,8 @@ fn keys() -> (Identities, Recipients) {
 
 #[tokio::test]
 async fn a_copy_restores_the_same_state_as_the_original() {
-    let ((identities, recipients), (to, _)) = (keys(), Faults::repository());
+    let (identities, recipients) = keys();
+    let (to, _) = Faults::repository();
     let (archive, sample) = Archive::filled(Faults::repository().0, recipients).await;
     let reported_total = Cell::new(0);
     let done =
@@ -37,7 +38,8 @@ async fn a_copy_restores_the_same_state_as_the_original() {
 
 #[tokio::test]
 async fn a_reencrypted_copy_opens_only_with_the_new_keys() {
-    let ((old, old_recipients), (new, recipients)) = (keys(), keys());
+    let (old, old_recipients) = keys();
+    let (new, recipients) = keys();
     let (archive, mut sample) = Archive::filled(Faults::repository().0, old_recipients).await;
     let mut archive = archive;
     let (to, _) = Faults::repository();
@@ -88,7 +90,8 @@ async fn merged_segments_replace_their_parts_and_other_objects_of_the_copy_are_k
     let (to, _) = Faults::repository();
     copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
     let oldest = archive.catalogue.fulls()[0].name.clone();
-    let (previous, entries) = (Some(sample.entries[29].position), sample.entries[30..].to_vec());
+    let previous = Some(sample.entries[29].position);
+    let entries = sample.entries[30..].to_vec();
     let merged =
         store_entries(&archive.repository, CLUSTER, previous, entries, Some(sample.marks[69]), &archive.recipients);
     let merged = merged.await.unwrap();
@@ -103,7 +106,8 @@ async fn merged_segments_replace_their_parts_and_other_objects_of_the_copy_are_k
 
 #[tokio::test]
 async fn a_corrupt_object_is_not_copied() {
-    let ((repository, faults), (to, _)) = (Faults::repository(), Faults::repository());
+    let (repository, faults) = Faults::repository();
+    let (to, _) = Faults::repository();
     let (archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     faults.set(Fault::Flip(".log.zst"));
     let error = copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap_err();
@@ -164,8 +168,10 @@ async fn copies_old_enough_to_be_pruned_are_uploaded_again_before_a_manifest_lis
     }
     // During the last upload, pruning deleted the first object, and may still delete the second.
     let long_ago = WallTime::new(clock::wall().get() - millis(NAME_WITHIN));
-    (batch[0].at, batch[1].at) = (long_ago, long_ago);
-    let (gone, at_risk) = (batch[0].object.name.clone(), batch[1].object.name.clone());
+    batch[0].at = long_ago;
+    batch[1].at = long_ago;
+    let gone = batch[0].object.name.clone();
+    let at_risk = batch[1].object.name.clone();
     to.delete(&gone).await.unwrap();
     copier.list_in_manifest(&mut target, &archive.catalogue, batch).await.unwrap();
     to.delete(&at_risk).await.unwrap();
@@ -180,10 +186,12 @@ async fn a_copy_killed_at_any_point_is_restorable_and_resumable() {
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     for reencrypt in [false, true] {
         let recipients = if reencrypt { keys.1.clone() } else { Recipients::default() };
-        let (none, scratch) = (Identities::default(), sample.folder.path());
+        let none = Identities::default();
+        let scratch = sample.folder.path();
         let reseal = ReencryptOptions { identities: &none, recipients: &recipients, scratch };
         let reseal = reencrypt.then_some(reseal);
-        let (mut killed_after, mut done) = (0, false);
+        let mut killed_after = 0;
+        let mut done = false;
         while !done {
             let (to, faults) = Faults::repository();
             faults.set(Fault::KilledAfter(killed_after));

@@ -19,7 +19,9 @@ fn maintainer(repository: &Repository, keep: Option<RetentionPolicy>) -> (Mainta
     let always: Schedule = "* * * * *".parse().unwrap();
     let level = Level::Replay;
     let care = MaintenanceSettings { verify: always.clone(), level, identity_file: None, keep, prune: always };
-    let (author, repository, scratch) = ("n1".to_owned(), repository.clone(), dir.path().join("scratch"));
+    let author = "n1".to_owned();
+    let repository = repository.clone();
+    let scratch = dir.path().join("scratch");
     (Maintainer { cluster: CLUSTER, author, care, repository, scratch, health: latest_value::Sender::new(None) }, dir)
 }
 
@@ -108,7 +110,8 @@ fn missed_scheduled_maintenance_runs_once_after_a_delay() {
     let schedule: Schedule = "0 5 * * *".parse().unwrap();
     let at = |hours: u64, minutes: u64| WallTime::new((hours * 60 + minutes) * MINUTE);
     // The last run was on day one. The node starts again at 09:00 on day three.
-    let (last, began) = (at(5, 7), at(57, 0));
+    let last = at(5, 7);
+    let began = at(57, 0);
     assert!(!is_due(&schedule, last, began, at(57, 4)), "the node may be in a crash loop");
     assert!(is_due(&schedule, last, began, at(57, 5)));
     assert!(!is_due(&schedule, at(57, 6), began, at(57, 30)), "the run is made up only once");
@@ -119,7 +122,8 @@ fn missed_scheduled_maintenance_runs_once_after_a_delay() {
 async fn only_the_archiver_verifies_and_it_stores_a_report() {
     let mut archive = archive().await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let (active, mut state) = (latest_value::Sender::new(false), long_active());
+    let active = latest_value::Sender::new(false);
+    let mut state = long_active();
     let before = names(&archive);
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(2)).await.unwrap();
     assert_eq!(maintainer.health.borrow().as_ref().unwrap().verified, None, "another node archives");
@@ -194,7 +198,8 @@ async fn superseded_manifests_are_trimmed_hourly_without_a_retention_policy() {
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 5).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let (active, mut state) = (latest_value::Sender::new(false), long_active());
+    let active = latest_value::Sender::new(false);
+    let mut state = long_active();
     let before = names(&archive);
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(61)).await.unwrap();
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "another node archives");
@@ -220,7 +225,8 @@ async fn a_denied_trim_is_reported_for_a_long_chain_and_retried_after_a_day() {
     faults.set_ahead(Duration::from_mins(61));
     lengthen(&mut archive, BASE_EVERY + 2).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let (active, mut state) = (latest_value::Sender::new(true), long_active());
+    let active = latest_value::Sender::new(true);
+    let mut state = long_active();
     faults.set(Fault::Forbid("delete"));
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(62)).await.unwrap();
     let unpruned = |maintainer: &Maintainer| maintainer.health.borrow().clone().unwrap().unpruned;
@@ -252,7 +258,8 @@ async fn a_broken_manifest_chain_is_not_trimmed_and_gets_one_verification_report
         ..maintainer.care.clone()
     };
     let maintainer = Maintainer { care, ..maintainer };
-    let (active, mut state) = (latest_value::Sender::new(true), long_active());
+    let active = latest_value::Sender::new(true);
+    let mut state = long_active();
     for hours in 1..4 {
         maintainer.run_due(&active.subscribe(), &mut state, in_minutes(hours * 61)).await.unwrap_err();
         let health = maintainer.health.borrow().clone().unwrap();

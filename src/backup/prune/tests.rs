@@ -42,7 +42,8 @@ async fn names(repository: &Repository) -> Vec<String> {
 async fn dropped_objects_are_deleted_after_the_grace_period() {
     let (mut archive, _, _) = archive().await;
     let repository = archive.repository.clone();
-    let (newest, all) = (archive.catalogue.fulls()[1].name.clone(), names(&repository).await);
+    let newest = archive.catalogue.fulls()[1].name.clone();
+    let all = names(&repository).await;
 
     let first = run(&repository, CLUSTER, options(&ONLY_NEWEST), in_days(2)).await.unwrap();
     assert_eq!((first.plan.drops.len(), first.deleted.len(), first.waiting.len()), (5, 0, 5));
@@ -62,7 +63,8 @@ async fn dropped_objects_are_deleted_after_the_grace_period() {
 #[tokio::test]
 async fn a_dry_run_gives_the_same_summary_and_changes_nothing() {
     let (mut archive, _, _) = archive().await;
-    let (repository, all) = (archive.repository.clone(), names(&archive.repository).await);
+    let repository = archive.repository.clone();
+    let all = names(&archive.repository).await;
     let dry = PruneOptions { dry_run: true, ..options(&ONLY_NEWEST) };
     let summary = run(&repository, CLUSTER, dry, in_days(2)).await.unwrap();
     assert_eq!(names(&repository).await, all);
@@ -129,7 +131,8 @@ async fn objects_of_a_lost_archive_are_deleted_only_on_request() {
 #[tokio::test]
 async fn the_only_snapshot_of_a_lost_archive_is_kept_until_the_new_archives_first_snapshot_is_deleted() {
     let (repository, _) = Faults::repository();
-    let (mut archive, mut sample) = (Archive::new(repository.clone(), Recipients::default()).await, Sample::new(1, 30));
+    let mut archive = Archive::new(repository.clone(), Recipients::default()).await;
+    let mut sample = Sample::new(1, 30);
     let (path, meta) = sample.snapshot();
     let only = transfer::store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -151,7 +154,8 @@ async fn the_only_snapshot_of_a_lost_archive_is_kept_until_the_new_archives_firs
 #[tokio::test]
 async fn a_listed_object_that_predates_the_archive_does_not_count_as_lost() {
     let (repository, _) = Faults::repository();
-    let (mut archive, mut sample) = (Archive::new(repository.clone(), Recipients::default()).await, Sample::new(1, 30));
+    let mut archive = Archive::new(repository.clone(), Recipients::default()).await;
+    let mut sample = Sample::new(1, 30);
     // Two nodes upload a first snapshot concurrently, and the later upload is listed first.
     let (path, meta) = sample.snapshot();
     let other = transfer::store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
@@ -259,7 +263,8 @@ async fn recently_merged_segments_are_kept_regardless_of_their_age() {
     // replacement is not.
     let before_merging = clock::wall();
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let (previous, entries) = (Some(sample.entries[29].position), sample.entries[30..].to_vec());
+    let previous = Some(sample.entries[29].position);
+    let entries = sample.entries[30..].to_vec();
     let merged = store_entries(&repository, CLUSTER, previous, entries, Some(sample.marks[69]), &archive.recipients);
     archive.catalogue.append(&repository, "n1", vec![merged.await.unwrap()], segments.clone()).await.unwrap();
     let after_grace = WallTime::new(before_merging.get() + u64::try_from(GRACE.as_millis()).unwrap());
@@ -280,7 +285,8 @@ async fn check(repository: &Repository, sample: &Sample) {
 
 #[tokio::test]
 async fn a_run_killed_at_any_point_leaves_a_restorable_archive_and_the_next_run_completes_it() {
-    let (mut killed_after, mut done) = (0, false);
+    let mut killed_after = 0;
+    let mut done = false;
     while !done {
         let (archive, sample, faults) = archive().await;
         let repository = &archive.repository;

@@ -49,7 +49,8 @@ fn runtime() -> tokio::runtime::Runtime {
 /// Splits the entries `first` to `last` into segments as `cuts` directs. Some record their final state, and some are
 /// repeated in an overlapping segment.
 fn segments(first: u64, last: u64, cuts: &[(bool, bool, bool)]) -> Vec<(u64, u64, bool)> {
-    let (mut out, mut begin) = (Vec::new(), first);
+    let mut out = Vec::new();
+    let mut begin = first;
     for index in first..=last {
         let (cut, marked, again) = cuts[usize::try_from(index).unwrap() % cuts.len()];
         if cut || index == last {
@@ -487,7 +488,8 @@ fn replay_standby(is_leased: bool, target: RestorePoint) -> Result<ReplaySummary
         }
         false => MirrorChange::Take { name: name(), was, steps: steps.collect() },
     };
-    let (declaration, prefixes) = (Bytes::new(), vec!["m/".into()]);
+    let declaration = Bytes::new();
+    let prefixes = vec!["m/".into()];
     let operations = [
         Operation::Raise(Level::NEWEST),
         Operation::Mirror(MirrorChange::Add {

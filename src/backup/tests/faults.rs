@@ -232,7 +232,8 @@ impl ObjectStore for Faults {
         self.intercept("part", location).await?;
         self.admit_upload(location)?;
         let upload = self.inner.put_multipart_opts(location, opts).await?;
-        let (fault, aborted) = (Arc::clone(&self.fault), Arc::clone(&self.aborted));
+        let fault = Arc::clone(&self.fault);
+        let aborted = Arc::clone(&self.aborted);
         Ok(Box::new(FaultyUpload { inner: Arc::clone(&self.inner), upload, fault, aborted, parts: 0 }))
     }
 
@@ -265,7 +266,9 @@ impl ObjectStore for Faults {
         if matches!(&fault, Some(Fault::Unreadable(part)) if location.as_ref().contains(part)) {
             return Err(Error::PermissionDenied { path: location.to_string(), source: "AccessDenied".into() });
         }
-        let (meta, range, attributes) = (found.meta.clone(), found.range.clone(), found.attributes.clone());
+        let meta = found.meta.clone();
+        let range = found.range.clone();
+        let attributes = found.attributes.clone();
         let parts: Vec<Result<Bytes>> = match fault {
             Some(Fault::Flip(end)) if hit(end) => {
                 let mut bytes = found.bytes().await?.to_vec();

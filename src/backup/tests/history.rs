@@ -112,7 +112,8 @@ impl History {
     pub(crate) fn new(dir: &Path, entries: &[EntrySpec], fulls: &[u64]) -> Self {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut history = Self { entries: Vec::new(), behind: Vec::new(), commands: Vec::new(), fulls: Vec::new() };
-        let (mut term, mut now) = (1, 1_000_000_i64);
+        let mut term = 1;
+        let mut now = 1_000_000_i64;
         let all = std::iter::once(&EntrySpec::Membership).chain(entries);
         for (index, does) in (0..).zip(all) {
             term += u64::from(matches!(does, EntrySpec::Blank));
@@ -176,7 +177,8 @@ impl History {
     ) -> Object {
         let previous = first.checked_sub(1).map(|index| self.position(index));
         let range = usize::try_from(first).unwrap()..=usize::try_from(last).unwrap();
-        let (entries, state) = (self.entries[range].to_vec(), marked.then(|| self.mark(last)));
+        let entries = self.entries[range].to_vec();
+        let state = marked.then(|| self.mark(last));
         store_entries(repository, CLUSTER, previous, entries, state, recipients).await.unwrap()
     }
 

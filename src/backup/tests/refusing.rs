@@ -39,7 +39,8 @@ async fn scripted_store(answers: Vec<String>) -> (String, JoinHandle<()>, Arc<Mu
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let serving = tokio::task::spawn(async move {
-        let (mut answers, mut answer) = (answers.into_iter(), String::new());
+        let mut answers = answers.into_iter();
+        let mut answer = String::new();
         while let Ok((mut connection, _)) = listener.accept().await {
             // A request without a body fits in one read. Others are answered without waiting for the body.
             let mut request = vec![0; 64 * 1024];

@@ -98,7 +98,8 @@ impl Sample {
 
     fn operation(&mut self) -> TxnOp {
         let mut key = || Key::new(Bytes::from(format!("key-{:02}", self.random.random_range(0..40)))).unwrap();
-        let (one, other) = (key(), key());
+        let one = key();
+        let other = key();
         match self.random.random_range(0..8) {
             0 => TxnOp::Delete { selector: Selector::Key(one) },
             1 if one < other => {
@@ -127,9 +128,11 @@ impl Sample {
 
     /// Archives the entries in `range` as one segment, and returns its name.
     pub(crate) async fn archive_log(&self, archive: &mut Archive, range: RangeInclusive<u64>) -> String {
-        let (first, last) = (*range.start() as usize, *range.end() as usize);
+        let first = *range.start() as usize;
+        let last = *range.end() as usize;
         let previous = first.checked_sub(1).map(|index| self.entries[index].position);
-        let (entries, mark) = (self.entries[first..=last].to_vec(), Some(self.marks[last]));
+        let entries = self.entries[first..=last].to_vec();
+        let mark = Some(self.marks[last]);
         let object = store_entries(&archive.repository, CLUSTER, previous, entries, mark, &archive.recipients);
         let object = object.await.unwrap();
         let name = object.name.clone();
@@ -163,7 +166,8 @@ impl Archive {
 
     /// A snapshot, four segments of ten entries, and another snapshot.
     pub(crate) async fn filled(repository: Repository, recipients: Recipients) -> (Self, Sample) {
-        let (mut archive, mut sample) = (Self::new(repository, recipients).await, Sample::new(1, 30));
+        let mut archive = Self::new(repository, recipients).await;
+        let mut sample = Sample::new(1, 30);
         sample.archive_full(&mut archive).await;
         for _ in 0..4 {
             let first = sample.last() + 1;

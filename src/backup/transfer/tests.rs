@@ -29,7 +29,8 @@ async fn entries_and_snapshots_round_trip_with_and_without_encryption() {
     let to = sample.folder.path().join("fetched");
     for (identities, recipients) in keys() {
         let (repository, _) = Faults::repository();
-        let (previous, entries) = (Some(position(19)), sample.entries[20..].to_vec());
+        let previous = Some(position(19));
+        let entries = sample.entries[20..].to_vec();
         let mark = Some(sample.marks[79]);
         let log = store_entries(&repository, CLUSTER, previous, entries.clone(), mark, &recipients).await.unwrap();
         assert_eq!((log.kind, log.previous, log.last), (Kind::Log, previous.map(Into::into), position(79).into()));
@@ -95,7 +96,8 @@ async fn a_very_large_object_uses_larger_parts_of_equal_size() {
     let mut content = vec![0_u8; PART_BYTES * 9 / 2];
     rand::fill(&mut content[..]);
     fs::write(&large, content).unwrap();
-    let ((repository, _), keys) = (Faults::repository(), Recipients::default());
+    let (repository, _) = Faults::repository();
+    let keys = Recipients::default();
     let mut parts = Vec::new();
     let store = store_snapshot(&repository, &large, &meta, &keys, |bytes| {
         parts.push(bytes);
@@ -152,7 +154,8 @@ async fn a_corrupt_truncated_or_missing_object_never_gets_its_final_file_name() 
 
 #[tokio::test]
 async fn an_upload_survives_a_lost_response_but_fails_during_an_outage() {
-    let (sample, (repository, faults)) = (Sample::new(6, 20), Faults::repository());
+    let sample = Sample::new(6, 20);
+    let (repository, faults) = Faults::repository();
     let entries = || sample.entries[10..].to_vec();
     let keys = Recipients::default();
     faults.set(Fault::LoseResponses(1));
@@ -166,7 +169,8 @@ async fn an_upload_survives_a_lost_response_but_fails_during_an_outage() {
 
 #[tokio::test]
 async fn a_wrong_or_missing_key_is_reported_as_such() {
-    let (sample, (repository, _)) = (Sample::new(6, 20), Faults::repository());
+    let sample = Sample::new(6, 20);
+    let (repository, _) = Faults::repository();
     let (_, recipients) = &keys()[1];
     let stored = store_entries(&repository, CLUSTER, None, sample.entries.clone(), None, recipients).await.unwrap();
     let to = sample.folder.path().join("fetched");
@@ -180,7 +184,8 @@ async fn a_wrong_or_missing_key_is_reported_as_such() {
 /// The recipients are listed in the object's header, so corruption there can look like a wrong key.
 #[tokio::test]
 async fn a_corrupt_header_is_not_reported_as_a_wrong_key() {
-    let (sample, (repository, faults)) = (Sample::new(6, 20), Faults::repository());
+    let sample = Sample::new(6, 20);
+    let (repository, faults) = Faults::repository();
     let (identities, recipients) = &keys()[1];
     let stored = store_entries(&repository, CLUSTER, None, sample.entries.clone(), None, recipients).await.unwrap();
     let to = sample.folder.path().join("fetched");
@@ -201,7 +206,8 @@ async fn a_corrupt_header_is_not_reported_as_a_wrong_key() {
 
 #[tokio::test]
 async fn a_local_disk_error_is_not_reported_as_corruption() {
-    let (sample, (repository, _)) = (Sample::new(6, 20), Faults::repository());
+    let sample = Sample::new(6, 20);
+    let (repository, _) = Faults::repository();
     let stored =
         store_entries(&repository, CLUSTER, None, sample.entries.clone(), None, &Recipients::default()).await.unwrap();
     let nowhere = sample.folder.path().join("missing/fetched");
@@ -223,8 +229,11 @@ fn an_upload_fills_no_more_parts_than_its_memory_allows_and_stops_when_it_is_abo
 
 #[tokio::test]
 async fn a_snapshot_is_read_through_its_opener_and_a_failure_there_stores_nothing() {
-    let (sample, (repository, _), keys) = (Sample::new(4, 10), Faults::repository(), Recipients::default());
-    let ((path, meta), corrupt) = (sample.snapshot(), ContentOpener(Arc::new(|| Err(io::Error::other("corrupt")))));
+    let sample = Sample::new(4, 10);
+    let (repository, _) = Faults::repository();
+    let keys = Recipients::default();
+    let (path, meta) = sample.snapshot();
+    let corrupt = ContentOpener(Arc::new(|| Err(io::Error::other("corrupt"))));
     let stored = store_snapshot_from(&repository, (&path, corrupt), &meta, &keys, |_| std::future::ready(())).await;
     assert_eq!(stored.unwrap_err().to_string(), "corrupt");
     assert!(repository.list("0000000000000007/full", None).await.unwrap().is_empty());

@@ -61,7 +61,8 @@ pub(super) async fn catalogue(repository: &Repository, report: &mut Report) -> R
 
 /// Walks the chain, and reports objects that two manifests describe differently.
 async fn walk(repository: &Repository, report: &mut Report) -> Result<Catalogue, CatalogueError> {
-    let (mut manifests, mut replaced) = (0, Vec::new());
+    let mut manifests = 0;
+    let mut replaced = Vec::new();
     let walked = Catalogue::walk(repository, report.cluster, |before, manifest| {
         manifests += 1;
         let twice = manifest.adds.iter().filter(|added| before.object(&added.name).is_some_and(|had| had != *added));
@@ -71,7 +72,8 @@ async fn walk(repository: &Repository, report: &mut Report) -> Result<Catalogue,
         }));
     });
     let walked = walked.await;
-    (report.manifests, report.findings) = (manifests, replaced);
+    report.manifests = manifests;
+    report.findings = replaced;
     walked
 }
 

@@ -138,8 +138,10 @@ pub(super) async fn check(
     progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<(), VerifyError> {
     let scratch = Scratch::new(scope.scratch)?;
-    let (bytes, bytes_total) = (AtomicU64::new(0), report.bytes);
-    let (any_decrypted, any_wrong_key) = (AtomicBool::new(false), AtomicBool::new(false));
+    let bytes = AtomicU64::new(0);
+    let bytes_total = report.bytes;
+    let any_decrypted = AtomicBool::new(false);
+    let any_wrong_key = AtomicBool::new(false);
     let fetcher =
         Fetcher { repository, scope, scratch: &scratch, bytes, bytes_total, progress, any_decrypted, any_wrong_key };
     let mut replayed = BTreeSet::new();
@@ -152,7 +154,8 @@ pub(super) async fn check(
     let others: Vec<&Object> = catalogue.objects().filter(|object| !replayed.contains(&object.name)).collect();
     let mut fetched = stream::iter(others).map(|object| fetcher.fetch(object)).buffer_unordered(FETCHES_AT_ONCE);
     while let Some(FetchedObject { object, file }) = fetched.try_next().await? {
-        let (expected, cluster) = (object.clone(), report.cluster);
+        let expected = object.clone();
+        let cluster = report.cluster;
         let file = match file {
             Ok(file) => file,
             Err(finding) => {
@@ -288,7 +291,8 @@ async fn replay(
     }
     let mut fetched = stream::iter(objects).map(|object| fetcher.fetch(object)).buffered(FETCHES_AT_ONCE);
     let mut player = Replayer { marks, ..Replayer::default() };
-    let (folder, cluster) = (fetcher.scratch.0.join(format!("{:020}-engine", run.full.last.index)), report.cluster);
+    let folder = fetcher.scratch.0.join(format!("{:020}-engine", run.full.last.index));
+    let cluster = report.cluster;
     while let Some(FetchedObject { object, file }) = fetched.try_next().await? {
         let file = match file {
             Ok(file) => file,
@@ -299,7 +303,8 @@ async fn replay(
                 continue;
             }
         };
-        let (expected, folder) = (object.clone(), folder.clone());
+        let expected = object.clone();
+        let folder = folder.clone();
         let (back, done) = blocking(move || player.play(&file, &expected, cluster, &folder)).await?;
         player = back;
         match done {
@@ -400,7 +405,10 @@ impl Replayer {
         for (expected, kind, name) in marks {
             let compared = trial.compare(*expected);
             match (&compared, kind) {
-                (Ok(position), _) => (self.reached, self.mismatched) = (Some((*position, *expected)), None),
+                (Ok(position), _) => {
+                    self.reached = Some((*position, *expected));
+                    self.mismatched = None;
+                }
                 (Err(_), Kind::Log) => self.mismatched = self.mismatched.take().or_else(|| Some(name.clone())),
                 // A wrong snapshot is corruption even if later hashes match, because restores start from it.
                 (Err(error), Kind::Full) => {

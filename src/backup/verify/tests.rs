@@ -76,8 +76,8 @@ async fn an_intact_archive_passes_at_every_level() {
             assert_eq!(report.findings, [], "level {level:?}");
             assert_eq!((report.objects, report.runs.len()), (6, 1));
             assert_eq!(report.runs[0].end, setup.sample.entries[69].position);
-            let (entries, compared) =
-                (if level >= Level::Content { 40 } else { 0 }, if level >= Level::Replay { 5 } else { 0 });
+            let entries = if level >= Level::Content { 40 } else { 0 };
+            let compared = if level >= Level::Replay { 5 } else { 0 };
             assert_eq!((report.entries, report.compared), (entries, compared), "level {level:?}");
             let reached = (level >= Level::Replay).then(|| (setup.sample.entries[69].position, setup.sample.marks[69]));
             assert_eq!(report.reached, reached);
@@ -227,7 +227,8 @@ async fn diverged_logs_under_one_cluster_id_are_detected_at_verification_level_2
 #[tokio::test]
 async fn an_intact_object_with_the_wrong_entries_is_detected_at_verification_level_3() {
     let mut setup = setup(false).await;
-    let (log, other) = (setup.object(Kind::Log, 0), setup.object(Kind::Log, 1));
+    let log = setup.object(Kind::Log, 0);
+    let other = setup.object(Kind::Log, 1);
     // A valid object with a matching hash and size, but with other entries.
     let swapped = Object { bytes: other.bytes, sha256: other.sha256, plain_bytes: other.plain_bytes, ..log.clone() };
     let bytes = setup.archive.repository.get(&other.name, 1 << 20).await.unwrap();
@@ -240,11 +241,13 @@ async fn an_intact_object_with_the_wrong_entries_is_detected_at_verification_lev
 async fn a_wrong_state_hash_is_detected_at_verification_level_4() {
     // Archive a wrong state hash, as a member with a corrupt replica would.
     let (repository, faults) = Faults::repository();
-    let (mut archive, mut sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(2, 30));
+    let mut archive = Archive::new(repository, Recipients::default()).await;
+    let mut sample = Sample::new(2, 30);
     sample.archive_full(&mut archive).await;
     sample.grow(20);
     let mark = StateMark { hash: 99, ..sample.marks[49] };
-    let (previous, entries) = (Some(sample.entries[29].position), sample.entries[30..].to_vec());
+    let previous = Some(sample.entries[29].position);
+    let entries = sample.entries[30..].to_vec();
     let wrong = store_entries(&archive.repository, CLUSTER, previous, entries, Some(mark), &archive.recipients);
     let wrong = wrong.await.unwrap();
     archive.catalogue.append(&archive.repository, "n1", vec![wrong], vec![]).await.unwrap();
@@ -264,7 +267,8 @@ async fn a_wrong_state_hash_is_detected_at_verification_level_4() {
 #[tokio::test]
 async fn log_gaps_split_the_archive_into_restorable_ranges_and_each_range_is_replayed() {
     let (repository, faults) = Faults::repository();
-    let (mut archive, mut sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(3, 30));
+    let mut archive = Archive::new(repository, Recipients::default()).await;
+    let mut sample = Sample::new(3, 30);
     sample.archive_full(&mut archive).await;
     sample.grow(20);
     sample.archive_log(&mut archive, 30..=39).await;
@@ -379,7 +383,8 @@ const SKEW: u64 = crate::backup::probe::SKEW_MILLIS_MAX;
 #[tokio::test]
 async fn an_archive_without_a_snapshot_does_not_pass() {
     let (repository, faults) = Faults::repository();
-    let (mut archive, sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(4, 20));
+    let mut archive = Archive::new(repository, Recipients::default()).await;
+    let sample = Sample::new(4, 20);
     sample.archive_log(&mut archive, 0..=19).await;
     let setup = Setup { archive, sample, faults, identities: Identities::default() };
     setup.assert_fails_from(Level::Exist, "nothing can be restored").await;
@@ -389,7 +394,8 @@ async fn an_archive_without_a_snapshot_does_not_pass() {
 #[tokio::test]
 async fn progress_reaches_the_total_size() {
     let setup = setup(true).await;
-    let (seen, total) = (AtomicU64::new(0), AtomicU64::new(0));
+    let seen = AtomicU64::new(0);
+    let total = AtomicU64::new(0);
     let scope =
         VerifyOptions { level: Level::Replay, identities: &setup.identities, scratch: setup.sample.folder.path() };
     let progress = |progress: Progress| {

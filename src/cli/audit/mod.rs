@@ -110,7 +110,9 @@ impl Search {
             self.since.map(|since| std::time::Duration::from_millis(clock::wall().get()).saturating_sub(since.0));
         let since =
             since.map_or_else(String::new, |since| humantime::format_rfc3339_millis(UNIX_EPOCH + since).to_string());
-        let (mut found, mut unread, mut chain) = (Vec::new(), 0, ChainVerifier::default());
+        let mut found = Vec::new();
+        let mut unread = 0;
+        let mut chain = ChainVerifier::default();
         let mut each = |Line { log_begins, text, .. }: Line<'_>| {
             if log_begins {
                 chain = ChainVerifier::default();
@@ -166,8 +168,9 @@ fn row(record: &Record) -> Vec<String> {
 
 impl Verify {
     async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (mut logs, mut chain, mut held) =
-            (Vec::<LogSummary>::new(), ChainVerifier::default(), vec![false; self.holds.len()]);
+        let mut logs = Vec::<LogSummary>::new();
+        let mut chain = ChainVerifier::default();
+        let mut held = vec![false; self.holds.len()];
         let mut each = |Line { log, log_begins, location, text }: Line<'_>| {
             if log_begins {
                 chain = ChainVerifier::default();

@@ -213,7 +213,9 @@ async fn members(global: &Global, each: LineCallback<'_>) -> Result<Option<Strin
 
 async fn member_log(client: &Client, name: &str, each: LineCallback<'_>) -> Result<(), client::Error> {
     let mut chunks = pin!(client.audit(0).await?);
-    let (mut lines, mut rest, mut at) = (Lines { log: name, begins: true, each }, Vec::new(), 0);
+    let mut lines = Lines { log: name, begins: true, each };
+    let mut rest = Vec::new();
+    let mut at = 0;
     while let Some(chunk) = chunks.try_next().await? {
         rest.extend_from_slice(&chunk);
         let whole = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);

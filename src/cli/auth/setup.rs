@@ -30,7 +30,8 @@ pub(super) async fn enable(
              For a cluster that was set up by hand, give the secret with --token-file instead",
         ));
     };
-    let (client, connection) = (global.client()?, global.connection()?);
+    let client = global.client()?;
+    let connection = global.connection()?;
     let setup = Connection { token: None, token_file: Some(secret.to_owned()), ..connection.clone() };
     Box::pin(bootstrap::run(connection, &setup, ignore_archive)).await?;
     let status = client.auth().await?.value;

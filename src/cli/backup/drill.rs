@@ -96,7 +96,8 @@ impl Drill {
 
     async fn once(&self, global: &Global) -> Result<(), Failure> {
         let (repository, cluster) = self.check.open(global).await?;
-        let (begun_at, begun) = (clock::wall(), clock::now());
+        let begun_at = clock::wall();
+        let begun = clock::now();
         let author = self.by_node.as_deref().unwrap_or(AUTHOR);
         let report = |passed, manifest| StoredReport {
             manifest,
@@ -235,7 +236,9 @@ fn config(data_dir: PathBuf, member: Member, low_memory: bool) -> MemberConfig {
         catchup_bytes_per_second: u64::MAX,
         engines: Engines::Sled,
     };
-    let (origin, policy, archive) = (Origin::Directory, MemberPolicy::default(), ArchiveConfig::default());
+    let origin = Origin::Directory;
+    let policy = MemberPolicy::default();
+    let archive = ArchiveConfig::default();
     let node = NodeConfig { data_dir, member, origin, rejoins: false, policy, archive, raft };
     let api = ApiConfig { local_hosts_only: true, ..ApiConfig::default() };
     MemberConfig { api, ..MemberConfig::of_node(node, "127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned()) }

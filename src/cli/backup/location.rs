@@ -100,7 +100,9 @@ mod tests {
     use crate::node::BackupTargetStatus;
 
     fn target(name: &str, url: &str, idle: Option<&str>) -> BackupInfo {
-        let (name, url, idle) = (name.to_owned(), url.to_owned(), idle.map(str::to_owned));
+        let name = name.to_owned();
+        let url = url.to_owned();
+        let idle = idle.map(str::to_owned);
         BackupTargetStatus { name, url, idle, ..BackupTargetStatus::default() }.into()
     }
 

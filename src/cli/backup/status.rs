@@ -152,7 +152,8 @@ impl Run {
             }
             return out.finish();
         }
-        let (deadline, mut settled) = (clock::now() + self.patience.0, clock::now() + SETTLED_AFTER);
+        let deadline = clock::now() + self.patience.0;
+        let mut settled = clock::now() + SETTLED_AFTER;
         loop {
             client.leave_leaderless_member().await;
             let (full, under_way, archiver) = snapshot_status().await?;
@@ -175,7 +176,8 @@ impl Run {
             if archiver.is_some_and(|archiver| archiver != accepted.node)
                 && let Ok(reply) = client.run_backup(&self.name).await
             {
-                (accepted, settled) = (reply.value, clock::now() + SETTLED_AFTER);
+                accepted = reply.value;
+                settled = clock::now() + SETTLED_AFTER;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -131,7 +131,8 @@ impl ContextCommand {
 
 impl Set {
     fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
-        let (name, given) = (self.name.as_str(), of_flags(global)?);
+        let name = self.name.as_str();
+        let given = of_flags(global)?;
         let created = Contexts::update(path, |all| {
             let is_new = !all.contexts.contains_key(name);
             if is_new && given.endpoints.is_empty() {
@@ -212,9 +213,15 @@ impl Setting {
         match self {
             Self::Timeout => context.timeout = None,
             Self::Cacert => context.cacert = None,
-            Self::Cert | Self::CertKey => (context.cert, context.cert_key) = (None, None),
+            Self::Cert | Self::CertKey => {
+                context.cert = None;
+                context.cert_key = None;
+            }
             Self::TokenFile => context.token_file = None,
-            Self::Login | Self::PasswordFile => (context.login, context.password_file) = (None, None),
+            Self::Login | Self::PasswordFile => {
+                context.login = None;
+                context.password_file = None;
+            }
         }
     }
 }
@@ -379,7 +386,8 @@ mod tests {
     #[test]
     fn a_context_follows_its_members_and_keeps_its_other_endpoints() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, name) = (folder.path().join("contexts.toml"), "prod".parse::<Name>().unwrap());
+        let file = folder.path().join("contexts.toml");
+        let name = "prod".parse::<Name>().unwrap();
         let urls = |hosts: &str| hosts.split(' ').map(|host| format!("https://{host}:1")).collect::<Vec<_>>();
         create(&file, &name, &urls("a b balancer"), Path::new("ca.crt"), Path::new("token")).unwrap();
         follow(&file, &name, &urls("x"), &urls("y"), Some(Path::new("other.crt"))).unwrap();

@@ -93,7 +93,8 @@ pub(in crate::cli) fn resolve(
     named: Option<&Name>,
     sources: &Sources,
 ) -> Result<Connection, Failure> {
-    let (of_context, of_endpoint) = (sources.of("context"), sources.of("endpoint"));
+    let of_context = sources.of("context");
+    let of_endpoint = sources.of("endpoint");
     if of_endpoint > of_context || (named.is_none() && sources.file.is_none()) {
         return Ok(given);
     }

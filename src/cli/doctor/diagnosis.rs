@@ -306,7 +306,8 @@ fn security_warning(reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
 }
 
 fn etcd_warning(report: &MemberReport) -> Option<Warning> {
-    let (name, dir) = (&report.status.name, report.settings.as_ref()?.unretired_etcd_dir.as_ref()?);
+    let name = &report.status.name;
+    let dir = report.settings.as_ref()?.unretired_etcd_dir.as_ref()?;
     let dir = quoted(dir.as_ref());
     let text = format!(
         "etcd can still start on {name}, and would lack all writes since the migration; run this there: quorate \
@@ -366,7 +367,8 @@ fn timers_with(election_min_ms: u64) -> crate::raft::Timers {
 
 /// The longest round trip that a node's timers are meant for.
 pub(super) fn suitable_rtt(timers: &Timers) -> Duration {
-    let (reported, current) = (Duration::from_millis(timers.election_min_ms), timers_with(timers.election_min_ms));
+    let reported = Duration::from_millis(timers.election_min_ms);
+    let current = timers_with(timers.election_min_ms);
     // Only an older release has shorter timers, and its timeouts do not follow the measured round trip.
     if reported < current.election_min {
         return Duration::from_millis(timers.election_min_ms / ELECTION_PER_RTT);

@@ -90,7 +90,8 @@ fn serves_tls(url: &str, report: &MemberReport) -> bool {
 }
 
 fn plaintext_url(member: &MemberInfo) -> Option<Warning> {
-    let (name, address) = (&member.name, member.client_url.strip_prefix("http://")?);
+    let name = &member.name;
+    let address = member.client_url.strip_prefix("http://")?;
     let text = format!(
         "{name} serves TLS, but advertises http://{address} to clients; correct its advertise_client_url, and run \
          'quorate member set {name} --client-url https://{address}'"

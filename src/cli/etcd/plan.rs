@@ -173,7 +173,8 @@ mod tests {
             migrated_members: vec!["h3:1".to_owned(), "h2:1".to_owned()],
             ..Facts::default()
         };
-        let (given, flags) = (given(LISTED), Flags::default());
+        let given = given(LISTED);
+        let flags = Flags::default();
         let settings = equivalent_settings(&plan(&facts, &given, &flags), &facts, &given, &flags).unwrap();
         assert!(settings.initial_cluster.is_none());
         assert_eq!(settings.join, "h2:1,h3:1".parse().ok());

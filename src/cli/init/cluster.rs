@@ -75,7 +75,8 @@ impl Cluster {
         let state = State::read(&folder)?;
         let state = state.unwrap_or_else(|| State { name: authority.cluster().to_string(), ..State::default() });
         if state.name != name.as_str() {
-            let (folder, other) = (folder.display(), &state.name);
+            let folder = folder.display();
+            let other = &state.name;
             return Err(usage(format!("{folder} belongs to the cluster {other}, not {name}; {advice}")));
         }
         let common = Document::read(&folder.join(COMMON))?;
@@ -98,7 +99,8 @@ impl Cluster {
 
     /// Opens a cluster that shares this one's CA.
     pub(super) fn open_linked(&self, link: &Link) -> Result<Self, Failure> {
-        let (own, other) = (&self.name, &link.name);
+        let own = &self.name;
+        let other = &link.name;
         let advice = format!(
             "{own} shares its CA with {other}. Put that directory back, or if {other} is gone for good, run \
              'quorate init {own} --unlink {other}'"

@@ -56,7 +56,8 @@ impl Document {
     /// A statement is the shortest run of lines that is valid TOML by itself.
     fn split(text: &str, file: Option<&Path>) -> Self {
         let mut document = Self { file: file.map(Path::to_owned), ..Self::default() };
-        let (mut pending, mut first) = (String::new(), 1);
+        let mut pending = String::new();
+        let mut first = 1;
         for (number, line) in (1..).zip(text.lines()) {
             pending.extend([line, "\n"]);
             let Ok(table) = pending.parse::<Table>() else { continue };
@@ -117,7 +118,8 @@ impl Document {
         let Some((key, value)) = setting.split_once('=') else {
             return Err(Failure::usage("--set takes SETTING=VALUE, such as history=2h"));
         };
-        let (key, value) = (setting_name("--set", key)?, value.trim());
+        let key = setting_name("--set", key)?;
+        let value = value.trim();
         let mut text = format!("{key} = {value}\n");
         let quoted = format!("{key} = {}\n", serde_json::Value::from(value));
         let is_valid = |text: &str| NodeSettings::from_toml(text, Path::new("")).is_ok();

@@ -79,7 +79,8 @@ fn check_config(config: &str, shares_ca: bool) -> Result<(), String> {
     let mut settings = NodeSettings::from_toml(config, Path::new(CONFIG)).map_err(|error| error.to_string())?;
     // The nodes have these files and variables, and this machine does not.
     for block in settings.backup.iter_mut().flatten() {
-        (block.credentials_file, block.credentials_env) = (None, None);
+        block.credentials_file = None;
+        block.credentials_env = None;
     }
     let tls = ResolvedConfig::resolve(settings).map_err(|error| error.to_string())?.tls;
     let weakenings = [
@@ -136,7 +137,8 @@ pub(super) fn update(cluster: &Cluster, renewal: Renewal, changes: &mut Changes)
             }
             write(&folder)?;
         } else {
-            let (staging, mut created) = (files::staging(&cluster.dir)?, NewFolders::default());
+            let staging = files::staging(&cluster.dir)?;
+            let mut created = NewFolders::default();
             write(staging.path())?;
             created.rename(staging.path(), &folder)?;
             created.keep();
@@ -157,9 +159,12 @@ fn keep_original_config(folder: &Path) -> Result<(), Failure> {
 
 /// The files that a member's folder must have. A certificate that stays is left out.
 fn contents(cluster: &Cluster, member: &Member, renewal: Renewal) -> Result<Contents, Failure> {
-    let (folder, authority) = (cluster.folder(&member.node), cluster.authority()?);
-    let (ca, keys) = (files::read(&cluster.file(CA))?, data_keys(cluster, member, renewal)?);
-    let (is_linked, for_syncs) = (cluster.state.is_linked(), Path::new(SYNC_FILES));
+    let folder = cluster.folder(&member.node);
+    let authority = cluster.authority()?;
+    let ca = files::read(&cluster.file(CA))?;
+    let keys = data_keys(cluster, member, renewal)?;
+    let is_linked = cluster.state.is_linked();
+    let for_syncs = Path::new(SYNC_FILES);
     let is_current = renewal == Renewal::Nothing
         && files::has(&folder.join(CA), &ca)
         && files::has(&folder.join(DATA_KEY), &keys)

@@ -204,7 +204,8 @@ impl Init {
         }
         let _lock = files::lock(&dir);
         let advice = "give the directory that 'quorate init' wrote for this cluster with --dir";
-        let (cluster, mut outcome) = (Cluster::open(&dir, &self.cluster, advice)?, Outcome::default());
+        let cluster = Cluster::open(&dir, &self.cluster, advice)?;
+        let mut outcome = Outcome::default();
         match self.rotate {
             Some(kind) => {
                 outcome.clusters = rotation::participants(cluster, kind)?;
@@ -248,8 +249,8 @@ impl Init {
         }
         let mut outcome = Outcome { warnings: draft.warnings.clone(), ..Outcome::default() };
         let cluster = draft.finish(primary.as_ref(), &mut outcome.changes, |cluster| {
-            let (ca, token) =
-                (files::absolute(&cluster.file(files::CA))?, files::absolute(&cluster.file(files::TOKEN))?);
+            let ca = files::absolute(&cluster.file(files::CA))?;
+            let token = files::absolute(&cluster.file(files::TOKEN))?;
             context::create(contexts, &cluster.name, &cluster.endpoints(), &ca, &token)
         })?;
         outcome.steps.start(&cluster, &self.nodes);
@@ -352,7 +353,8 @@ impl Init {
 
 /// Gives the user's context and the operator's copy the present members. A copy of the CA file would miss a rotation.
 fn update_contexts(global: &Global, cluster: &Cluster) -> Result<(), Failure> {
-    let (copy, endpoints) = (cluster.file(files::CONTEXTS), cluster.endpoints());
+    let copy = cluster.file(files::CONTEXTS);
+    let endpoints = cluster.endpoints();
     let mut earlier = context::endpoints_in(&copy, &cluster.name)?;
     earlier.extend(cluster.replaced.iter().map(|member| member.node.client_url()));
     if let Ok(file) = global.sources().file() {

@@ -32,7 +32,9 @@ impl FromStr for Node {
             _ if host.contains(':') => return Err(invalid("the host has a port or a scheme")),
             _ => host.to_ascii_lowercase(),
         };
-        let (mut zone, mut client_port, mut peer_port) = (None, None, None);
+        let mut zone = None;
+        let mut client_port = None;
+        let mut peer_port = None;
         for part in parts {
             let earlier = match part.split_once('=') {
                 Some(("zone", value)) => zone.replace(value),
@@ -77,7 +79,8 @@ impl Node {
     /// The first lines of its configuration.
     pub(super) fn settings(&self) -> String {
         let Self { name, peer, client, zone } = self;
-        let (client_port, peer_port) = (client.port(), peer.port());
+        let client_port = client.port();
+        let peer_port = peer.port();
         let addresses =
             |host: &str| format!("client_addr = \"{host}:{client_port}\"\npeer_addr = \"{host}:{peer_port}\"");
         // Behind NAT, the advertised address is not one of the machine's.

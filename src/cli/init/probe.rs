@@ -36,7 +36,8 @@ impl Turn {
     /// Reads the order from the configuration in a folder. All folders of one update have the same.
     pub(super) fn read(file: &Path) -> Result<Self, Failure> {
         let config = Document::read(file)?;
-        let (peers, own) = (config.value("peers"), config.value("advertise_peer_addr"));
+        let peers = config.value("peers");
+        let own = config.value("advertise_peer_addr");
         let peers = peers.as_ref().and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
         let position = peers.iter().position(|peer| Some(peer) == own.as_ref());
         let missing = || usage(format!("peers in {} lacks this node; run 'quorate init --update'", file.display()));
@@ -68,7 +69,8 @@ fn local_url(settings: &NodeSettings) -> String {
 
 /// A client without credentials, which therefore needs to verify no certificate.
 fn client(global: &Global, config: &Path) -> Result<Client, Failure> {
-    let (settings, given) = (NodeSettings::from_file(config)?, global.given());
+    let settings = NodeSettings::from_file(config)?;
+    let given = global.given();
     let connection = Connection {
         endpoints: vec![local_url(&settings)],
         timeout: REQUEST_TIMEOUT,
@@ -87,11 +89,14 @@ fn client(global: &Global, config: &Path) -> Result<Client, Failure> {
 
 /// Waits until the node that runs with `config` is ready. With a turn, also until it can be restarted.
 pub(super) async fn wait(global: &Global, config: &Path, turn: Option<Turn>) -> Result<(), Failure> {
-    let (client, began, timeout) = (client(global, config)?, clock::now(), global.timeout.0);
+    let client = client(global, config)?;
+    let began = clock::now();
+    let timeout = global.timeout.0;
     let target = format!("/readyz?redundant={}", turn.is_some());
     let until_turn = || turn.map_or(Duration::ZERO, |turn| turn.wait(clock::wall().get()));
     loop {
-        let (asked, was_its_turn) = (clock::now(), until_turn().is_zero());
+        let asked = clock::now();
+        let was_its_turn = until_turn().is_zero();
         match Box::pin(client.document(&target, |_| Ok(()))).await {
             Ok(_) => {
                 let Some(turn) = turn else { return Ok(()) };

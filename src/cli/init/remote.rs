@@ -38,7 +38,8 @@ fn connection(global: &Global, cluster: &Cluster) -> Result<Connection, Failure>
 impl Survey {
     /// Asks every member of the cluster.
     pub(super) async fn add(&mut self, global: &Global, cluster: &Cluster, kind: KeyKind) -> Result<(), Failure> {
-        let (connection, name) = (connection(global, cluster)?, &cluster.name);
+        let connection = connection(global, cluster)?;
+        let name = &cluster.name;
         let listed = connection.client_of(&connection.endpoints)?.cluster().await;
         let listed =
             listed.map_err(|error| Failure::from(error).with(&format!("the members of {name} can't be checked")))?;
@@ -82,7 +83,8 @@ async fn runs_round(connection: &Connection, cluster: &Cluster, node: &Node, kin
 async fn shows_certificate(connection: &Connection, cluster: &Cluster, node: &Node) -> Result<bool, Failure> {
     let identity = connection.cert.as_deref().zip(connection.cert_key.as_deref());
     let client = ClientTls::new(connection.cacert.as_deref(), identity).map_err(usage)?;
-    let (certificate, host) = (cluster.folder(node).join(CERTIFICATE), node.host());
+    let certificate = cluster.folder(node).join(CERTIFICATE);
+    let host = node.host();
     let handshake = Box::pin(async {
         let stream = TcpStream::connect(node.client.to_string()).await?;
         client.is_shown(&certificate, &host, stream).await
@@ -104,8 +106,8 @@ pub(super) async fn create_mirror_token(global: &Global, primary: &Cluster) -> R
         return Ok(());
     }
     let connection = connection(global, primary)?;
-    let (client, user) =
-        (connection.client_of(&connection.endpoints)?, MIRROR_USER.parse::<UserName>().map_err(usage)?);
+    let client = connection.client_of(&connection.endpoints)?;
+    let user = MIRROR_USER.parse::<UserName>().map_err(usage)?;
     let failed = |error: crate::client::Error| {
         Failure::from(error).with(&format!("{} must be running, with authentication enabled", primary.name))
     };

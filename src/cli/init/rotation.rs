@@ -30,7 +30,8 @@ pub(super) fn participants(cluster: Cluster, kind: KeyKind) -> Result<Vec<Cluste
     let mut clusters = vec![cluster];
     if kind == KeyKind::Ca {
         if let Some(link) = &clusters[0].state.primary {
-            let (own, primary) = (&clusters[0].name, clusters[0].open_linked(link)?);
+            let own = &clusters[0].name;
+            let primary = clusters[0].open_linked(link)?;
             if primary.state.standbys.iter().all(|standby| standby.name != own.as_str()) {
                 let other = &primary.name;
                 return Err(usage(format!("{other} has no standby {own}; run 'quorate init {own} --unlink {other}'")));
@@ -40,7 +41,8 @@ pub(super) fn participants(cluster: Cluster, kind: KeyKind) -> Result<Vec<Cluste
         for link in clusters[0].state.standbys.clone() {
             let standby = clusters[0].open_linked(&link)?;
             if standby.state.primary.is_none() {
-                let (own, other) = (&clusters[0].name, &standby.name);
+                let own = &clusters[0].name;
+                let other = &standby.name;
                 return Err(usage(format!(
                     "{other} is no standby of {own}; run 'quorate init {own} --unlink {other}'"
                 )));
@@ -104,7 +106,8 @@ fn apply_ca(clusters: &mut [Cluster]) -> Result<(), Failure> {
     let Some((primary, standbys)) = clusters.split_first_mut() else { return Ok(()) };
     let rotation = primary.state.rotation.clone().filter(|rotation| rotation.kind == KeyKind::Ca);
     if let Some(Rotation { round, .. }) = rotation {
-        let (present, next) = (files::read_text(&primary.file(CA))?, files::read_text(&primary.file(NEXT_CA))?);
+        let present = files::read_text(&primary.file(CA))?;
+        let next = files::read_text(&primary.file(NEXT_CA))?;
         if round >= 2 {
             files::write(&primary.file(CA_KEY), files::read(&primary.file(NEXT_CA_KEY))?)?;
         }
@@ -155,7 +158,8 @@ pub(super) fn backup_recipients(cluster: &Cluster) -> Result<Vec<String>, Failur
 
 /// Puts a new key before the old ones, which the archive's old objects need.
 fn generate_backup_key(cluster: &Cluster) -> Result<(), Failure> {
-    let (file, own) = (cluster.file(BACKUP_KEY), backup_recipients(cluster)?);
+    let file = cluster.file(BACKUP_KEY);
+    let own = backup_recipients(cluster)?;
     let blocks = cluster.common.settings()?.backup.unwrap_or_default();
     if !blocks.into_iter().filter_map(|block| block.recipients).flatten().any(|recipient| own.contains(&recipient)) {
         let common = cluster.file(files::COMMON);

@@ -62,7 +62,8 @@ pub(super) struct Link {
 impl Link {
     /// The link from the cluster in `from` to the one in `to`. Both directories must exist.
     pub(super) fn new(name: &str, from: &Path, to: &Path) -> Result<Self, Failure> {
-        let (from, to) = (files::absolute(from)?, files::absolute(to)?);
+        let from = files::absolute(from)?;
+        let to = files::absolute(to)?;
         let beside = to.file_name().filter(|_| from.parent() == to.parent()).map(|name| Path::new("..").join(name));
         Ok(Self { name: name.to_owned(), dir: beside.unwrap_or(to) })
     }

@@ -83,7 +83,8 @@ impl Steps {
     }
 
     pub(super) fn bootstrap(&mut self, cluster: &Cluster) {
-        let (name, secret) = (&cluster.name, file(cluster, files::SETUP_SECRET));
+        let name = &cluster.name;
+        let secret = file(cluster, files::SETUP_SECRET);
         self.step("Here, bootstrap the cluster and enable authentication. Until then, the nodes serve no keys.");
         if cluster.state.primary.is_none() {
             self.command(&format!("quorate context use {name}"));
@@ -145,7 +146,8 @@ impl Steps {
 
     /// The present round of a rotation, or its end.
     pub(super) fn rotate(&mut self, clusters: &[Cluster], kind: KeyKind) {
-        let (first, name) = (&clusters[0], kind.as_str());
+        let first = &clusters[0];
+        let name = kind.as_str();
         let Some(Rotation { round, .. }) = first.state.rotation else {
             self.lines.push(format!("The rotation of the {name} is complete."));
             self.lines.push(match kind {

@@ -67,7 +67,8 @@ pub(super) fn check_credentials(flag: &str, file: &Path, url: &str) -> Result<Op
 
 /// Checks the operator's copy of the credentials against the backup targets that use it.
 pub(super) fn check_saved_credentials(cluster: &Cluster) -> Result<(), Failure> {
-    let (file, on_node) = (cluster.file(CREDENTIALS), installed(CREDENTIALS));
+    let file = cluster.file(CREDENTIALS);
+    let on_node = installed(CREDENTIALS);
     for block in backups(cluster)?.iter().filter(|block| block.credentials_file.as_deref() == Some(Path::new(&on_node)))
     {
         let options = credentials::read(&file).map_err(usage)?;

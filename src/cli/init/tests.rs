@@ -35,7 +35,9 @@ fn text(site: &Path, file: &str) -> String {
 /// Creates a cluster of n1 and n2. It has the credentials in `site/store.env`, if that file exists.
 fn create(site: &Path, cluster: &str, backup: &str, mut primary: Option<Cluster>) -> Result<Cluster, Failure> {
     let nodes = [1, 2].map(|n| format!("n{n}=n{n}.{cluster}.example,zone=dc{n}").parse::<Node>().unwrap());
-    let (own, dir, credentials) = (name(cluster), site.join(cluster), site.join("store.env"));
+    let own = name(cluster);
+    let dir = site.join(cluster);
+    let credentials = site.join("store.env");
     let new = NewCluster {
         name: &own,
         dir: &dir,
@@ -80,7 +82,8 @@ fn advance(site: &Path, cluster: &str, kind: KeyKind, confirmed: &[&str]) {
 #[test]
 fn a_replacement_gives_every_member_the_present_peers_and_can_be_repeated() {
     let site = site_with_prod();
-    let (site, n3) = (site.path(), ["n3=10.0.0.3".parse::<Node>().unwrap()]);
+    let site = site.path();
+    let n3 = ["n3=10.0.0.3".parse::<Node>().unwrap()];
     for changed in [2, 0] {
         let mut cluster = open(site, "prod");
         cluster.add(&n3, Some(&name("n2"))).unwrap();
@@ -124,8 +127,8 @@ fn a_folder_of_release_0_3_gets_peers_and_keeps_its_keys_and_own_settings() {
 #[test]
 fn an_invalid_common_setting_is_reported_at_its_line_and_changes_no_folder() {
     let site = site_with_prod();
-    let (file, common) =
-        (site.path().join("prod/operator/common.toml"), text(site.path(), "prod/operator/common.toml"));
+    let file = site.path().join("prod/operator/common.toml");
+    let common = text(site.path(), "prod/operator/common.toml");
     for setting in ["rtt = '9h'", "peer_addr = '10.0.0.1:7481'"] {
         fs::write(&file, format!("{common}{setting}\n")).unwrap();
         let error = folders::update(&open(site.path(), "prod"), Renewal::Certificates, &mut Changes::default());
@@ -138,7 +141,8 @@ fn an_invalid_common_setting_is_reported_at_its_line_and_changes_no_folder() {
 #[test]
 fn a_renewal_keeps_the_hosts_of_a_certificate_and_an_interrupted_one_is_completed() {
     let site = site_with_prod();
-    let (cluster, folder) = (open(site.path(), "prod"), site.path().join("prod/n1"));
+    let cluster = open(site.path(), "prod");
+    let folder = site.path().join("prod/n1");
     let issued = cluster.authority().unwrap().member(name("n1"), &["balancer.example".to_owned()], 9).unwrap();
     // The key does not belong to it.
     fs::write(folder.join(CERTIFICATE), issued.certificate).unwrap();
@@ -162,7 +166,8 @@ fn the_nodes_accept_the_installed_credentials_and_endpoint_for_a_witness_that_wa
         "credentials_file": "/etc/quorate/store.credentials"}"#;
     (parser.read)(declaration, &parser.allow).unwrap();
     let step = |url: &str| {
-        let (mut steps, witness) = (Steps::default(), Witness { url, credentials: None });
+        let mut steps = Steps::default();
+        let witness = Witness { url, credentials: None };
         witness.check(&cluster).map(|_| steps.add_witness(&cluster, &witness)).map_err(|error| error.to_string())?;
         Ok::<String, String>(steps.lines.concat())
     };
@@ -244,7 +249,8 @@ async fn through_a_rotation_of_the_ca_clients_work_at_both_clusters_and_only_own
             ClientTls::new(Some(&site.join("prod/operator/ca.crt")), Some((identity.as_path(), identity.as_path())))
                 .unwrap();
         for (at, old) in lagging.iter().enumerate() {
-            let (own, other) = (&present[at], &present[1 - at]);
+            let own = &present[at];
+            let other = &present[1 - at];
             assert!(are_peers(old, own).await && are_peers(own, old).await, "round {round}");
             assert!(!are_peers(own, other).await && !are_peers(old, other).await, "round {round}");
             assert_eq!(user_at(old, &client).await.as_deref(), Some("ada"), "round {round}");

@@ -71,9 +71,12 @@ pub(super) async fn run(
         return Ok(Outcome::Stopped);
     }
     let mut job = Job::spawn(command)?;
-    let (mut exited_at, mut armed_for, mut is_stopped) = (None, None, false);
+    let mut exited_at = None;
+    let mut armed_for = None;
+    let mut is_stopped = false;
     loop {
-        let (lease, now) = (*deadlines.borrow_and_update(), clock::now());
+        let lease = *deadlines.borrow_and_update();
+        let now = clock::now();
         if armed_for.replace(lease) != Some(lease) {
             job.arm_timer(lease, now);
         }

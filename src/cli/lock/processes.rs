@@ -27,7 +27,8 @@ impl Process {
 
     fn parse(stat: &str) -> Option<Self> {
         // The program's name is in parentheses, and may contain any character.
-        let (pid, fields) = (stat.split_once(' ')?.0, stat.rsplit_once(')')?.1);
+        let pid = stat.split_once(' ')?.0;
+        let fields = stat.rsplit_once(')')?.1;
         let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
         // Numbered as in proc(5).
         let field = |number: usize| fields.get(number - 3);

@@ -140,7 +140,8 @@ mod tests {
     #[test]
     fn only_a_recent_exit_of_the_probe_means_that_the_process_group_was_signalled() {
         for (delay, expected) in [(Duration::ZERO, true), (SAME_SIGNAL_WITHIN, false)] {
-            let (mut probe, now) = (GroupProbe::spawn().unwrap(), crate::clock::now());
+            let mut probe = GroupProbe::spawn().unwrap();
+            let now = crate::clock::now();
             probe.shell.kill().unwrap();
             probe.shell.wait().unwrap();
             probe.check_exit(now);

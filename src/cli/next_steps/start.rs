@@ -51,7 +51,8 @@ impl Configuration {
 impl Start {
     /// `config` is the file in `--config`. It counts as the service's only if the file `service_config` does not exist.
     pub(super) fn of(member: &Member, data_dir: &Path, config: Option<&Path>, service_config: &Path) -> Self {
-        let (given, service) = (config.and_then(Configuration::read), Configuration::read(service_config));
+        let given = config.and_then(Configuration::read);
+        let service = Configuration::read(service_config);
         let mut known = service.iter().chain(&given);
         if let Some(own) = known.clone().find(|known| known.starts(member, data_dir)) {
             // A service has another working directory, so a relative path means another data directory there.

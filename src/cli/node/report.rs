@@ -20,7 +20,8 @@ use crate::types::ClusterId;
 
 /// A few lines: the source, what is lost, and what is fenced.
 pub(super) fn plan(plan: &Plan, site: &Site<'_>) -> String {
-    let (name, dir) = (&site.member.name, site.data_dir.display());
+    let name = &site.member.name;
+    let dir = site.data_dir.display();
     let mut lines = vec![match site.is_rehearsal {
         true => format!("Plan:      rehearse a recovery of cluster {} in {dir}.", plan.cluster),
         false => format!("Plan:      replace cluster {} by a new one, with {name} as its only member.", plan.cluster),
@@ -92,7 +93,8 @@ impl Report {
 
     /// Adds the result of the check, what is suspended, and the next command. `peer_addr` is this node's.
     pub(super) fn add_check(&mut self, check: &Check, peer_addr: &str) {
-        let (voters, old) = (check.voters.join(", "), check.old_members.join(", "));
+        let voters = check.voters.join(", ");
+        let old = check.old_members.join(", ");
         self.lines.push(format!("Serving:   cluster {}, at revision {}, on {voters}.", self.cluster, check.revision));
         self.old_cluster_serves = check.old_cluster_serves;
         if check.old_cluster_serves {

@@ -60,7 +60,8 @@ pub(super) fn for_each_page(
 ) -> Result<(), storage::Error> {
     let mut rest = Some(range.clone());
     while let Some(range) = rest {
-        let (limit, bytes_max) = (PAGE_RECORDS_DEFAULT, PAGE_BYTES_MAX);
+        let limit = PAGE_RECORDS_DEFAULT;
+        let bytes_max = PAGE_BYTES_MAX;
         let read = RangeRead { range, order: Order::Ascending, limit, bytes_max, keys_only: false };
         let page = view.range(&read)?;
         let next = page.records.last().filter(|_| page.more).map(|last| successor(last.key.as_bytes()));

@@ -65,7 +65,8 @@ impl Comparison {
         let Some(view) = self.history().filter(|view| view.oldest_revision() > self.old.revision()) else {
             return Ok(());
         };
-        let (first, last) = (self.old.revision().next(), view.revision());
+        let first = self.old.revision().next();
+        let last = view.revision();
         let middle = view.oldest_revision().get().min(last.get() - 1);
         Err(Failure::refused(format!(
             "history was compacted during revisions {first} to {last}, so the last values of the deleted keys are \

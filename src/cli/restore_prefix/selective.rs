@@ -123,7 +123,8 @@ pub(super) async fn restore(
     let left_out = [&already_restored, &leased, &detached].into_iter().find_map(KeySample::names);
     let conflicts = changed_later.names().or(left_out.filter(|_| scope.is_revert() && !planned.is_empty()));
     scope.check(conflicts, parts.len() <= 1)?;
-    let (states, selected) = (Arc::clone(&comparison), prefix.clone());
+    let states = Arc::clone(&comparison);
+    let selected = prefix.clone();
     if !planned.is_empty() && blocking(move || Ok(states.splits_transaction(&selected)?)).await? {
         warn_of_split_transaction();
     }

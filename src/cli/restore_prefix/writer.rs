@@ -75,7 +75,8 @@ impl Writer {
     /// Removes from a batch the keys that an earlier run has restored, and reuses their leases. Returns `false` if the
     /// range has a key that the batch lacks, or that differs from it.
     pub(super) async fn skip_restored(&mut self, range: &KeyRange, batch: &mut Batch) -> Result<bool, Failure> {
-        let (mut restored, mut cursor) = (BTreeSet::<Bytes>::new(), None::<String>);
+        let mut restored = BTreeSet::<Bytes>::new();
+        let mut cursor = None::<String>;
         loop {
             let page = self.page(range, cursor.as_deref(), false).await?;
             for live in page.items {

@@ -89,7 +89,8 @@ fn the_documented_defaults_are_the_real_ones() {
     };
     let mut compared = 0;
     for option in options() {
-        let (key, (default, _)) = (option.get_id().as_str(), help_of(&option));
+        let key = option.get_id().as_str();
+        let (default, _) = help_of(&option);
         let given = resolved(&format!("{key} = '{default}'")).or_else(|| resolved(&format!("{key} = {default}")));
         // Defaults that are described in words don't parse, except for `sync_files`, which accepts any text as a path.
         if default != "none" && key != "sync_files" && given.is_some() {

@@ -147,7 +147,8 @@ mod tests {
             ("a standby with the same names", forwarded, 8, "b", false, false),
             ("equal addresses in separate networks", forwarded, 8, "a", true, false),
         ] {
-            let (old, new) = (node(second, 7, 2, "a", reachable), node(endpoint, cluster, 1, domain, true));
+            let old = node(second, 7, 2, "a", reachable);
+            let new = node(endpoint, cluster, 1, domain, true);
             assert_eq!(shared_member(&[new, old]).is_some(), expected, "{case}");
         }
         let unlisted = Node { members: Vec::new(), ..node(second, 7, 2, "a", false) };

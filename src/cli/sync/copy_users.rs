@@ -29,7 +29,8 @@ pub(in crate::cli) struct CopyUsers {
 
 impl CopyUsers {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (client, name) = (global.client()?, &self.name);
+        let client = global.client()?;
+        let name = &self.name;
         let sync = client.set_copying_users(name, !self.stop).await?.value;
         if self.stop {
             return print(global, &sync, &format!("{name} does not copy users; the copies are kept"));

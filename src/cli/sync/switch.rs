@@ -34,13 +34,16 @@ pub(in crate::cli) struct Switch {
 
 impl Switch {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (client, name) = (global.client()?, &self.name);
+        let client = global.client()?;
+        let name = &self.name;
         warn_of_lockout(&client, name).await;
         let started = match self.force {
             true => client.force_switch(name).await?,
             false => client.control_sync(name, SyncAction::Switch).await?,
         };
-        let (compared, mut last, mut began) = (started.value.compared, started.value, clock::now());
+        let compared = started.value.compared;
+        let mut last = started.value;
+        let mut began = clock::now();
         while began.elapsed() < WAIT_MAX {
             match current(&client, name).await {
                 Ok(None) => {

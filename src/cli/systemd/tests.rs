@@ -66,7 +66,8 @@ fn a_status_is_one_line_of_limited_length() {
 #[test]
 fn readiness_is_repeated_until_it_is_delivered() {
     let mut manager = Manager::new();
-    let (address, path) = (manager.socket.local_addr().unwrap(), manager.dir.path().join("notify"));
+    let address = manager.socket.local_addr().unwrap();
+    let path = manager.dir.path().join("notify");
     std::fs::remove_file(&path).unwrap();
     let notifier = Notifier::start(address, Some(WATCHDOG), || false).unwrap();
     notifier.send(Event::Ready);

@@ -115,8 +115,8 @@ fn timers(flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {
 }
 
 fn history(flags: &mut Flags, warnings: &mut Vec<String>) -> Result<String, ConfigError> {
-    let (mode, retention) =
-        (flags.take_or("auto-compaction-mode", "periodic"), flags.take_or("auto-compaction-retention", "0"));
+    let mode = flags.take_or("auto-compaction-mode", "periodic");
+    let retention = flags.take_or("auto-compaction-retention", "0");
     let history = match (mode.value.as_str(), retention.value.parse::<u32>()) {
         (_, Ok(0)) => None,
         ("periodic", Ok(hours)) => Some(format!("{hours}h")),

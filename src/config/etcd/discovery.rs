@@ -114,7 +114,8 @@ impl Discovery {
 
     /// Evaluates all keys under the token's prefix.
     pub(crate) fn registration(&self, mut keys: Vec<KeyValue>) -> Result<Registration, ConfigError> {
-        let (size_key, members_prefix) = (self.prefix() + "_config/size", self.prefix() + "members/");
+        let size_key = self.prefix() + "_config/size";
+        let members_prefix = self.prefix() + "members/";
         let size = keys.iter().find(|kv| kv.key == size_key);
         let size = size.and_then(|kv| String::from_utf8_lossy(&kv.value).trim().parse::<usize>().ok());
         let Some(size) = size.filter(|size| *size > 0) else {
@@ -127,8 +128,10 @@ impl Discovery {
         keys.retain(|kv| kv.key.starts_with(members_prefix.as_bytes()) && kv.value.contains(&b'='));
         keys.sort_by_key(|kv| kv.create_revision);
         let entries = keys.iter().take(size).map(|kv| member_in(&String::from_utf8_lossy(&kv.value)));
-        let (mut members, own) = (entries.collect::<Result<Vec<_>, _>>()?, member_in(&self.entry)?);
-        let (registered, is_registered) = (members.len(), members.contains(&own));
+        let mut members = entries.collect::<Result<Vec<_>, _>>()?;
+        let own = member_in(&self.entry)?;
+        let registered = members.len();
+        let is_registered = members.contains(&own);
         if !is_registered && registered == size {
             return Err(self.token.error(format!(
                 "the cluster's {size} initial members are registered, and {}={} is not one of them; run 'etcdctl member \

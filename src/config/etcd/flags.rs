@@ -189,7 +189,8 @@ pub(crate) struct Arguments {
 impl Arguments {
     /// Parses as Go does: a flag has one or two dashes, and a switch takes its value only after `=`.
     pub(crate) fn parse(words: &[String]) -> Result<Self, ConfigError> {
-        let (mut arguments, mut words) = (Self::default(), words.iter());
+        let mut arguments = Self::default();
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
                 return invalid(format!(

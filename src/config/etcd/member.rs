@@ -27,7 +27,8 @@ pub(super) struct Member {
 pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Member, ConfigError> {
     let name = flags.take_or("name", "default").value;
     let directory = flags.take_or("data-dir", &format!("{name}.etcd"));
-    let (name, data_dir) = (valid_name(&name), PathBuf::from(&directory.value));
+    let name = valid_name(&name);
+    let data_dir = PathBuf::from(&directory.value);
     table.set("name", name.as_str());
     table.copy("data_dir", Some(directory))?;
     let has_client_tls = clients(flags, table)?;
@@ -43,7 +44,8 @@ fn clients(flags: &mut Flags, table: &mut Table) -> Result<bool, ConfigError> {
         table.set("etcd_gateway", false);
     }
     let mut optional = |name: &str| flags.take(name).as_ref().map_or(Ok(Vec::new()), urls);
-    let (mut metrics, advertised) = (optional("listen-metrics-urls")?, optional("advertise-client-urls")?);
+    let mut metrics = optional("listen-metrics-urls")?;
+    let advertised = optional("advertise-client-urls")?;
     // Without the gateway, etcd's HTTP-only URLs give no access to keys.
     let http_only = if has_gateway { &mut listen } else { &mut metrics };
     http_only.extend(optional("listen-client-http-urls")?);
@@ -129,7 +131,8 @@ pub(super) fn name_peer_sockets(flags: &mut Flags) -> Result<bool, ConfigError> 
     let Some(advertised) = flags.get("initial-advertise-peer-urls").cloned().or(listen.clone()) else {
         return Ok(false);
     };
-    let (own, listeners) = (urls(&advertised)?, listen.as_ref().map_or(Ok(Vec::new()), urls)?);
+    let own = urls(&advertised)?;
+    let listeners = listen.as_ref().map_or(Ok(Vec::new()), urls)?;
     let has_tcp = |urls: &[ListenUrl]| urls.iter().any(|url| url.host_port().is_some());
     if has_tcp(&own) {
         return Ok(false);

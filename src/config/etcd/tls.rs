@@ -35,8 +35,10 @@ fn clients(member: &Member, flags: &mut Flags, table: &mut Table) -> Result<(), 
             table.set("tls_auto", true);
         }
     }
-    let (ca, auth) = (flags.take("trusted-ca-file"), flags.take_switch("client-cert-auth")?);
-    let (crl, hosts) = (flags.take("client-crl-file"), flags.take("client-cert-allowed-hostname"));
+    let ca = flags.take("trusted-ca-file");
+    let auth = flags.take_switch("client-cert-auth")?;
+    let crl = flags.take("client-crl-file");
+    let hosts = flags.take("client-cert-allowed-hostname");
     if let (None, Some(check)) = (&ca, auth.as_ref().or(crl.as_ref()).or(hosts.as_ref())) {
         return Err(
             check.error("this check needs --trusted-ca-file; for the system's CAs, give the path of their bundle")
@@ -53,7 +55,8 @@ fn peers(flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {
     if !has_certificate && flags.take_switch("peer-auto-tls")?.is_none() {
         return invalid("a peer URL uses TLS; give --peer-cert-file and --peer-key-file, or --peer-auto-tls");
     }
-    let (ca, auth) = (flags.take("peer-trusted-ca-file"), flags.take_switch("peer-client-cert-auth")?);
+    let ca = flags.take("peer-trusted-ca-file");
+    let auth = flags.take_switch("peer-client-cert-auth")?;
     let [crl, names, hosts] =
         ["peer-crl-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"].map(|flag| flags.take(flag));
     let verifies = has_certificate && ca.is_some();

@@ -42,7 +42,8 @@ pub(super) fn listed_urls(list: &Flag) -> Result<Vec<(String, Vec<ListenUrl>)>, 
     let mut members: Vec<(String, Vec<ListenUrl>)> = Vec::new();
     for entry in list.value.split(',').filter(|entry| !entry.trim().is_empty()) {
         let (name, url) = entry.split_once('=').ok_or_else(|| list.error(format!("'{entry}' is not NAME=URL")))?;
-        let (name, url) = (valid_name(name), list.parse(url)?);
+        let name = valid_name(name);
+        let url = list.parse(url)?;
         match members.iter_mut().find(|member| member.0 == name) {
             Some(member) => member.1.push(url),
             None => members.push((name, vec![url])),

@@ -25,7 +25,8 @@ pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Arguments,
     let mut arguments = Arguments::default();
     let flags = &mut arguments.flags;
     for YamlSetting { key, value, line } in settings {
-        let (key, mut value) = (key.to_ascii_lowercase(), value.trim().to_owned());
+        let key = key.to_ascii_lowercase();
+        let mut value = value.trim().to_owned();
         if !key.chars().all(|character| character.is_ascii_graphic()) {
             return Err(syntax(line, format!("the key '{}' has a special character; retype it", key.escape_default())));
         }

@@ -52,12 +52,14 @@ pub(super) fn put(put: &PutRequest, value_bytes_max: usize) -> Result<(), Error>
 pub(super) fn txn(txn: &TxnRequest, operations_max: usize, value_bytes_max: usize) -> Result<usize, Error> {
     operations(txn, operations_max, value_bytes_max)?;
     let total_max = (NESTING_FACTOR * operations_max).clamp(limits::TXN_OPERATIONS_MAX, limits::TXN_OPERATIONS_CEILING);
-    let (mut compares, mut empty_ranges) = (txn.compare.len(), 0);
+    let mut compares = txn.compare.len();
+    let mut empty_ranges = 0;
     for branch in [&txn.success, &txn.failure] {
         let mut totals = BranchTotals { compares, ..BranchTotals::default() };
         totals.add(branch, 1)?;
         totals.check(total_max)?;
-        (compares, empty_ranges) = (totals.compares, empty_ranges + totals.empty_ranges);
+        compares = totals.compares;
+        empty_ranges += totals.empty_ranges;
         // Most transactions have one operation in a branch, which cannot conflict with itself.
         if !matches!(&branch[..], [] | [RequestOp { request: Some(Request::RequestPut(_) | Request::RequestRange(_)) }])
         {
@@ -151,7 +153,8 @@ impl<'a> Writes<'a> {
         for request in requests() {
             if let Request::RequestTxn(txn) = request {
                 // Only one of the two branches runs, so they may write the same keys.
-                let (success, failure) = (Self::of(&txn.success)?, Self::of(&txn.failure)?);
+                let success = Self::of(&txn.success)?;
+                let failure = Self::of(&txn.failure)?;
                 success.puts.union(&failure.puts).try_for_each(|key| writes.add_put(key))?;
                 for inner in [success, failure] {
                     writes.deleted_keys.extend(inner.deleted_keys);
@@ -180,7 +183,8 @@ impl<'a> Writes<'a> {
         } else if start < end {
             while let Some((other_start, other_end)) = self.last_range_up_to(end).filter(|other| other.1 >= start) {
                 self.deleted_ranges.remove(other_start);
-                (start, end) = (start.min(other_start), end.max(other_end));
+                start = start.min(other_start);
+                end = end.max(other_end);
             }
             self.deleted_ranges.insert(start, end);
         }

@@ -102,11 +102,13 @@ fn read(range: RangeRequest) -> Result<TxnOp, Error> {
 
 pub(super) fn put(put: PutRequest) -> Result<TxnOp, Error> {
     let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
-    let (key, lease) = (Key::new(key).map_err(invalid)?, LeaseId::new(lease.cast_unsigned()));
+    let key = Key::new(key).map_err(invalid)?;
+    let lease = LeaseId::new(lease.cast_unsigned());
     if !(prev_kv || ignore_value || ignore_lease) {
         return Ok(TxnOp::Put { key, value, lease });
     }
-    let (value, lease) = ((!ignore_value).then_some(value), (!ignore_lease).then_some(lease));
+    let value = (!ignore_value).then_some(value);
+    let lease = (!ignore_lease).then_some(lease);
     Ok(TxnOp::Update { key, value, lease, previous: prev_kv })
 }
 

@@ -58,7 +58,8 @@ pub(super) async fn range_stream(
     let mut range = requests.try_next().await?.ok_or(NO_REQUEST)?;
     check::range(&range)?;
     // Copied, so that an open stream does not keep the whole request message.
-    (range.key, range.range_end) = (range.key.to_vec().into(), range.range_end.to_vec().into());
+    range.key = range.key.to_vec().into();
+    range.range_end = range.range_end.to_vec().into();
     let consistency = call.service.keys.prepare_etcd_read(range.serializable).await;
     let query = request::query(range)?;
     if query.sort != SortBy::Key || query.descending {
@@ -106,7 +107,8 @@ async fn next_chunk(call: Arc<Call>, cursor: Option<Cursor>) -> Result<Option<(B
         Freshness { consistency: Consistency::Stale, at_revision: Some(cursor.revision), ..Freshness::default() };
     loop {
         let memory = call.service.admission().reserve_stream_part(cursor.reserved_bytes).await;
-        let (view, reading) = (view(&call, &cursor.selector, freshness).await?, cursor.clone());
+        let view = view(&call, &cursor.selector, freshness).await?;
+        let reading = cursor.clone();
         let read = move || {
             let (response, next) = reading.read(&view)?;
             let chunk = RangeStreamResponse { range_response: Some(response) };

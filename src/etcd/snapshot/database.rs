@@ -106,7 +106,8 @@ impl DatabaseEncoder {
     fn finish(&mut self) -> io::Result<DatabaseLayout> {
         let rows = self.history.take();
         self.add_rows(rows);
-        let (revision, compacted) = (self.reader.meta().revision, self.reader.meta().compacted);
+        let revision = self.reader.meta().revision;
+        let compacted = self.reader.meta().compacted;
         // etcd and its tools take the revision from the last record. No client can see a delete of the empty key.
         if revision > self.last_revision {
             self.pages.put(revision_key(revision, 0, true), Vec::new());
@@ -131,7 +132,8 @@ impl DatabaseEncoder {
         roots.insert("meta", self.pages.end_tree());
         roots.extend(EMPTY_BUCKETS.map(|bucket| (bucket, self.pages.end_tree())));
 
-        let ((bytes, sha256), offset) = (self.native, self.pages.file_bytes() + free_bytes);
+        let (bytes, sha256) = self.native;
+        let offset = self.pages.file_bytes() + free_bytes;
         let embedded = EmbeddedSnapshot { offset, bytes, sha256, content: self.content.clone().finish() };
         self.pages.put(EmbeddedSnapshot::KEY.into(), postcard::to_stdvec(&embedded).map_err(io::Error::other)?);
         roots.insert(EmbeddedSnapshot::BUCKET, self.pages.end_tree());
@@ -139,7 +141,8 @@ impl DatabaseEncoder {
         let root = self.pages.end_tree();
         self.pages.extend_to(offset);
         let has_leases = !self.tables.lease_ttls_ms.is_empty();
-        let (record_bytes_max, added_tombstones) = (self.record_bytes_max, self.history.added_tombstones);
+        let record_bytes_max = self.record_bytes_max;
+        let added_tombstones = self.history.added_tombstones;
         Ok(DatabaseLayout { root, embedded, record_bytes_max, has_leases, added_tombstones })
     }
 

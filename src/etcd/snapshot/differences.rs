@@ -63,7 +63,8 @@ fn of_users(users: &Users) -> [Option<String>; 5] {
 }
 
 fn of_database(layout: &DatabaseLayout) -> [Option<String>; 4] {
-    let (bytes, largest) = (layout.embedded.offset, layout.record_bytes_max);
+    let bytes = layout.embedded.offset;
+    let largest = layout.record_bytes_max;
     [
         layout
             .has_leases

@@ -40,7 +40,8 @@ impl HistoryRows {
     pub(super) fn add(&mut self, VersionedRecord { key, revision, sub, change }: VersionedRecord) -> Vec<Row> {
         let complete = if revision == self.revision { Vec::new() } else { self.take() };
         self.revision = revision;
-        let (hash, sub) = (xxh3_64(key.as_bytes()), u64::from(sub));
+        let hash = xxh3_64(key.as_bytes());
+        let sub = u64::from(sub);
         let tombstone = KeyValue { key: key.as_bytes().clone(), ..KeyValue::default() };
         let Change::Put { create_revision, version, lease, value } = change else {
             self.live.remove(&hash);
@@ -92,9 +93,11 @@ mod tests {
             (4, 1, "a", put(4)),
             (4, 2, "c", put(4)),
         ];
-        let (mut history, mut rows) = (HistoryRows::default(), Vec::new());
+        let mut history = HistoryRows::default();
+        let mut rows = Vec::new();
         for (revision, sub, key, change) in records {
-            let (key, revision) = (Key::new(key).unwrap(), Revision::new(revision));
+            let key = Key::new(key).unwrap();
+            let revision = Revision::new(revision);
             rows.extend(history.add(VersionedRecord { key, revision, sub, change }));
         }
         rows.extend(history.take());

@@ -88,7 +88,8 @@ impl ChangeFormat for Protobuf {
     }
 
     fn encode(self, batch: &ChangeBatch, size: usize) -> Result<EncodedChanges, String> {
-        let (mut out, mut ends) = (Vec::with_capacity(size), Vec::new());
+        let mut out = Vec::with_capacity(size);
+        let mut ends = Vec::new();
         // A batch has each revision in key order.
         let mut changes: Vec<_> = batch.iter().collect();
         changes.sort_by_key(|(change, _)| (change.record.revision, change.record.sub));
@@ -133,7 +134,8 @@ fn responses<'a>(batches: impl Iterator<Item = &'a EncodedChanges>, may_fragment
             };
             if let Some(response) = responses.last_mut().filter(joins) {
                 response.events.push(events);
-                (response.bytes, response.last) = (response.bytes + events.len(), *part);
+                response.bytes += events.len();
+                response.last = *part;
             } else {
                 responses.push(Response { events: vec![events], bytes: events.len(), last: *part });
             }
@@ -161,14 +163,16 @@ impl Events {
         }
         let responses = responses(encoded.iter().map(Arc::as_ref), self.may_fragment);
         let mut out = Vec::with_capacity(responses.iter().map(|response| OVERHEAD_BYTES + response.bytes).sum());
-        let (mut ends, mut yielded_at) = (Vec::with_capacity(responses.len()), 0);
+        let mut ends = Vec::with_capacity(responses.len());
+        let mut yielded_at = 0;
         for Response { events, last, .. } in &responses {
             // Some clients resume after the header's revision, so each response but the last carries the revision of
             // its own last event.
             let is_last = ends.len() + 1 == responses.len();
             let revision = if is_last { self.header.revision } else { last.revision.get().cast_signed() };
             let revision = revision.max(self.revision_min);
-            let (header, fragment) = (Some(ResponseHeader { revision, ..self.header }), last.is_fragment);
+            let header = Some(ResponseHeader { revision, ..self.header });
+            let fragment = last.is_fragment;
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut out);
             for events in events {
                 for slice in events.chunks(SLICE_BYTES) {

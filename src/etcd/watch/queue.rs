@@ -75,8 +75,10 @@ impl<R> RequestQueue<R> {
         while self.waiting.front().is_some_and(|first| !self.is_ready(first)) {
             let (round, began_at) = self.round.get_or_insert_with(|| ((self.catch_up)(), clock::now()));
             round.await;
-            let (began_at, now) = (*began_at, clock::now());
-            (self.round, self.finished_rounds) = (None, self.finished_rounds + 1);
+            let began_at = *began_at;
+            let now = clock::now();
+            self.round = None;
+            self.finished_rounds += 1;
             self.burst =
                 Some(Burst { pause_max: (now - began_at) / 2, served_at: now, ends_at: began_at + BURST_TIME_MAX });
         }
@@ -114,7 +116,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pipelined_requests_keep_their_order_and_take_two_round_trips() {
-        let (mut queue, began) = (queue(), clock::now());
+        let mut queue = queue();
+        let began = clock::now();
         queue.push(0, true);
         assert!(queue.next().now_or_never().is_none());
         for number in 1..5_000 {
@@ -131,7 +134,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_burst_of_sequential_watch_requests_waits_for_one_round_trip_per_second() {
-        let (mut queue, mut waited) = (queue(), Duration::ZERO);
+        let mut queue = queue();
+        let mut waited = Duration::ZERO;
         for _ in 0..1_000 {
             waited += start_one(&mut queue).await;
             advance(Duration::from_millis(1)).await;

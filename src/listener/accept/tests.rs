@@ -80,7 +80,8 @@ where
     let shutdown = CancellationToken::new();
     let metrics = Arc::new(ApiMetrics::register(&mut Registry::default()));
     let running = tokio::spawn({
-        let (shutdown, metrics) = (shutdown.clone(), Arc::clone(&metrics));
+        let shutdown = shutdown.clone();
+        let metrics = Arc::clone(&metrics);
         let handler = move |request: Request, slot: SlotKind, _| handler(request, slot);
         async move {
             run((listener.into(), None), handler, &config, &metrics, || false, ServiceSettings::default(), shutdown)
@@ -386,9 +387,11 @@ async fn shutdown_drains_requests_in_flight_and_aborts_those_that_hang() {
     let release = CancellationToken::new();
     let begun = Arc::new(tokio::sync::Semaphore::new(0));
     let handler = {
-        let (release, begun) = (release.clone(), Arc::clone(&begun));
+        let release = release.clone();
+        let begun = Arc::clone(&begun);
         move |_: Request| {
-            let (release, begun) = (release.clone(), Arc::clone(&begun));
+            let release = release.clone();
+            let begun = Arc::clone(&begun);
             async move {
                 begun.add_permits(1);
                 release.cancelled().await;

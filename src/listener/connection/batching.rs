@@ -40,7 +40,8 @@ struct Batch<S> {
 
 impl<S: Write + Unpin> Batch<S> {
     const fn begin_poll(&mut self) {
-        (self.reads, self.is_drained) = (0, false);
+        self.reads = 0;
+        self.is_drained = false;
     }
 
     fn poll_send_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

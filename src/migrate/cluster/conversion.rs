@@ -45,7 +45,8 @@ pub(crate) async fn convert_snapshot(path: &Path, folder: &Path) -> Result<(Path
     }
     let file = DataFile::open(&path).map_err(snapshot::unreadable)?;
     let database = Database::open_file(&file, file.size().map_err(snapshot::unreadable)?)?;
-    let (content, converted) = (DatabaseContent::read(&database)?, folder.join("converted"));
+    let content = DatabaseContent::read(&database)?;
+    let converted = folder.join("converted");
     if let Some(embedded) = &content.embedded {
         return extract(&database, embedded, &converted).map(|()| (converted, None));
     }

@@ -145,7 +145,8 @@ impl EtcdDirectory<'_> {
 
     /// Renames etcd's folder, and guards the directory. It can be repeated after a crash.
     pub(crate) fn retire(self) -> Result<(), Error> {
-        let (folder, retired) = (self.etcd_files(), self.retired());
+        let folder = self.etcd_files();
+        let retired = self.retired();
         if folder.is_dir() && retired.exists() {
             return Err(Error::invalid(format!(
                 "{} is left from an earlier migration; move it away",
@@ -188,8 +189,10 @@ impl EtcdDirectory<'_> {
 impl<'a> StoppedMember<'a> {
     /// Reads the member's position in etcd's log, and its cluster's members.
     pub(crate) fn open(directory: EtcdDirectory<'a>, wal_dir: Option<&Path>) -> Result<Self, Error> {
-        let (file, mut warnings) = (directory.lock(File::try_lock)?, Vec::new());
-        let (is_restored, wal_dir) = (directory.is_freshly_restored(wal_dir), directory.wal_dir(wal_dir));
+        let file = directory.lock(File::try_lock)?;
+        let mut warnings = Vec::new();
+        let is_restored = directory.is_freshly_restored(wal_dir);
+        let wal_dir = directory.wal_dir(wal_dir);
         if !wal_dir.is_dir() {
             return Err(Error::invalid(format!("{} is not a folder; give etcd's --wal-dir", wal_dir.display())));
         }
@@ -208,7 +211,8 @@ impl<'a> StoppedMember<'a> {
 
     /// Returns whether there is an earlier copy that has never served. Fails if a new one could lose writes.
     pub(crate) fn check_earlier_migration(&self) -> Result<bool, Error> {
-        let (migrated, marker) = (self.directory.migrated(), self.directory.marker());
+        let migrated = self.directory.migrated();
+        let marker = self.directory.marker();
         let has_copy = fs::read_dir(&migrated).is_ok_and(|mut entries| entries.next().is_some());
         if has_copy
             && (is_directory_in_use(&migrated) || self.directory.origin()?.is_none_or(|old| old.choice.is_some()))
@@ -233,7 +237,8 @@ impl<'a> StoppedMember<'a> {
 
     /// Removes an earlier migration that has never served. Returns the folder in which to build the new one.
     pub(crate) fn prepare(&self) -> Result<PathBuf, Error> {
-        let (migrated, unfinished) = (self.directory.migrated(), self.directory.unfinished());
+        let migrated = self.directory.migrated();
+        let unfinished = self.directory.unfinished();
         let remove = || fs::remove_dir_all(&unfinished).map_err(|error| failed("remove", &unfinished, &error));
         if unfinished.exists() {
             remove()?;
@@ -272,7 +277,8 @@ impl<'a> StoppedMember<'a> {
     pub(crate) async fn adopt(mut self, target: RestoreDirectory) -> Result<Vec<String>, Error> {
         let database = self.directory.database(&self.file)?;
         let DatabaseContent { fingerprint, revision, embedded, warning } = DatabaseContent::read(&database)?;
-        let (last, me) = (valid_revision(revision)?, self.origin.me.clone());
+        let last = valid_revision(revision)?;
+        let me = self.origin.me.clone();
         let unseen = last.above_unseen(clock::wall());
         let cluster = if let Some(embedded) = embedded {
             let mut builder = ClusterBuilder::from_snapshot(target, |path| extract(&database, &embedded, path))?;
@@ -294,7 +300,8 @@ impl<'a> StoppedMember<'a> {
 
     /// Moves the complete copy into place.
     pub(crate) fn install(&self) -> Result<(), Error> {
-        let (migrated, unfinished) = (self.directory.migrated(), self.directory.unfinished());
+        let migrated = self.directory.migrated();
+        let unfinished = self.directory.unfinished();
         self.origin.write(&unfinished).map_err(|error| Error::invalid(error.to_string()))?;
         let install = || {
             // root usually migrates, and the service runs as etcd's user.
@@ -324,7 +331,8 @@ fn read_origin(
     wal_dir: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<EtcdOrigin, Error> {
-    let (applied, repair) = (applied_index(database)?, EtcdOrigin::REPAIR);
+    let applied = applied_index(database)?;
+    let repair = EtcdOrigin::REPAIR;
     let mut stored: BTreeMap<u64, StoredMember> = BTreeMap::new();
     let mut add_member = |value: Bytes| {
         let member: StoredMember = serde_json::from_slice(&value)
@@ -346,7 +354,8 @@ fn read_origin(
         let is_free = stored.values().all(|other| other.peer_urls != update.peer_urls);
         let Some(member) = stored.get_mut(&id) else { continue };
         if !update.name.is_empty() {
-            (member.name, member.client_urls) = (update.name, update.client_urls);
+            member.name = update.name;
+            member.client_urls = update.client_urls;
         } else if is_free && update.peer_urls.is_some() {
             member.peer_urls = update.peer_urls;
         }

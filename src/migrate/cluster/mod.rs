@@ -84,7 +84,10 @@ fn valid_revision(revision: i64) -> Result<Revision, Error> {
 impl Migration {
     /// `member` is the first member of the new cluster.
     pub(crate) fn new(builder: ClusterBuilder, member: Member, with_users: bool, bump: Option<u64>) -> Self {
-        let (changes, leased, oversized, large) = Default::default();
+        let changes = Default::default();
+        let leased = Default::default();
+        let oversized = Default::default();
+        let large = Default::default();
         Self {
             builder,
             member,
@@ -112,7 +115,8 @@ impl Migration {
             self.revision = revision;
         }
         self.oversized.remove(&kv.key);
-        let (key, len) = (Key::new(kv.key.clone()), kv.value.len());
+        let key = Key::new(kv.key.clone());
+        let len = kv.value.len();
         let reason = match &key {
             Err(error) => Some(error.to_string()),
             Ok(_) if len > REQUEST_BYTES_CEILING => {
@@ -134,7 +138,8 @@ impl Migration {
             self.leased.remove(&key);
         }
         let change = if is_put {
-            let (version, lease) = (kv.version.cast_unsigned(), LeaseId::new(kv.lease.cast_unsigned()));
+            let version = kv.version.cast_unsigned();
+            let lease = LeaseId::new(kv.lease.cast_unsigned());
             Change::Put { create_revision: valid_revision(kv.create_revision)?, version, lease, value: kv.value }
         } else {
             Change::Delete

@@ -27,7 +27,8 @@ pub(super) struct DatabaseContent {
 
 impl DatabaseContent {
     pub(super) fn read(database: &Database<'_>) -> Result<Self, Error> {
-        let (mut content, mut revision) = (ContentDigest::new(), super::snapshot::compacted_revision(database)?);
+        let mut content = ContentDigest::new();
+        let mut revision = super::snapshot::compacted_revision(database)?;
         for bucket in ContentDigest::BUCKETS {
             database.visit(bucket, |key, value| {
                 content.add(bucket, &key, &value);
@@ -37,7 +38,8 @@ impl DatabaseContent {
                 Ok(())
             })?;
         }
-        let (content, recorded) = (content.finish(), recorded_snapshot(database)?);
+        let content = content.finish();
+        let recorded = recorded_snapshot(database)?;
         let embedded = recorded.filter(|embedded| embedded.content == content && is_present(database, embedded));
         let mut fingerprint = Sha256::new();
         fingerprint.update([content, embedded.map(|embedded| embedded.sha256).unwrap_or_default()].concat());
@@ -75,7 +77,8 @@ fn corrupt() -> Error {
 /// Copies the embedded snapshot to a new file, and verifies it.
 pub(super) fn extract(database: &Database<'_>, embedded: &EmbeddedSnapshot, path: &Path) -> Result<(), Error> {
     let failed = |error| Error::invalid(format!("can't write {}: {error}", path.display()));
-    let (mut file, mut sha256) = (DataFile::create(path).map_err(failed)?, Sha256::new());
+    let mut file = DataFile::create(path).map_err(failed)?;
+    let mut sha256 = Sha256::new();
     for done in (0..embedded.bytes).step_by(PART_BYTES as usize) {
         let len = PART_BYTES.min(embedded.bytes - done) as usize;
         let part = database.bytes_at(embedded.offset + done, len).ok_or_else(corrupt)?;

@@ -122,7 +122,8 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
 
     /// Applies all changes that etcd has now. Returns whether clients made any of them.
     async fn catch_up(&mut self) -> Result<bool, Error> {
-        let (newest, writes) = (retry_while_unavailable(async || self.tracker.poll_newest().await).await?, self.writes);
+        let newest = retry_while_unavailable(async || self.tracker.poll_newest().await).await?;
+        let writes = self.writes;
         while self.tracker.revision().is_none_or(|revision| revision < newest) {
             self.step().await?;
         }
@@ -131,9 +132,11 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
 
     /// Applies every change until `stop` completes. Waits for an unavailable etcd without a time limit.
     pub(crate) async fn follow(&mut self, stop: impl Future) -> Result<(), Error> {
-        let (mut stop, mut interval) = (pin!(stop), Duration::ZERO);
+        let mut stop = pin!(stop);
+        let mut interval = Duration::ZERO;
         loop {
-            let (started, mut measured) = (clock::now(), self.tracker.poll_newest().await);
+            let started = clock::now();
+            let mut measured = self.tracker.poll_newest().await;
             loop {
                 // Check `stop` only between calls to the tracker, because those calls are not cancel safe.
                 if stop.as_mut().now_or_never().is_some() {
@@ -272,7 +275,8 @@ async fn download(connection: &Connection, path: &Path) -> Result<(DataFile, u64
         Ok((parts.message().await?, parts))
     };
     let (mut next, mut parts) = connection.call(RESPONSE_TIMEOUT, start).await?;
-    let (mut file, mut len) = (BufWriter::with_capacity(BUFFER_BYTES, DataFile::create(path).map_err(failed)?), 0);
+    let mut file = BufWriter::with_capacity(BUFFER_BYTES, DataFile::create(path).map_err(failed)?);
+    let mut len = 0;
     while let Some(part) = next {
         file.write_all(&part.blob).map_err(failed)?;
         len += part.blob.len() as u64;

@@ -142,7 +142,8 @@ impl Editor<'_> {
             }
         }
         for (scope, rights) in grants {
-            let (subject, rights) = (on_key(&scope.to_etcd().0), rights.into_iter().collect());
+            let subject = on_key(&scope.to_etcd().0);
+            let rights = rights.into_iter().collect();
             self.apply_or_warn(UserEdit::Grant { role: name.clone(), scope, rights }, &subject)?;
         }
         Ok(true)

@@ -256,7 +256,8 @@ impl Wal {
             ENTRY => self.add_entry(Entry::decode(data)?)?,
             HARD_STATE => {
                 let HardState { term, commit } = HardState::decode(data)?;
-                (self.term, self.commit) = (self.term.max(term), self.commit.max(commit));
+                self.term = self.term.max(term);
+                self.commit = self.commit.max(commit);
             }
             SNAPSHOT => self.snapshots.push(SnapshotMarker::decode(data)?),
             CHECKSUM => {}
@@ -313,7 +314,8 @@ impl Wal {
 
     /// The names and URLs of members, oldest first. Before 3.5.20, etcd 3.5 keeps them current only in its v2 store.
     pub(super) fn member_updates(&self, snap_dir: &Path) -> io::Result<Vec<MemberUpdate>> {
-        let (snapshot, mut updates) = (self.snapshot()?, Vec::new());
+        let snapshot = self.snapshot()?;
+        let mut updates = Vec::new();
         let store = snapshot.load(snap_dir)?.store;
         let store: Value = if store.is_empty() { Value::Null } else { serde_json::from_slice(&store)? };
         let members = store.pointer("/Root/Children/0/Children/members/Children").and_then(Value::as_object);

@@ -157,7 +157,9 @@ pub(super) fn read<'a>(
     roots: impl Iterator<Item = Result<Node<'a>, TreeError>>,
 ) -> Result<Parsed, String> {
     let mut reader = Reader::new(text);
-    let (mut roots, mut manifests, mut settings) = (roots.peekable(), Vec::new(), Vec::new());
+    let mut roots = roots.peekable();
+    let mut manifests = Vec::new();
+    let mut settings = Vec::new();
     while let Some(root) = roots.next() {
         let Some(root) = root.map_err(|error| reader.errors.push(error)).ok() else { continue };
         if let Layout::Detect { fallback_to_records } = layout {

@@ -90,7 +90,8 @@ impl<'a> Reader<'a> {
     }
 
     fn next_line(&mut self) -> Option<&'a str> {
-        (self.line, self.number) = (self.lines.next()?, self.number + 1);
+        self.line = self.lines.next()?;
+        self.number += 1;
         Some(self.line)
     }
 
@@ -237,11 +238,13 @@ impl<'a> Reader<'a> {
 
     /// Reads a value that begins with `quote`, and may go on for several lines.
     fn quoted(&mut self, text: &'a str, quote: char) -> Result<String, ItemError> {
-        let (first_line, unclosed) = (self.number, self.error(text, "the quoted value has no closing quote"));
+        let first_line = self.number;
+        let unclosed = self.error(text, "the quoted value has no closing quote");
         if quote == '`' {
             self.warn("backticks are read as quotes; no command is run");
         }
-        let (mut rest, mut value) = (&text[1..], String::new());
+        let mut rest = &text[1..];
+        let mut value = String::new();
         loop {
             let Some(at) = rest.find([quote, '\\', '$']) else {
                 value.extend([rest, "\n"]);
@@ -250,7 +253,8 @@ impl<'a> Reader<'a> {
                 continue;
             };
             value.push_str(&rest[..at]);
-            let (special, after) = (char::from(rest.as_bytes()[at]), &rest[at + 1..]);
+            let special = char::from(rest.as_bytes()[at]);
+            let after = &rest[at + 1..];
             rest = match (special, quote) {
                 _ if special == quote && is_end(after) => return Ok(value),
                 _ if special == quote => {

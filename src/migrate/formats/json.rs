@@ -78,7 +78,8 @@ fn syntax_error(text: &str, part: &str, error: &serde_json::Error) -> TreeError 
 }
 
 fn build<'a>(text: &'a str, raw: &'a RawValue, depth: usize) -> Result<Node<'a>, TreeError> {
-    let (source, at) = (raw.get(), offset(text, raw.get()));
+    let source = raw.get();
+    let at = offset(text, raw.get());
     let invalid = |error: serde_json::Error| syntax_error(text, source, &error);
     let child = |raw| build(text, raw, depth + 1);
     let value = match source.as_bytes().first() {

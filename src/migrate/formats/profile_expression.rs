@@ -25,7 +25,8 @@ fn chain<'a>(text: &'a str, active: &BTreeSet<String>, depth: usize) -> Option<(
     let operator = if rest.starts_with('&') { '&' } else { '|' };
     while let Some(after) = rest.strip_prefix(operator) {
         let (next, after) = operand(after.trim_start_matches(operator), active, depth)?;
-        (result, rest) = (if operator == '&' { result && next } else { result || next }, after);
+        result = if operator == '&' { result && next } else { result || next };
+        rest = after;
     }
     Some((result, rest))
 }

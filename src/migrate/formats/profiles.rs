@@ -123,7 +123,8 @@ fn merge<'a>(documents: impl IntoIterator<Item = &'a Document>) -> Settings {
 /// Replaces each `${NAME:default}` by its default, which may hold further placeholders. `${NAME}` becomes `$`.
 fn with_defaults(text: &str) -> String {
     // For each open placeholder: where its text begins, and whether its default has begun.
-    let (mut resolved, mut open) = (String::new(), Vec::new());
+    let mut resolved = String::new();
+    let mut open = Vec::new();
     let mut chars = text.chars().peekable();
     while let Some(next) = chars.next() {
         match (next, open.last().copied()) {
@@ -165,7 +166,8 @@ fn active_profiles(documents: &[Document], given: &[String]) -> Result<BTreeSet<
         known.extend(profile_expression::names(&condition).map(str::to_owned));
     }
     if let Some(unknown) = given.iter().find(|name| !known.contains(*name) && group(name).is_empty()) {
-        let (unknown, known) = (excerpt(unknown), quoted_list(&known));
+        let unknown = excerpt(unknown);
+        let known = quoted_list(&known);
         return Err(format!("the file has no profile '{unknown}'; --profile can be {known}"));
     }
     let mut pending = if given.is_empty() { listed_profiles(&general, "active") } else { given.to_vec() };
@@ -176,7 +178,8 @@ fn active_profiles(documents: &[Document], given: &[String]) -> Result<BTreeSet<
     if pending.is_empty() {
         pending.push("default".to_owned());
     }
-    let (mut active, mut expanded) = (BTreeSet::new(), BTreeSet::new());
+    let mut active = BTreeSet::new();
+    let mut expanded = BTreeSet::new();
     while let Some(name) = pending.pop() {
         if expanded.insert(canonical(&name)) {
             pending.extend(group(&name));
@@ -203,7 +206,8 @@ pub(super) fn select(
     if documents.len() < 2 || !names.any(|name| name.starts_with("spring.")) {
         return Ok(None);
     }
-    let (mut used, mut skipped) = (Vec::new(), Vec::new());
+    let mut used = Vec::new();
+    let mut skipped = Vec::new();
     for (number, document) in (1..).zip(documents) {
         if document.is_active(&active)? {
             used.push(document);

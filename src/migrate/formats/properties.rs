@@ -44,8 +44,11 @@ pub(super) fn read(text: &str, selection: &Selection) -> Result<Parsed, String> 
     if let Some(index) = text.lines().position(|line| line.contains('\0')) {
         return Err(ItemError::at_line(index + 1, NUL_ERROR).to_string());
     }
-    let (mut parsed, mut warnings) = (Parsed::new(Format::Properties.title()), LineWarnings::default());
-    let (mut lines, mut dividers, mut previous) = (text.lines().zip(1..), Vec::new(), "");
+    let mut parsed = Parsed::new(Format::Properties.title());
+    let mut warnings = LineWarnings::default();
+    let mut lines = text.lines().zip(1..);
+    let mut dividers = Vec::new();
+    let mut previous = "";
     while let Some((source, number)) = lines.next() {
         let (indentation, line) = source.split_at(source.len() - trim_indentation(source).len());
         let above = std::mem::replace(&mut previous, line);
@@ -173,7 +176,8 @@ fn documents(pairs: &[Pair], dividers: &[Divider]) -> Vec<Document> {
 fn unescaped(text: &str) -> Result<String, (&str, String)> {
     let mut units: Vec<u16> = Vec::new();
     let mut read = String::new();
-    let (mut characters, mut rest) = (text.chars(), text);
+    let mut characters = text.chars();
+    let mut rest = text;
     // A character outside the Basic Multilingual Plane is two consecutive escapes.
     let flush = |units: &mut Vec<u16>, read: &mut String| {
         let text = String::from_utf16(units).map_err(|_| "a \\u escape is an unpaired surrogate".to_owned())?;

@@ -62,7 +62,8 @@ impl<'a> Rows<'a> {
         }
         let quoted = &inner[..end];
         let line_ends = quoted.matches(['\n', '\r']).count() - quoted.matches("\r\n").count();
-        (self.rest, self.line) = (&inner[end + 1..], self.line + line_ends);
+        self.rest = &inner[end + 1..];
+        self.line += line_ends;
         if self.take_unquoted().trim_matches(' ').is_empty() {
             return Ok(if quoted.contains('"') { quoted.replace("\"\"", "\"").into() } else { quoted.into() });
         }
@@ -84,10 +85,13 @@ impl<'a> Iterator for Rows<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        let (start, line) = (self.rest, self.line);
-        let (mut cells, mut error) = (Vec::new(), None);
+        let start = self.rest;
+        let line = self.line;
+        let mut cells = Vec::new();
+        let mut error = None;
         loop {
-            let (cell_line, column) = (self.line, cells.len() + 1);
+            let cell_line = self.line;
+            let column = cells.len() + 1;
             cells.push(self.cell().unwrap_or_else(|reason| {
                 error.get_or_insert_with(|| ItemError::at(cell_line, column, reason));
                 Cow::default()

@@ -17,7 +17,8 @@ pub(crate) fn yaml_settings(text: &str) -> Result<Vec<YamlSetting>, (usize, Stri
     // etcd does not read special spaces as indentation, so repairing them would change the file's meaning.
     let repaired = yaml_repair::repair(text).ok().filter(|repaired| !repaired.had_invisible);
     let text = repaired.as_ref().map_or(text, |repaired| &repaired.text);
-    let (lines, mut settings) = (LineIndex::new(text), Vec::new());
+    let lines = LineIndex::new(text);
+    let mut settings = Vec::new();
     let result = yaml::parse(text).and_then(|documents| match &documents[..] {
         [] => Ok(()),
         [root] if root.entries().is_some() => flatten(root, "", &lines, &mut settings),

@@ -70,7 +70,8 @@ impl Columns {
     fn of_header(row: &Row<'_>) -> Option<Self> {
         let names = column_names(row);
         let position = |name: &str| names.iter().position(|cell| cell.trim_start_matches(['#', ' ']) == name);
-        let (key, value) = (KEY_NAMES.into_iter().find_map(position)?, position("value").or(position("values"))?);
+        let key = KEY_NAMES.into_iter().find_map(position)?;
+        let value = position("value").or(position("values"))?;
         Some(Self { key, value, encoding: position("encoding"), names })
     }
 
@@ -199,7 +200,9 @@ pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<
     if rows.is_padded {
         parsed.description.push_str(", without the spaces around cells");
     }
-    let (mut skipped, mut repeated, mut binary_keys) = (Vec::new(), Vec::new(), Vec::new());
+    let mut skipped = Vec::new();
+    let mut repeated = Vec::new();
+    let mut binary_keys = Vec::new();
     for row in rows.skip(usize::from(declared_separator(text).is_some())) {
         let Some(row) = row.map_err(|error| parsed.errors.push(error)).ok() else { continue };
         // An export can have any key, even one of spaces or one that looks like a comment.
@@ -244,7 +247,8 @@ pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<
         warn_of_suspect_pairs(&mut parsed, format);
     }
     if let Some(first) = parsed.pairs.first().filter(|_| header.is_none() && options.header.is_none()) {
-        let (line, key) = (first.line, excerpt(&first.key));
+        let line = first.line;
+        let key = excerpt(&first.key);
         parsed.warn_at(&[line], &format!("read as data with the key '{key}'; if it is a header, use --header {line}"));
     }
     Ok(parsed)
@@ -328,7 +332,8 @@ fn pair(row: &Row<'_>, columns: &Columns) -> Result<(Vec<u8>, Vec<u8>), ItemErro
     if row.source.contains('\0') && (columns.encoding.is_none() || row.cells.len() != columns.width()) {
         return Err(ItemError::at_line(row.line, NUL_ERROR));
     }
-    let (count, width) = (row.cells.len(), columns.width());
+    let count = row.cells.len();
+    let width = columns.width();
     // A cell in an unnamed column is treated like one beyond the last column.
     let is_stray = |index: usize| index >= width || (index > 1 && columns.names[index].is_empty());
     if let Some(stray) = (0..count).find(|index| is_stray(*index) && !row.cells[*index].trim().is_empty()) {

@@ -75,7 +75,8 @@ impl<W: Write> Writer<W> {
             Format::Tsv => self.put_row(key, value, b'\t')?,
             Format::Json | Format::Yaml | Format::Toml => self.put_entry(key, value)?,
             Format::Env => {
-                let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
+                let name = text(key, "name", key)?;
+                let value = text(key, "value", value)?;
                 if !env::is_variable(name) {
                     return unsupported(
                         "a variable name can have only letters, digits and '_'; use --prefix to remove the key's prefix",
@@ -84,7 +85,8 @@ impl<W: Write> Writer<W> {
                 writeln!(self.out, "{name}={}", env::quote(value))?;
             }
             Format::Properties => {
-                let (name, value) = (text(key, "name", key)?, text(key, "value", value)?);
+                let name = text(key, "name", key)?;
+                let value = text(key, "value", value)?;
                 if name.is_empty() {
                     return unsupported("the name is empty after --prefix is removed");
                 }

@@ -22,7 +22,8 @@ pub(super) fn parse(text: &str) -> Result<Vec<Node<'_>>, TreeError> {
     if let Some(at) = text.find('\0') {
         return Err(TreeError::new(at, "YAML does not allow the character NUL"));
     }
-    let (events, lines) = (Parser::new_from_str(text), LineIndex::new(text));
+    let events = Parser::new_from_str(text);
+    let lines = LineIndex::new(text);
     let mut builder = Builder { events, lines, anchors: BTreeMap::new(), alias_bytes: 0 };
     let mut roots = Vec::new();
     loop {
@@ -100,7 +101,10 @@ impl<'a> Builder<'a> {
         if depth >= DEPTH_MAX {
             return Err(TreeError::too_deep(at));
         }
-        let (mut children, mut merges, mut bytes, mut height) = (Vec::new(), BTreeSet::new(), NODE_BYTES, 0);
+        let mut children = Vec::new();
+        let mut merges = BTreeSet::new();
+        let mut bytes = NODE_BYTES;
+        let mut height = 0;
         loop {
             let (event, at) = self.next()?;
             match &event {
@@ -109,7 +113,8 @@ impl<'a> Builder<'a> {
                 _ => {}
             }
             let child = self.subtree(event, at, depth + 1)?;
-            (bytes, height) = (bytes + child.bytes, height.max(child.height));
+            bytes += child.bytes;
+            height = height.max(child.height);
             children.push(child.node);
         }
         let value = if is_map { map(&children, &merges)? } else { Value::List(children) };
@@ -139,7 +144,8 @@ fn scalar<'a>(text: Cow<'a, str>, style: ScalarStyle, tag: Option<&str>, at: usi
 
 /// Builds a map from alternating keys and values. `merges` holds the indexes of the merge keys.
 fn map<'a>(children: &[Node<'a>], merges: &BTreeSet<usize>) -> Result<Value<'a>, TreeError> {
-    let (mut entries, mut inherited) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut inherited = Vec::new();
     for (index, [key, value]) in children.as_chunks::<2>().0.iter().enumerate() {
         if merges.contains(&(index * 2)) {
             for source in value.items().unwrap_or(std::slice::from_ref(value)) {

@@ -97,7 +97,10 @@ fn plain_scalar(text: &str) -> &str {
 /// The quoted scalar or bracketed collection at the start of `text`, and the offsets of the lines that begin inside it,
 /// each with whether it begins in quotes. `None` if it is not closed.
 fn flow_node(text: &str) -> Option<(&str, Vec<(usize, bool)>)> {
-    let (mut depth, mut quote, mut is_plain, mut lines) = (0, None, false, Vec::new());
+    let mut depth = 0;
+    let mut quote = None;
+    let mut is_plain = false;
+    let mut lines = Vec::new();
     let mut characters = text.char_indices().peekable();
     while let Some((at, character)) = characters.next() {
         let after = &text[at + character.len_utf8()..];
@@ -112,8 +115,14 @@ fn flow_node(text: &str) -> Option<(&str, Vec<(usize, bool)>)> {
                 while characters.next_if(|next| next.1 != '\n').is_some() {}
             }
             (None, '&' | '!') if !is_plain => while characters.next_if(|next| !" \n,]}".contains(next.1)).is_some() {},
-            (None, '[' | '{') => (depth, is_plain) = (depth + 1, false),
-            (None, ']' | '}') => (depth, is_plain) = (depth - 1, false),
+            (None, '[' | '{') => {
+                depth += 1;
+                is_plain = false;
+            }
+            (None, ']' | '}') => {
+                depth -= 1;
+                is_plain = false;
+            }
             (None, ',') => is_plain = false,
             (None, ':') => is_plain &= !ends_token(after),
             (None, _) => is_plain |= !is_blank(character),
@@ -181,7 +190,8 @@ impl<'a> Scanner<'a> {
             self.take(3);
             self.parent = None;
         }
-        let (mut column, mut has_key) = (0, false);
+        let mut column = 0;
+        let mut has_key = false;
         loop {
             column += self.blanks(has_key, has_key || column > 0);
             match self.rest.chars().next() {
@@ -209,7 +219,8 @@ impl<'a> Scanner<'a> {
                     }
                     if self.rest.starts_with(':') && !has_key {
                         self.take(1);
-                        (self.parent, has_key) = (Some(column), true);
+                        self.parent = Some(column);
+                        has_key = true;
                     } else if is_flow {
                         break;
                     } else {
@@ -266,7 +277,8 @@ impl<'a> Scanner<'a> {
         } else if let Some((name, after)) = content.split_once(':').filter(|_| !has_key)
             && let Some(character) = after.chars().next().filter(|next| is_invisible(*next) && !name.contains(is_blank))
         {
-            let (line, character) = (self.line_of(after), describe(character));
+            let line = self.line_of(after);
+            let character = describe(character);
             let reason = format!("line {line} has {character} after ':'; use a plain space, or put the text in quotes");
             return Err(TreeError::new(offset(self.text, after), reason));
         }
@@ -281,7 +293,8 @@ impl<'a> Scanner<'a> {
         let mut block_indent = stated.map(|indent| self.parent.unwrap_or(0) + indent as usize);
         self.skip_line();
         while !self.rest.is_empty() && !is_document_marker(self.rest) {
-            let (blank, spaces) = (indentation(self.rest), leading_spaces(self.rest));
+            let blank = indentation(self.rest);
+            let spaces = leading_spaces(self.rest);
             let is_empty = first_line(self.rest).trim_ascii_end().len() <= blank.len();
             if !is_empty && Some(width(blank)) <= self.parent {
                 return;
@@ -304,7 +317,8 @@ impl<'a> Scanner<'a> {
             return;
         };
         for (at, is_quoted) in lines {
-            let (line, blank) = (&node[at..], indentation(&node[at..]));
+            let line = &node[at..];
+            let blank = indentation(&node[at..]);
             let missing = self.parent.map_or(0, |parent| (parent + 1).saturating_sub(width(blank)));
             if missing > 0 && !ends_token(&line[blank.len()..]) && self.output.len() < self.copied + PADDING_BYTES_MAX {
                 let warning = "read as part of the brackets or quotes above, although YAML 1.2 needs more indentation";

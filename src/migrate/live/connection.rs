@@ -158,7 +158,8 @@ impl Connection {
     fn client(&self) -> Client {
         let ConnectionState { endpoint, address, tls, channel, .. } = &*self.0;
         let connect = || {
-            let (address, tls) = (address.clone(), tls.clone());
+            let address = address.clone();
+            let tls = tls.clone();
             endpoint.connect_with_connector_lazy(tower::service_fn(move |_| connect(address.clone(), tls.clone())))
         };
         let mut client = Client::new(channel.borrow_mut().get_or_insert_with(connect).clone());
@@ -220,7 +221,8 @@ impl Connection {
         let Some((name, password)) = self.0.options.user.clone() else { return Ok(()) };
         // etcd rejects even an authentication request if it carries an expired token.
         self.0.token.take();
-        let (client, request) = (self.client(), AuthenticateRequest { name, password });
+        let client = self.client();
+        let request = AuthenticateRequest { name, password };
         let response = client.unary::<_, AuthenticateResponse>("/etcdserverpb.Auth/Authenticate", request);
         let token = match self.within(2 * PROBE_TIMEOUT, response).await? {
             Ok(response) => response.token,

@@ -127,7 +127,9 @@ mod tests {
     fn cost_of_reading(mut keys: Vec<Vec<u8>>, range: &KeyRange, limit: usize) -> u64 {
         keys.sort_unstable();
         keys.dedup();
-        let (mut pager, mut read, mut cost) = (Pager::new(range), Vec::new(), 0);
+        let mut pager = Pager::new(range);
+        let mut read = Vec::new();
+        let mut cost = 0;
         while pager.cursor().is_some() {
             let (start, end) = pager.next_range();
             let from = keys.partition_point(|key| key[..] < start[..]);
@@ -150,7 +152,8 @@ mod tests {
         ];
         for shape in shapes {
             let cost = |keys| cost_of_reading((0..keys).map(shape).collect(), &KeyRange::all(), 200);
-            let (small, large) = (cost(20_000), cost(200_000));
+            let small = cost(20_000);
+            let large = cost(200_000);
             // If every page had an unbounded `range_end`, the cost would grow 85-fold.
             assert!(large < 25 * small, "{small} and {large}");
         }

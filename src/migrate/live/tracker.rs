@@ -94,7 +94,8 @@ impl Tracker {
 
     /// Asks etcd for its latest revision.
     pub(crate) async fn poll_newest(&mut self) -> Result<i64, SourceError> {
-        let (newest, before) = (self.connection.revision().await?, self.newest());
+        let newest = self.connection.revision().await?;
+        let before = self.newest();
         if newest < before {
             return Err(SourceError::Refused(self.connection.describe(format!(
                 "etcd went back from revision {before} to {newest}, so its history was replaced; start again"
@@ -208,7 +209,8 @@ impl Tracker {
 
     async fn read_page(&mut self) -> Result<Vec<Event>, SourceError> {
         let Some((key, range_end)) = self.pager.as_ref().map(Pager::next_range) else { return Ok(Vec::new()) };
-        let (limit, revision) = (self.page_keys as i64, self.position);
+        let limit = self.page_keys as i64;
+        let revision = self.position;
         let request = RangeRequest { key: key.clone(), range_end, limit, revision, ..RangeRequest::default() };
         let (page, newest) = match self.connection.range(request, RESPONSE_TIMEOUT).await {
             // The page's revision was compacted. Advance the watch, so that the page can be read at a newer one.
@@ -223,7 +225,8 @@ impl Tracker {
         pager.advance(&keys, page.more, page.count.try_into().unwrap_or(0));
         let cursor = pager.cursor().cloned();
         if cursor.is_none() {
-            (self.pager, self.unfinished_passes) = (None, 0);
+            self.pager = None;
+            self.unfinished_passes = 0;
         }
         self.newest = self.newest.max(newest);
         if page.more {

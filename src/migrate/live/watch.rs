@@ -46,8 +46,10 @@ pub(super) fn revision_of(event: &Event) -> i64 {
 impl Watch {
     /// A watch on the changes after a revision. It connects on first use.
     pub(super) fn new(connection: Connection, after: i64, with_previous: bool) -> Self {
-        let (queue, fragments) = (VecDeque::new(), Vec::new());
-        let (quiet_intervals, stalls) = (0, 0);
+        let queue = VecDeque::new();
+        let fragments = Vec::new();
+        let quiet_intervals = 0;
+        let stalls = 0;
         Self { connection, stream: None, with_previous, queue, received: after, fragments, quiet_intervals, stalls }
     }
 
@@ -86,7 +88,9 @@ impl Watch {
         if self.quiet_intervals < QUIET_INTERVALS_MAX << self.stalls {
             return Ok(());
         }
-        (self.stream, self.quiet_intervals, self.stalls) = (None, 0, self.stalls + 1);
+        self.stream = None;
+        self.quiet_intervals = 0;
+        self.stalls += 1;
         Err(if self.stalls < STALLS_MAX { self.connection.fail("the watch is silent") } else { self.lost() })
     }
 
@@ -141,7 +145,8 @@ impl Watch {
             return Err(self.connection.fail(format!("etcd cancelled the watch: {}", response.cancel_reason)));
         }
         if !response.events.is_empty() {
-            (self.quiet_intervals, self.stalls) = (0, 0);
+            self.quiet_intervals = 0;
+            self.stalls = 0;
         }
         self.fragments.extend(response.events);
         if response.fragment {

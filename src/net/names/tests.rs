@@ -42,7 +42,8 @@ async fn winner(names: &Names, live: &[u8]) -> (SocketAddr, u128) {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_lookup_outlives_its_caller_and_serves_the_next() {
-    let ((names, _), began) = (names(found(&[1], 5)), clock::now());
+    let (names, _) = names(found(&[1], 5));
+    let began = clock::now();
     let attempt = || tokio::time::timeout(Duration::from_secs(3), names.resolve(HOST, Server::Unverified));
     attempt().await.unwrap_err();
     assert_eq!(attempt().await.unwrap().unwrap(), [address(1)]);
@@ -63,7 +64,8 @@ async fn the_last_addresses_serve_during_a_slow_lookup_whose_result_then_replace
 async fn a_deleted_name_keeps_its_addresses_only_for_a_caller_that_verifies_the_server() {
     let (names, response) = names(found(&[1], 0));
     names.prepare(HOST, Server::Verified).await.unwrap();
-    let (failed, deleted) = (LookupError::Failed("silent".into()), LookupError::NotFound("gone".into()));
+    let failed = LookupError::Failed("silent".into());
+    let deleted = LookupError::NotFound("gone".into());
     for (error, serves_unverified) in [(failed.clone(), true), (deleted, false), (failed, false)] {
         *response.lock() = (Err(error), Duration::ZERO);
         assert_eq!(names.resolve(HOST, Server::Unverified).await.is_ok(), serves_unverified);

@@ -42,11 +42,13 @@ pub(in crate::node) fn spawn(context: &Arc<Context>, board: Board, tls: NodeTls)
 }
 
 async fn try_handshakes(context: Arc<Context>, board: Board) {
-    let (transport, mut rejections) = (&context.transport, BTreeMap::<String, (Instant, String)>::new());
+    let transport = &context.transport;
+    let mut rejections = BTreeMap::<String, (Instant, String)>::new();
     loop {
         tokio::time::sleep(HANDSHAKE_INTERVAL).await;
         let Some(raft) = context.started() else { continue };
-        let (mut others, deadline) = (raft.roster().members, clock::now() + HANDSHAKE_INTERVAL);
+        let mut others = raft.roster().members;
+        let deadline = clock::now() + HANDSHAKE_INTERVAL;
         others.remove(&raft.id());
         let connect = |Member { name, peer_addr, .. }| async move {
             (name, transport.ask_anybody(&peer_addr, Channel::Control, PROBE_REQUEST.into(), deadline).await.err())

@@ -144,7 +144,9 @@ pub(super) struct AlarmChecks {
 impl AlarmChecks {
     /// Registers the metrics of alarms, quorum and disk, then updates the board until the node stops.
     pub(super) fn spawn(self, board: Board, data_dir: &Path, metrics: &Metrics) {
-        let (mut quorum, mut disk, mut quotas) = (QuorumAlarms::default(), Disk::new(data_dir), QuotaAlarms::default());
+        let mut quorum = QuorumAlarms::default();
+        let mut disk = Disk::new(data_dir);
+        let mut quotas = QuotaAlarms::default();
         metrics.register(|registry| {
             registry.register_collector(Box::new(AlarmCollector(board.clone())));
             registry.register_collector(Box::new(quorum.metrics()));
@@ -253,7 +255,8 @@ mod tests {
 
     #[test]
     fn an_alarm_keeps_its_start_time_and_clears_when_its_cause_ends() {
-        let (board, began) = (Board::default(), WallTime::new(7));
+        let board = Board::default();
+        let began = WallTime::new(7);
         let active = || board.all().into_iter().map(|alarm| (alarm.name, alarm.since)).collect::<Vec<_>>();
         board.update(AlarmSource::Node, vec![cause("a", Some(began))]);
         board.update(AlarmSource::Node, vec![cause("a", Some(WallTime::new(9)))]);

@@ -56,7 +56,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_refusal_for_disk_space_expires_without_a_further_write() {
-        let (alarm, quotas) = (NoSpaceAlarm::default(), Quotas::default());
+        let alarm = NoSpaceAlarm::default();
+        let quotas = Quotas::default();
         alarm.raise(Shortage::Disk);
         assert!(alarm.is_active(&quotas));
         tokio::time::advance(DISK_EXPIRY).await;

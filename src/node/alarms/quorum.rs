@@ -278,8 +278,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_leader_reports_a_member_that_is_unreachable_for_longer_than_a_restart() {
-        let (mut leader, mut follower) = (QuorumAlarms::default(), QuorumAlarms::default());
-        let (whole, without) = (view(&ID, Some(ID[0])), view(&ID[..2], Some(ID[0])));
+        let mut leader = QuorumAlarms::default();
+        let mut follower = QuorumAlarms::default();
+        let whole = view(&ID, Some(ID[0]));
+        let without = view(&ID[..2], Some(ID[0]));
         let led = view(&ID[..2], Some(ID[1]));
         assert_eq!(alarms(&mut leader, &without), []);
         assert_eq!(alarms(&mut follower, &led), []);

@@ -29,7 +29,8 @@ const OBJECT_BYTES: usize = 8 * 1024 * 1024;
 /// Copies existing and new audit records to the backup target until this future is dropped.
 pub(super) async fn run(context: &ArchiverContext, keys: &Recipients, repository: &Repository) {
     let Some(log) = &context.audit else { return pending().await };
-    let (folder, mut copied) = (Layout::new(context.cluster).audit(&context.name, log.id()), None);
+    let folder = Layout::new(context.cluster).audit(&context.name, log.id());
+    let mut copied = None;
     let mut last_error = String::new();
     loop {
         match copy(log, &folder, keys, repository, &mut copied).await {
@@ -118,8 +119,10 @@ mod tests {
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let store = tempfile::tempdir().unwrap();
         let repository = target::open(&format!("file://{}", store.path().display()), &Options::new()).unwrap();
-        let ((identities, public), folder) = (Identities::generate(), "00000000000000ab/audit/n1/0000000000000001");
-        let (keys, mut copied) = (Recipients::parse(&[public]).unwrap(), None);
+        let (identities, public) = Identities::generate();
+        let folder = "00000000000000ab/audit/n1/0000000000000001";
+        let keys = Recipients::parse(&[public]).unwrap();
+        let mut copied = None;
         copy(&log, folder, &keys, &repository, &mut copied).await.unwrap();
         assert_eq!(repository.top().await.unwrap(), (vec![], vec![]), "the repository is not initialized yet");
         marker::ensure(&repository).await.unwrap();
@@ -131,9 +134,11 @@ mod tests {
         copy(&log, folder, &keys, &repository, &mut None).await.unwrap();
         log.close().await;
         copy(&log, folder, &keys, &repository, &mut None).await.unwrap();
-        let (mut chain, mut requests) = (ChainVerifier::default(), Vec::new());
+        let mut chain = ChainVerifier::default();
+        let mut requests = Vec::new();
         for object in repository.list(folder, None).await.unwrap() {
-            let (sealed, mut text) = (repository.get(&object.name, 1 << 20).await.unwrap(), String::new());
+            let sealed = repository.get(&object.name, 1 << 20).await.unwrap();
+            let mut text = String::new();
             OpenReader::new(&sealed[..], true, &identities).unwrap().read_to_string(&mut text).unwrap();
             requests.extend(text.lines().map(|line| chain.read(line).unwrap().request));
         }
@@ -142,7 +147,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_audit_record_is_copied_twice_after_an_audit_file_was_removed() {
-        let (dir, store) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let store = tempfile::tempdir().unwrap();
         // The size limit is so small that each long record rotates the file.
         let log = AuditLog::open(dir.path(), "n1", 16 * 1024).unwrap();
         for _ in 0..2 {
@@ -153,7 +159,8 @@ mod tests {
         log.close().await;
         let repository = target::open(&format!("file://{}", store.path().display()), &Options::new()).unwrap();
         marker::ensure(&repository).await.unwrap();
-        let (folder, mut copied) = ("00000000000000ab/audit/n1/0000000000000001", None);
+        let folder = "00000000000000ab/audit/n1/0000000000000001";
+        let mut copied = None;
         for _ in 0..2 {
             copy(&log, folder, &Recipients::default(), &repository, &mut copied).await.unwrap();
         }

@@ -224,7 +224,9 @@ impl Archiving {
         earlier: &[Arc<BackupTarget>],
     ) -> Result<TargetSettings, IdleTarget> {
         let idle = |why: IdleReason, status: BackupTargetStatus| {
-            let (name, origin, idle) = (name.to_owned(), BackupOrigin::Api, Some(why.to_string()));
+            let name = name.to_owned();
+            let origin = BackupOrigin::Api;
+            let idle = Some(why.to_string());
             IdleTarget { why, status: Box::new(BackupTargetStatus { name, origin, idle, ..status }) }
         };
         let declaration = Declaration::decode(declaration)
@@ -246,7 +248,8 @@ impl Archiving {
             return Ok(settings);
         };
         status.url = redacted(&settings.url);
-        (status.encrypted, status.durable) = (!settings.recipients.is_empty(), settings.durable);
+        status.encrypted = !settings.recipients.is_empty();
+        status.durable = settings.durable;
         Err(idle(why, status))
     }
 

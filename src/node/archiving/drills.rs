@@ -271,7 +271,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_drill_process_returns_its_last_stderr_line_unless_it_found_a_corrupt_archive() {
-        let (slots, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
+        let slots = Arc::new(Semaphore::new(1));
+        let folder = tempfile::tempdir().unwrap();
         let end = async |script: &str| scripted(script, &slots, folder.path()).await;
         assert_eq!(end("exit 0").await, Ok(()));
         assert_eq!(end("echo 'error: damaged' >&2; exit 4").await, Ok(()));
@@ -282,7 +283,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_drill_is_killed_and_cleaned_up_before_the_next_starts() {
-        let (slots, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
+        let slots = Arc::new(Semaphore::new(1));
+        let folder = tempfile::tempdir().unwrap();
         let begun = async {
             loop {
                 let text = tokio::fs::read_to_string(folder.path().join("pid")).await.unwrap_or_default();

@@ -252,16 +252,21 @@ impl Archiving {
         tasks: &Tasks,
         buffer_bytes: Option<usize>,
     ) {
-        let (background, stopping) = (tasks.tracker(), tasks.stopping());
-        let (exchanging, stop) = (self.clone(), stopping.clone());
+        let background = tasks.tracker();
+        let stopping = tasks.stopping();
+        let exchanging = self.clone();
+        let stop = stopping.clone();
         host::spawn(background, async move {
             stop.run_until_cancelled(status_exchange::run(exchanging)).await;
         });
-        let (cluster, stores) = (self.0.peers.cluster, self.0.stores.clone());
-        let (name, scratch) = (name.to_owned(), scratch.to_owned());
+        let cluster = self.0.peers.cluster;
+        let stores = self.0.stores.clone();
+        let name = name.to_owned();
+        let scratch = scratch.to_owned();
         let directories = self.0.directories.clone();
         let context = ArchiverContext { cluster, name, scratch, stores, directories, audit, buffer_bytes };
-        let (source, targets) = (RaftSource::new(self.0.peers.raft.clone(), verifier), self.0.targets.subscribe());
+        let source = RaftSource::new(self.0.peers.raft.clone(), verifier);
+        let targets = self.0.targets.subscribe();
         host::spawn(background, thread::run(source, context, targets, stopping.clone()));
     }
 
@@ -322,7 +327,8 @@ impl Archiving {
             // A quarantined replica must not be chosen to archive.
             targets.iter_mut().for_each(|target: &mut PeerTargetStatus| target.healthy = false);
         }
-        let (wanted, alarms) = (*self.0.wanted.lock(), self.0.board.all());
+        let wanted = *self.0.wanted.lock();
+        let alarms = self.0.board.all();
         PeerStatus { leads: self.0.peers.raft.leads(), applied, wanted, targets, alarms }
     }
 

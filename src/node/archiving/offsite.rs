@@ -108,7 +108,8 @@ impl Archiving {
 
     /// Returns once enough archives have the write that made this revision.
     pub(in crate::node) async fn offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
-        let (mut changed, wanted) = (self.0.changed.subscribe(), self.0.offsite.min_copies);
+        let mut changed = self.0.changed.subscribe();
+        let wanted = self.0.offsite.min_copies;
         let entry = Box::pin(self.entry_after_write(revision, deadline)).await;
         let entry = entry.ok_or(WriteError::NotOffsite { revision, copies: 0, wanted })?;
         {
@@ -157,7 +158,8 @@ impl Archiving {
 
     /// Fails if too few backup targets are known for an off-site write.
     pub(in crate::node) fn check_offsite_targets(&self) -> Result<(), WriteError> {
-        let (known, wanted) = (self.durable_targets(), self.0.offsite.min_copies);
+        let known = self.durable_targets();
+        let wanted = self.0.offsite.min_copies;
         if known < wanted { Err(WriteError::NoOffsite { known, wanted }) } else { Ok(()) }
     }
 
@@ -186,7 +188,8 @@ mod tests {
         let targets = vec![PeerTargetStatus { durable: true, url_hash: 7, archived, ..PeerTargetStatus::default() }];
         let reported = PeerStatus { targets, ..PeerStatus::default() };
         let received = BTreeMap::from([(NodeId::new(2), ReceivedStatus { at: clock::now(), reported })]);
-        let (known, reached) = ((7, Some(position.index)), Some(position.index));
+        let known = (7, Some(position.index));
+        let reached = Some(position.index);
         assert_eq!(peer_progress(&received, None).collect::<Vec<_>>(), [known]);
         tokio::time::sleep(PEER_TIMEOUT).await;
         assert_eq!(peer_progress(&received, None).count(), 0);

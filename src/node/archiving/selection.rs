@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn a_peer_that_is_still_testing_the_store_is_waited_for_but_not_for_long() {
-        let (testing, soon) = (PeerTargetStatus::default(), Duration::from_millis(100));
+        let testing = PeerTargetStatus::default();
+        let soon = Duration::from_millis(100);
         assert!(is_eligible(&testing, soon));
         assert!(!is_eligible(&testing, PEER_TIMEOUT), "its store may hang");
         assert!(!is_eligible(&PeerTargetStatus { errors: 1, ..testing.clone() }, soon));

@@ -119,7 +119,8 @@ impl LogSource for RaftSource {
             let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
             self.confirm_present_state().await?;
             if self.raft.integrity().status().replacements == replacements {
-                let (path, meta) = (held.path().to_owned(), held.meta().clone());
+                let path = held.path().to_owned();
+                let meta = held.meta().clone();
                 // If this export finds a corrupt value, it starts a repair.
                 let opener = ContentOpener(Arc::new(move || held.export()));
                 return Ok(SourceSnapshot { path, meta, held: Box::new(opener) });

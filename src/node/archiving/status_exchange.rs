@@ -36,7 +36,8 @@ pub(super) async fn run(archiving: Archiving) {
     let shared = &archiving.0;
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut declarations, mut targets) = (shared.peers.raft.targets(), shared.targets.subscribe());
+    let mut declarations = shared.peers.raft.targets();
+    let mut targets = shared.targets.subscribe();
     let mut statuses = subscribe_statuses(&archiving);
     let mut last_sent: Vec<_> = vec![Revision::ZERO; statuses.len()];
     let mut in_flight = FuturesUnordered::new();

@@ -205,8 +205,9 @@ pub(super) struct StoreAccess {
 
 /// Reads the current credentials of a store.
 pub(super) async fn store_access(settings: &TargetSettings) -> Result<StoreAccess, String> {
-    let (mut options, credentials, url) =
-        (settings.options.clone(), settings.credentials.clone(), settings.url.clone());
+    let mut options = settings.options.clone();
+    let credentials = settings.credentials.clone();
+    let url = settings.url.clone();
     // A credentials file may be on a slow disk.
     let resolving = host::blocking(move || {
         let expiry_warning = credentials.refresh(&mut options)?;
@@ -224,7 +225,8 @@ pub(super) async fn open(
     settings: &TargetSettings,
     options: Options,
 ) -> Result<Repository, String> {
-    let (stores, url) = (stores.clone(), settings.url.clone());
+    let stores = stores.clone();
+    let url = settings.url.clone();
     // The directory of a file:// URL may be on a slow disk.
     let opening = host::blocking(move || stores.open_existing(&url, &options));
     opening.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())

@@ -171,7 +171,8 @@ async fn archive(
         };
         let repository = repository.tracked(aborts.clone()).with_buffer_bytes(context.buffer_bytes);
         target.set_opened();
-        let (settings, handle) = (target.settings.clone(), Arc::clone(&target.handle));
+        let settings = target.settings.clone();
+        let handle = Arc::clone(&target.handle);
         let maintainer = Maintainer {
             cluster: context.cluster,
             author: context.name.clone(),

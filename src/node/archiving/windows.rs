@@ -66,10 +66,12 @@ fn summarize(target: &BackupTarget, options: &Options, catalogue: &Catalogue) ->
         time_unix_ms: point.at.map(|at| at.get()),
     };
     let full = |full: &&Object| {
-        let (revision, time_unix_ms) = (full.state.map(|state| state.revision), full.times.map(|(at, _)| at));
+        let revision = full.state.map(|state| state.revision);
+        let time_unix_ms = full.times.map(|(at, _)| at);
         (ArchivePoint { index: full.last.index, revision, time_unix_ms }, full.bytes)
     };
-    let (windows, fulls) = (plan::windows(catalogue), catalogue.fulls());
+    let windows = plan::windows(catalogue);
+    let fulls = catalogue.fulls();
     let newest_windows = &windows[windows.len().saturating_sub(LISTED_MAX)..];
     ArchiveWindows {
         url: target.url.clone(),
@@ -100,7 +102,8 @@ async fn current(known: Option<Catalogue>, repository: &Repository, id: ClusterI
 
 /// Answers requests for a target's restorable windows until this future is dropped.
 pub(super) async fn serve(target: &BackupTarget, cluster: ClusterId, repository: &Repository, options: &Options) {
-    let (requests, mut known) = (&target.window_requests, None);
+    let requests = &target.window_requests;
+    let mut known = None;
     loop {
         if known.is_none() {
             requests.arrived.notified().await;

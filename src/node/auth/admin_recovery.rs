@@ -131,7 +131,8 @@ impl RequestFiles {
     }
 
     fn read(&self) -> io::Result<Request> {
-        let (path, mut bytes) = (self.path("request"), Vec::new());
+        let path = self.path("request");
+        let mut bytes = Vec::new();
         let metadata = fs::symlink_metadata(&path)?;
         if !metadata.is_file() || metadata.uid() != self.node_user()? {
             return Err(io::Error::other("it is not a regular file owned by the node's user"));
@@ -167,7 +168,8 @@ pub(in crate::node) struct AdminRecovery {
 impl AdminRecovery {
     /// Serves requests until the node stops.
     pub(in crate::node) fn spawn(self, data_dir: PathBuf) {
-        let (context, stopping) = (self.context.clone(), self.context.tasks.stopping().clone());
+        let context = self.context.clone();
+        let stopping = self.context.tasks.stopping().clone();
         context.tasks.spawn(async move {
             while stopping.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
                 let data_dir = data_dir.clone();
@@ -192,7 +194,8 @@ impl AdminRecovery {
             Err(error) => Err(RecoveryError::Refused(format!("the node can't accept the request file: {error}"))),
         };
         let request = request.as_ref().ok();
-        let (user, token) = (request.map(|request| &request.token.user), request.map(|request| &request.id));
+        let user = request.map(|request| &request.token.user);
+        let token = request.map(|request| &request.id);
         tracing::warn!(user, token, ?result, "an administrator token was requested through the data directory");
         let status = match &result {
             Ok(()) => 201,
@@ -217,7 +220,8 @@ impl AdminRecovery {
         }
         let deadline = clock::now() + left;
         self.await_quorum(deadline).await?;
-        let (users, name) = (self.auth.users(), &request.token.user);
+        let users = self.auth.users();
+        let name = &request.token.user;
         if !users.auth_enabled() {
             return Err(RecoveryError::Refused("authentication is disabled, so no token is needed".to_owned()));
         }

@@ -112,7 +112,8 @@ impl AuthState {
 
     async fn await_auth_status(&self, deadline: Instant) -> AuthStatus {
         let Some(raft) = self.context.started() else { return self.auth_status() };
-        let (mut applied, mut confirmed) = (raft.applied(), self.confirmed.subscribe());
+        let mut applied = raft.applied();
+        let mut confirmed = self.confirmed.subscribe();
         while matches!(self.auth_status(), AuthStatus::Unknown(why) if why != Uncertainty::NotRunning) {
             tokio::select! {
                 biased;
@@ -178,7 +179,8 @@ impl AuthState {
 
     /// Confirms the authentication status after the start, then keeps the permissions current until the node stops.
     pub(in crate::node) fn spawn_refresh(self: &Arc<Self>, raft: &RaftNode) {
-        let (auth, raft) = (Arc::clone(self), raft.clone());
+        let auth = Arc::clone(self);
+        let raft = raft.clone();
         let work = async move {
             let timeout = auth.context.timers.leader_silence();
             raft.integrity().loaded().await;

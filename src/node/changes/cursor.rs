@@ -64,7 +64,8 @@ impl Cursor {
             position.next_offer_at.get_or_insert(now);
         } else {
             position.delivered = position.delivered.max(after);
-            (position.oldest_offer, position.next_offer_at) = ((now, to), None);
+            position.oldest_offer = (now, to);
+            position.next_offer_at = None;
         }
         position.offered = to;
         if position.has_unread() {

@@ -57,7 +57,8 @@ impl ChangeBatch {
         if self.selection.is_small() {
             return set(self);
         }
-        let (batch, selections) = (self.clone(), Arc::clone(&self.selections));
+        let batch = self.clone();
+        let selections = Arc::clone(&self.selections);
         let computing = self.selections.tasks.spawn(async move {
             let _turn = selections.encoder.lock().await;
             match get(&batch) {

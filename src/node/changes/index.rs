@@ -44,7 +44,8 @@ impl WatcherIndex {
 
     pub(super) fn add(&mut self, range: KeyRange, wants_previous: bool, cursor: Arc<Cursor>) -> Registration {
         self.last_id += 1;
-        let (watcher, wanting_previous) = (self.last_id, usize::from(wants_previous));
+        let watcher = self.last_id;
+        let wanting_previous = usize::from(wants_previous);
         self.wanting_previous += wanting_previous;
         let group = if let Some(group) = self.groups.get_mut(&range) {
             group.cursors.insert(watcher, cursor);

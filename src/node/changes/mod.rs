@@ -124,7 +124,8 @@ impl Changes {
         tasks: TaskTracker,
         cache_bytes: usize,
     ) -> Self {
-        let (newest, older) = (Cache::new(cache_bytes / 10), Cache::new(cache_bytes / 10));
+        let newest = Cache::new(cache_bytes / 10);
+        let older = Cache::new(cache_bytes / 10);
         Self(Arc::new(Inner {
             history: Mutex::new(Arc::new(reader().hold_history())),
             reader: Box::new(reader),
@@ -238,7 +239,8 @@ impl Changes {
             // A snapshot has replaced the state. Any watcher may have missed a change, and finds that out when it
             // reads.
             Err(WatchError::Compacted { oldest }) => {
-                let (to, now) = (oldest.max(after), clock::now());
+                let to = oldest.max(after);
+                let now = clock::now();
                 dispatch.watchers.cursors().for_each(|cursor| cursor.offer(after, to, now));
                 dispatch.to = to;
             }
@@ -323,7 +325,8 @@ impl Changes {
 
     /// As [`Self::unchanged_until_cached`], but reads the disk. Caches an empty selection, if there is one to skip.
     async fn skip_unchanged(&self, range: &KeyRange, key: SelectionKey) -> Result<bool, WatchError> {
-        let (reader, range) = ((self.0.reader)(), range.clone());
+        let reader = (self.0.reader)();
+        let range = range.clone();
         let read = move || Ok(reader.view().unchanged_until(&range, key.after).map_err(ReadError::from)?);
         let until = blocking(read).await?.min(key.until);
         if until > key.after {
@@ -333,7 +336,8 @@ impl Changes {
     }
 
     async fn read_older(&self, after: Revision) -> Result<Arc<Segment>, WatchError> {
-        let (changes, resets) = (self.clone(), self.resets());
+        let changes = self.clone();
+        let resets = self.resets();
         let segment = Arc::new(blocking(move || Segment::read(&changes.history(), after)).await?);
         let mut dispatch = self.0.dispatch.lock();
         if self.resets() == resets {

@@ -135,7 +135,8 @@ impl<V> RangeTree<V> {
     /// Adds a range that is not in the tree.
     pub(super) fn insert(&mut self, range: KeyRange, value: V) {
         let (before, after) = split(self.root.take(), &range);
-        let (priority, end) = (self.priorities.hash_one((range.start(), range.end())), range.end().cloned());
+        let priority = self.priorities.hash_one((range.start(), range.end()));
+        let end = range.end().cloned();
         let node = Node { range, value, priority, end, left: None, right: None };
         self.root = merge(merge(before, Some(Box::new(node))), after);
     }
@@ -152,7 +153,8 @@ impl<V> RangeTree<V> {
 
     /// All values, in the order of their ranges.
     pub(super) fn values(&self) -> impl Iterator<Item = &V> {
-        let (mut parents, mut next) = (Vec::new(), self.root.as_deref());
+        let mut parents = Vec::new();
+        let mut next = self.root.as_deref();
         std::iter::from_fn(move || {
             parents.extend(std::iter::successors(next, |node| node.left.as_deref()));
             let node = parents.pop()?;
@@ -231,7 +233,8 @@ mod tests {
             );
         }
         let matches_and_comparisons = |keys: Vec<String>| {
-            let (keys, mut matches) = (Keys(keys.into_iter().map(Bytes::from).collect(), Cell::new(0)), 0);
+            let keys = Keys(keys.into_iter().map(Bytes::from).collect(), Cell::new(0));
+            let mut matches = 0;
             tree.for_each_match(&keys, |(), _| matches += 1);
             (matches, keys.1.get())
         };

@@ -58,7 +58,8 @@ impl Changes {
 
     /// Whether a watcher that keeps up may still have to read changes up to this revision.
     fn is_needed(&self, revision: Revision) -> bool {
-        let (dispatch, now) = (self.0.dispatch.lock(), clock::now());
+        let dispatch = self.0.dispatch.lock();
+        let now = clock::now();
         let mut behind_since = dispatch.watchers.cursors().filter_map(|cursor| cursor.behind_since(revision));
         !dispatch.watchers.is_empty() && (dispatch.to < revision || behind_since.any(|since| now < since + LAG_MAX))
     }

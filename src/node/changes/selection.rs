@@ -132,8 +132,12 @@ impl Selection {
         read_previous: impl Fn(&VersionedRecord) -> Result<Previous, ReadError>,
     ) -> Result<Self, ReadError> {
         key.until = key.until.min(segment.to);
-        let (mut changes, mut first_missing_previous) = (Vec::with_capacity(positions.len()), None);
-        let (mut bytes, mut previous_bytes, mut of_revision, mut revision) = (0, 0, 0, key.after);
+        let mut changes = Vec::with_capacity(positions.len());
+        let mut first_missing_previous = None;
+        let mut bytes = 0;
+        let mut previous_bytes = 0;
+        let mut of_revision = 0;
+        let mut revision = key.after;
         for position in positions {
             let record = &segment.changes[*position];
             if record.revision != revision {
@@ -141,7 +145,8 @@ impl Selection {
                     key.until = revision;
                     break;
                 }
-                (revision, of_revision) = (record.revision, 0);
+                revision = record.revision;
+                of_revision = 0;
             }
             let is_compacted = key.starts_compacted && revision == key.after.next();
             let is_creation = matches!(record.change, Change::Put { version: 1, .. });
@@ -213,7 +218,8 @@ impl Selections {
 
     /// A selection for this key, which may end before `key.until`.
     pub(super) fn find(&self, key: SelectionKey) -> Option<Arc<Selection>> {
-        let (mut caches, keys) = (self.caches.lock(), || SelectionKey { until: key.after, ..key }..=key);
+        let mut caches = self.caches.lock();
+        let keys = || SelectionKey { until: key.after, ..key }..=key;
         if let Some(found) = caches.inline.last_in(keys()).or_else(|| caches.background.last_in(keys())) {
             return Some(Arc::clone(found));
         }
@@ -243,7 +249,9 @@ impl Selections {
     }
 
     pub(super) fn insert(&self, selection: Selection) {
-        let (mut caches, key, bytes) = (self.caches.lock(), selection.key, selection.memory());
+        let mut caches = self.caches.lock();
+        let key = selection.key;
+        let bytes = selection.memory();
         if bytes > LARGE_BYTES {
             caches.large.insert(key, Arc::new(selection), bytes);
             caches.large_used_at = Some(clock::now());

@@ -54,7 +54,8 @@ pub(crate) struct WatchSet {
 
 impl WatchSet {
     pub(in crate::node) fn new(changes: Changes) -> Self {
-        let (watchers, replaying) = (HashMap::new(), HashMap::new());
+        let watchers = HashMap::new();
+        let replaying = HashMap::new();
         Self { changes, watchers, last_serial: 0, queue: Arc::default(), turn: None, replaying, round: None }
     }
 
@@ -201,7 +202,9 @@ impl WatchSet {
 impl Watcher {
     /// The next changes up to `limit`. Waits for at most one selection. Cancel-safe.
     async fn read_turn(&mut self, limit: Revision) -> Result<Vec<ChangeBatch>, WatchError> {
-        let (mut batches, mut bytes, mut has_loaded) = (Vec::new(), 0, false);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        let mut has_loaded = false;
         // After `put_back`, read only the same changes again: the caller has reserved memory for no more.
         let limit = self.unread(limit).map_or(Revision::ZERO, |key| key.until);
         let mut steps = STEPS_MAX;

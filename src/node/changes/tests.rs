@@ -66,7 +66,8 @@ impl Source {
     }
 
     fn apply(&mut self, operation: Operation) {
-        let (proposed_at, principal) = (WallTime::ZERO, Principal::System);
+        let proposed_at = WallTime::ZERO;
+        let principal = Principal::System;
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(self.index) };
         self.index += 1;
         let command = Command { proposed_at, principal, request: None, operation };
@@ -113,7 +114,8 @@ async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
         match step {
             Step::Write(keys) => {
                 let op = |(number, is_put)| {
-                    let (key, value) = (key(number), Bytes::from(vec![number]));
+                    let key = key(number);
+                    let value = Bytes::from(vec![number]);
                     let selector = Selector::Key(key.clone());
                     if is_put { TxnOp::Put { key, value, lease: LeaseId::ZERO } } else { TxnOp::Delete { selector } }
                 };
@@ -249,7 +251,8 @@ async fn a_live_watcher_gets_previous_values_although_a_compaction_follows_the_c
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);
     let changes = source.changes();
-    let (mut slow, mut quick) = (changes.watch(everything(1, true)), changes.watch(everything(1, false)));
+    let mut slow = changes.watch(everything(1, true));
+    let mut quick = changes.watch(everything(1, false));
     source.write(vec![put(0, 2), put(1, 1)]);
     source.write(vec![put(0, 3)]);
     let dispatcher = tokio::spawn(changes.clone().dispatch());

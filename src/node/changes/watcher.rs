@@ -174,7 +174,8 @@ impl Watcher {
     /// Waits until the next batch is in the cache. Cancel-safe.
     pub(super) async fn load(&mut self, key: SelectionKey) -> Result<(), WatchError> {
         let loading = self.loading.get_or_insert_with(|| {
-            let (range, cursor) = (self.registration.range.clone(), Arc::downgrade(&self.cursor));
+            let range = self.registration.range.clone();
+            let cursor = Arc::downgrade(&self.cursor);
             self.changes.0.selections.tasks.spawn(self.changes.clone().load(range, key, cursor))
         });
         let loaded = loading.await;

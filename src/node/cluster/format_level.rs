@@ -161,7 +161,8 @@ impl FormatLevel {
         let is_new = self.is_new_cluster();
         let levels = self.recent_levels(if is_new { self.marked_level() } else { Level::NEWEST });
         let FormatLevels { level, newest, held_back_by } = &levels;
-        let (level, newest) = (*level, *newest);
+        let level = *level;
+        let newest = *newest;
         if level >= newest || levels.has_older_member() {
             *supported_since = None;
             return;

@@ -284,7 +284,8 @@ mod tests {
     }
 
     fn answers() -> Vec<(&'static str, Answer)> {
-        let (name, voters) = ("n2".to_owned(), "1 (n1)".to_owned());
+        let name = "n2".to_owned();
+        let voters = "1 (n1)".to_owned();
         let moved = TransferOutcome { leader: NodeId::new(2), term: Term::new(300), moved: true };
         vec![
             ("moved", Ok(moved)),

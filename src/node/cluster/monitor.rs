@@ -38,8 +38,10 @@ impl Monitor {
 
     async fn probe(self) {
         let Self { transfers, level, submitter, datadir } = self;
-        let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
-        let (mut warned, mut supported_since) = (false, None);
+        let raft = &transfers.peers.raft;
+        let prober = &transfers.prober;
+        let mut warned = false;
+        let mut supported_since = None;
         for round in 0..u64::MAX {
             prober.measure_fsyncs(raft);
             datadir.refresh(raft);
@@ -54,11 +56,13 @@ impl Monitor {
 
 /// Transfers the leadership away from a full disk. A follower can reject entries and stay up, but a leader can't.
 async fn leave_full_disk(transfers: &Transfers) {
-    let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
+    let raft = &transfers.peers.raft;
+    let prober = &transfers.prober;
     if !raft.disk().report().is_short || !raft.leads() {
         return;
     }
-    let (status, voters) = (raft.status(), raft.roster().voters);
+    let status = raft.status();
+    let voters = raft.roster().voters;
     let is_exhausted = raft.disk().is_exhausted();
     // Under fast writes, equal disks take turns at lacking their reserve for a moment.
     let wanted = raft.disk().usage().filter(|_| raft.disk().report().is_freeing).map_or(0, |usage| usage.reserve / 2);

@@ -80,8 +80,10 @@ impl FsyncLatency {
     /// Updates the average from the cumulative count and duration of all fsyncs.
     fn record(&self, (count, total): (u64, Duration)) {
         let mut seen = self.0.lock();
-        let (more, took) = (count.saturating_sub(seen.count), total.saturating_sub(seen.total));
-        (seen.count, seen.total) = (count, total);
+        let more = count.saturating_sub(seen.count);
+        let took = total.saturating_sub(seen.total);
+        seen.count = count;
+        seen.total = total;
         if more > 0 {
             let mean = took / u32::try_from(more).unwrap_or(u32::MAX);
             seen.smoothed = Some(match seen.smoothed {
@@ -153,7 +155,8 @@ struct ProbeReplies(Mutex<BTreeMap<NodeId, (ProbeReply, Instant)>>);
 impl ProbeReplies {
     /// Records the replies, and forgets members that are no longer in `others`.
     fn record(&self, others: &BTreeSet<NodeId>, reported: &BTreeMap<NodeId, ProbeReply>) {
-        let (now, mut replies) = (clock::now(), self.0.lock());
+        let now = clock::now();
+        let mut replies = self.0.lock();
         replies.retain(|id, _| others.contains(id));
         replies.extend(reported.iter().map(|(id, reported)| (*id, (*reported, now))));
     }
@@ -196,7 +199,8 @@ pub(in crate::node) fn echo(
     added: u64,
 ) -> Option<Bytes> {
     if message == PROBE_REQUEST {
-        let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
+        let time = clock::wall().get().to_le_bytes();
+        let spare = disk.spare.to_le_bytes();
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), 0];
         let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
@@ -242,7 +246,8 @@ impl Prober {
     /// The round-trip time to each other member.
     pub(in crate::node) fn peer_latencies(&self) -> Vec<PeerLatency> {
         let Some(raft) = self.context.started() else { return Vec::new() };
-        let (transport, silence) = (&self.context.transport, silence(self.context.timers));
+        let transport = &self.context.transport;
+        let silence = silence(self.context.timers);
         let others = raft.status().members().into_iter().filter(|(id, ..)| *id != raft.id());
         let heard = |peer: &str| transport.last_ok(peer).is_some_and(|at| at.elapsed() < silence);
         let rtt = |peer: &str| transport.rtt(peer).filter(|_| heard(peer));
@@ -292,7 +297,8 @@ impl Prober {
         others.remove(&raft.id());
         self.profiles.lock().retain(|id, _| others.contains_key(id));
         let asked = others.iter().map(|(id, member)| async move {
-            let (asked, added) = (clock::now(), raft.added_bytes());
+            let asked = clock::now();
+            let added = raft.added_bytes();
             let request = Bytes::from_static(PROBE_REQUEST);
             // The transport records the round-trip time of this call.
             let mut answer =
@@ -329,7 +335,8 @@ impl Prober {
         // Hysteresis, so that a round-trip time near the limit does not flood the log.
         let too_far = rtt > if warned { allowed / 2 } else { allowed };
         if too_far && !warned {
-            let (to, advised) = (self.context.find_member(id).name, humantime::format_duration(advised_rtt(rtt)));
+            let to = self.context.find_member(id).name;
+            let advised = humantime::format_duration(advised_rtt(rtt));
             tracing::warn!(
                 to,
                 ?rtt,
@@ -386,7 +393,8 @@ mod tests {
     #[test]
     fn probe_replies_of_all_releases_are_decoded() {
         assert_eq!(PROBE_REQUEST, b"\xF8\x01\0\0\0\0\0\0\0\0");
-        let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
+        let before = clock::wall();
+        let auth = AuthMark { cluster: ClusterId::new(5), index: 300 };
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_freeing: true, spare: 1 << 40, measured_at: 7 };
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
@@ -415,7 +423,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_peers_reported_format_level_expires_but_its_disk_report_does_not() {
-        let (replies, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
+        let replies = ProbeReplies::default();
+        let silence = Duration::from_secs(5);
+        let id = NodeId::new(2);
         let reported = |level, is_short| ProbeReply {
             wall: None,
             level,

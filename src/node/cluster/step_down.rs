@@ -68,7 +68,8 @@ impl Transfers {
         };
         match self.peers.raft.transfer_leadership(target, deadline).await {
             Ok(leader) if leader != me => {
-                let (to, term) = (name_of(&self.peers.raft.status(), leader), self.peers.raft.term());
+                let to = name_of(&self.peers.raft.status(), leader);
+                let term = self.peers.raft.term();
                 tracing::info!(to, term = term.get(), "leadership transferred");
                 self.await_others(&others, term).await;
             }
@@ -121,7 +122,8 @@ impl Transfers {
         });
         let targets: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         // This node's whole site may be stopping. Only a leader in the other site can then engage a witness.
-        let (raft, members) = (&self.peers.raft, self.peers.raft.roster().members);
+        let raft = &self.peers.raft;
+        let members = self.peers.raft.roster().members;
         let zone = |id| members.get(&id).map(|member| &member.zone);
         let remote = targets.iter().copied().filter(|target| zone(target.id) != zone(raft.id()) && !target.is_impaired);
         raft.witness().and_then(|_| choose(remote)).or_else(|| choose(targets))

@@ -31,7 +31,8 @@ impl ClusterStatus {
         let members: Vec<_> = self.members.iter().map(|one| (one.id, one.member.clone(), one.voter)).collect();
         let member = eligible(&members, target)?;
         let name = member.name.clone();
-        let (mut lag_entries, mut warnings) = (0, Vec::new());
+        let mut lag_entries = 0;
+        let mut warnings = Vec::new();
         if target != leader.id {
             let status = find(target).filter(|status| status.reachable);
             let Some((status, lag)) = status.and_then(|status| Some((status, status.lag_entries?))) else {
@@ -40,14 +41,16 @@ impl ClusterStatus {
             if !status.has_reached(due_index) {
                 return Err(TransferError::Behind { name, entries: lag });
             }
-            (lag_entries, warnings) = (lag, self.transfer_warnings(leader, status));
+            lag_entries = lag;
+            warnings = self.transfer_warnings(leader, status);
         }
         let leader = (leader.id, leader.member.clone());
         Ok(TransferPreview { leader, target: (target, member), term: self.term, lag_entries, warnings })
     }
 
     fn transfer_warnings(&self, leader: &MemberStatus, target: &MemberStatus) -> Vec<String> {
-        let (name, mut warnings) = (&target.member.name, Vec::new());
+        let name = &target.member.name;
+        let mut warnings = Vec::new();
         if target.version.is_none() {
             warnings.push(format!("{name} did not respond to this node just now, so the transfer may fail"));
         }
@@ -58,7 +61,8 @@ impl ClusterStatus {
             warnings
                 .push(format!("{other} has a higher priority than {name}, so leadership will move to {other} again"));
         }
-        let (from, to) = (&leader.member.zone, &target.member.zone);
+        let from = &leader.member.zone;
+        let to = &target.member.zone;
         if from != to && !from.is_empty() && !to.is_empty() {
             warnings.push(format!("the leader moves from {from} to {to}, so writes from {from} will take longer"));
         }
@@ -86,7 +90,8 @@ mod tests {
             rtt_ms: None,
             version: Some("1".into()),
         };
-        let (leader, members) = (Some(NodeId::new(1)), (1..=3).map(member).collect());
+        let leader = Some(NodeId::new(1));
+        let members = (1..=3).map(member).collect();
         ClusterStatus { cluster_id: ClusterId::new(7), term: Term::new(1), leader, source: ViewSource::Leader, members }
     }
 

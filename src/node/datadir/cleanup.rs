@@ -25,7 +25,9 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
         return;
     }
     tracing::warn!(dir = %dir.display(), "corrupt data is quarantined in damaged-*; check the disk, then remove it");
-    let (raft, dir, stopping) = (raft.clone(), dir.to_owned(), tasks.stopping().clone());
+    let raft = raft.clone();
+    let dir = dir.to_owned();
+    let stopping = tasks.stopping().clone();
     tasks.spawn(async move {
         let mut changes = raft.changes();
         let is_member =

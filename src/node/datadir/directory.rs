@@ -142,7 +142,8 @@ impl Directory {
         }
         match self.stored_identity()? {
             Some(identity) if identity.name != name => {
-                let (expected, found) = (name.to_owned(), identity.name);
+                let expected = name.to_owned();
+                let found = identity.name;
                 Err(DirectoryError::OtherName { path: self.path.clone(), expected, found })
             }
             Some(identity) => self.with_log(identity).map(Some),
@@ -182,7 +183,8 @@ impl Directory {
         };
         let malformed = |source| DirectoryError::Identity { path: path.clone(), source };
         let (version, body) = framed::open(MAGIC, u8::MAX, &bytes).map_err(malformed)?;
-        let (level, newest) = (version & !ENCRYPTED, Level::NEWEST.get());
+        let level = version & !ENCRYPTED;
+        let newest = Level::NEWEST.get();
         if level > newest {
             return Err(malformed(FrameError::Newer { found: version, newest }));
         }

@@ -69,7 +69,8 @@ mod tests {
                 &["main.rolled-back", "quarantined.json"][..],
             ),
         ] {
-            let (dir, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let dir = tempfile::tempdir().unwrap();
+            let old = tempfile::tempdir().unwrap();
             for name in ["identity", "members", "photo.jpg", "quarantined.json", "main.rolled-back", "join-request"] {
                 fs::write(dir.path().join(name), "").unwrap();
             }

@@ -56,7 +56,8 @@ impl OpenFiles {
     /// Reserves what a node needs for these numbers of log files and other members.
     pub(super) fn reserve(&mut self, log_files: usize, peers: usize) {
         let log = LOG_FILES.max(log_files + log_files / LOG_GROWTH_PART);
-        let (peers, limit) = (peers.max(PEERS_MIN), getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+        let peers = peers.max(PEERS_MIN);
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let share = usize::try_from(limit / CONNECTIONS_PART).unwrap_or(usize::MAX);
         let connections = share.clamp(peers * MEMBER_CONNECTIONS_MIN, peers * MEMBER_CONNECTIONS_MAX);
         let state = STATE_FILES + 2 * (open_value_files_max() - 1);

@@ -126,7 +126,8 @@ pub(super) fn clear(part: &Path) -> Result<(), DirectoryError> {
 fn copy_entries(source: &Path, entries: &[String], target: &Path, is_lossy: bool) -> Result<(), DirectoryError> {
     fs::create_dir_all(target).map_err(failed("create", target))?;
     for name in entries {
-        let (from, to) = (source.join(name), target.join(name));
+        let from = source.join(name);
+        let to = target.join(name);
         if from.is_dir() {
             copy_entries(&from, &names(&from)?, &to, is_lossy)?;
         } else {
@@ -150,7 +151,9 @@ fn copy_file(from: &Path, to: &Path, is_lossy: bool) -> io::Result<()> {
 fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
     const STEP_BYTES: u64 = 256 * 1024;
     tracing::warn!(file = %from.display(), "copying a file without its unreadable sectors");
-    let (source, mut copy, mut step) = (File::open(from)?, File::create(to)?, Vec::new());
+    let source = File::open(from)?;
+    let mut copy = File::create(to)?;
+    let mut step = Vec::new();
     let len = source.metadata()?.len();
     for offset in (0..len).step_by(STEP_BYTES as usize) {
         step.resize(STEP_BYTES.min(len - offset) as usize, 0);

@@ -90,7 +90,8 @@ fn move_data(dir: &Path, prefix: &str, dispensable: &[&str]) -> Result<Option<Pa
     };
     let unfinished = names.iter().find(|name| name.starts_with(prefix) && name.ends_with(UNFINISHED));
     let number = unfinished.and_then(numbered).unwrap_or(names.iter().filter_map(numbered).max().unwrap_or(0_u64) + 1);
-    let (complete, moving) = (dir.join(format!("{prefix}{number}")), dir.join(format!("{prefix}{number}{UNFINISHED}")));
+    let complete = dir.join(format!("{prefix}{number}"));
+    let moving = dir.join(format!("{prefix}{number}{UNFINISHED}"));
     if unfinished.is_none() {
         if !parts::any_holds_data(dir)? {
             return finish(dir).map(|()| None);
@@ -99,7 +100,8 @@ fn move_data(dir: &Path, prefix: &str, dispensable: &[&str]) -> Result<Option<Pa
     }
     let (external, local): (Vec<&str>, Vec<&str>) = PARTS.iter().partition(|part| parts::is_external(&dir.join(part)));
     for part in &external {
-        let (from, to) = (dir.join(part), moving.join(part));
+        let from = dir.join(part);
+        let to = moving.join(part);
         if !dispensable.contains(part) && !exists(&to)? {
             sync(dir)?;
             parts::save_copy(&from, &to)?;
@@ -107,7 +109,8 @@ fn move_data(dir: &Path, prefix: &str, dispensable: &[&str]) -> Result<Option<Pa
         parts::clear(&from)?;
     }
     for (number, part) in local.iter().enumerate() {
-        let (from, to) = (dir.join(part), moving.join(part));
+        let from = dir.join(part);
+        let to = moving.join(part);
         if exists(&from)?
             && let Err(error) = fs::rename(&from, &to)
         {

@@ -140,7 +140,8 @@ impl Preparation {
 
     /// Marks the new contents as complete. They must be durable already, except for the entries of the folder itself.
     pub(in crate::node) fn complete(self) -> Result<Swap, DirectoryError> {
-        let (made, swap) = (self.path(), Swap { dir: self.dir, number: self.number });
+        let made = self.path();
+        let swap = Swap { dir: self.dir, number: self.number };
         sync(&made)?;
         fs::rename(&made, swap.new_folder()).map_err(failed("rename", &made))?;
         sync(&swap.dir)?;
@@ -165,7 +166,8 @@ impl Swap {
 
     /// The report from [`Preparation::write_salvage`], if there is one.
     pub(in crate::node) fn salvage(&self) -> Result<Option<Vec<u8>>, DirectoryError> {
-        let (path, mut report) = (self.new_folder().join(SALVAGE), Vec::new());
+        let path = self.new_folder().join(SALVAGE);
+        let mut report = Vec::new();
         match DataFile::open(&path).and_then(|mut file| file.read_to_end(&mut report)) {
             Ok(_) => Ok(Some(report)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -186,9 +188,12 @@ impl Swap {
 
     /// Runs the next step. Returns `false` if none was left.
     pub(in crate::node) fn advance(&self) -> Result<bool, DirectoryError> {
-        let (new_folder, old_folder) = (self.new_folder(), self.old_folder());
+        let new_folder = self.new_folder();
+        let old_folder = self.old_folder();
         for part in PARTS {
-            let (new, here, old) = (new_folder.join(part), self.dir.join(part), old_folder.join(part));
+            let new = new_folder.join(part);
+            let here = self.dir.join(part);
+            let old = old_folder.join(part);
             let copying = new.with_extension("copying");
             if exists(&copying)? {
                 parts::replace_contents(&here, &copying)?;

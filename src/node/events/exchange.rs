@@ -53,7 +53,8 @@ impl EventExchange {
 
     /// Returns the names of the members that did not respond.
     async fn exchange(&self, queries: &PeerQueries) -> Vec<String> {
-        let (raft, timeout) = (&queries.peers.raft, queries.peers.timers.election_min.max(TIMEOUT_MIN));
+        let raft = &queries.peers.raft;
+        let timeout = queries.peers.timers.election_min.max(TIMEOUT_MIN);
         let mut others = raft.roster().members;
         others.retain(|id, member| *id != raft.id() && !member.is_unstarted());
         let may_be_older = raft.reader().applied().level < Level::EVENTS;

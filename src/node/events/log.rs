@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_alarms_is_bounded_and_displaces_no_election_on_any_member() {
-        let (one, other) = (EventLog::new("n1".into()), EventLog::new("n2".into()));
+        let one = EventLog::new("n1".into());
+        let other = EventLog::new("n2".into());
         one.record("leader_elected", None, "n1", "");
         for number in 0..2 * EVENTS_MAX {
             other.record("alarm_raised", Some("quota_full"), &number.to_string(), &"€".repeat(TEXT_BYTES_MAX));

@@ -11,10 +11,14 @@ use crate::types::{Member, NodeId};
 /// Records events until this future is dropped.
 pub(in crate::node) async fn observe(log: Arc<EventLog>, raft: RaftNode, name: String) {
     log.record("node_started", None, &name, &format!("{name} started, with version {}", env!("CARGO_PKG_VERSION")));
-    let (mut changes, mut roster) = (raft.changes(), raft.roster());
-    let (mut leader_term, mut leader_name) = (None, None);
+    let mut changes = raft.changes();
+    let mut roster = raft.roster();
+    let mut leader_term = None;
+    let mut leader_name = None;
     loop {
-        let (term, leader, committed) = (raft.term(), raft.leader(), raft.committed_roster());
+        let term = raft.term();
+        let leader = raft.leader();
+        let committed = raft.committed_roster();
         let leads = leader == Leader::Me;
         // The second look at the term proves that the leader belongs to it.
         if leader != Leader::None && raft.term() == term && leader_term.replace(term) != Some(term) {

@@ -77,7 +77,8 @@ pub type MirrorRetention = fn(&Mirror) -> Option<u64>;
 impl History {
     /// The revision to compact to, if it is later than the current compaction revision.
     fn compact_to(self, input: &RetentionInput<'_>, held: MirrorRetention) -> Option<Revision> {
-        let (newest, timeline) = (input.applied.revision, &input.applied.timeline);
+        let newest = input.applied.revision;
+        let timeline = &input.applied.timeline;
         let wanted = match self {
             Self::All => None,
             Self::Share => timeline.revision_within(input.disk_bytes? / DISK_PART),
@@ -267,7 +268,8 @@ mod tests {
         apply(0, Operation::Raise(Level::NEWEST));
         for minute in 1..=minutes {
             if minute == FEED_AT {
-                let (name, declaration) = ("f".to_owned(), Bytes::new());
+                let name = "f".to_owned();
+                let declaration = Bytes::new();
                 let feed =
                     MirrorChange::Add { name, declaration, prefixes: Vec::new(), is_paused: false, overwrites: false };
                 apply(minute, Operation::Mirror(feed));

@@ -28,12 +28,14 @@ pub(in crate::node) struct KeyCountCollector {
 impl KeyCountCollector {
     /// Spawns the task that counts on request.
     pub(in crate::node) fn start(tasks: &Tasks, raft: RaftNode) -> Self {
-        let (requests, stopping) = (Arc::new(Notify::new()), tasks.stopping().clone());
+        let requests = Arc::new(Notify::new());
+        let stopping = tasks.stopping().clone();
         let collector = Self { raft: raft.clone(), requests: Arc::clone(&requests) };
         // A stopping node awaits the cancelled count, which keeps the engine open.
         tasks.spawn(async move {
             while stopping.run_until_cancelled(requests.notified()).await.is_some() {
-                let (reader, cancel) = (raft.reader(), stopping.clone());
+                let reader = raft.reader();
+                let cancel = stopping.clone();
                 if let Ok(Err(error)) = host::blocking(move || reader.count_key_total(|| cancel.is_cancelled())).await {
                     tracing::warn!(%error, "can't count the keys for the metrics");
                     stopping.run_until_cancelled(tokio::time::sleep(RETRY_PAUSE)).await;

@@ -347,7 +347,8 @@ impl LeaseManager {
         checked_at: &mut Instant,
         revoking: Duration,
     ) -> Result<Option<ExpiredLeases>, String> {
-        let (raft, term) = (&self.raft, self.raft.term());
+        let raft = &self.raft;
+        let term = self.raft.term();
         if !raft.leads_responding_quorum() || raft.reader().applied().level < Level::LEASES {
             // A leader that regains its quorum keeps its table, because a revocation that it has proposed may still
             // commit.
@@ -393,18 +394,21 @@ impl LeaseManager {
         if !raft.leads_responding_quorum() || raft.term() != term {
             return Ok(None);
         }
-        let (mut table, now) = (self.table.lock(), clock::now());
+        let mut table = self.table.lock();
+        let now = clock::now();
         let apart = now.saturating_duration_since(std::mem::replace(checked_at, now));
         table.compensate(apart, waited, revoking);
         table.part_pause = bulk_pause(raft.reader().write_backlog()) + CALLER_HEAD_START;
         table.catch_up(raft, now).map_err(|error| error.to_string())?;
-        let (leases, internal_revision) = (table.take_due(now), table.internal_revision);
+        let leases = table.take_due(now);
+        let internal_revision = table.internal_revision;
         Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, internal_revision }))
     }
 
     /// Waits until the entries that are committed now are applied, and returns how long that took.
     async fn wait_for_apply(&self) -> Duration {
-        let (began, mut applied) = (clock::now(), self.raft.applied());
+        let began = clock::now();
+        let mut applied = self.raft.applied();
         let committed = self.raft.status().committed().map(|position| position.index);
         let caught_up = applied.wait_for(|applied| applied.position.map(|position| position.index) >= committed);
         let _ = tokio::time::timeout(TIMEOUT, caught_up).await;
@@ -423,7 +427,8 @@ impl LeaseManager {
     pub(in crate::node) fn spawn_expiry(&self, tasks: &Tasks, submitter: Submitter) {
         let manager = self.clone();
         let work = async move {
-            let (mut internal_revisions, mut checked_at) = (manager.raft.internal_revisions(), clock::now());
+            let mut internal_revisions = manager.raft.internal_revisions();
+            let mut checked_at = clock::now();
             let mut revoking = Duration::ZERO;
             loop {
                 internal_revisions.borrow_and_update();

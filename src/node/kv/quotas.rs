@@ -153,7 +153,8 @@ impl QuotaManager {
     /// The leader's alarm for a history that would have filled etcd's quota. It rejects no write here.
     pub(in crate::node) fn history_cause(&self, raft: &RaftNode) -> Option<(String, Cause)> {
         let applied = raft.reader().applied();
-        let (kept, limit) = (applied.timeline.kept_bytes(), applied.quotas.get(b"")?.limit_bytes);
+        let kept = applied.timeline.kept_bytes();
+        let limit = applied.quotas.get(b"")?.limit_bytes;
         (kept > limit && self.is_etcds.load(Ordering::Relaxed) && raft.leads()).then(|| {
             let detail = format!("the history has about {}, and the quota is {}", shown(kept), shown(limit));
             let action = "compact with 'etcdctl compaction REVISION', and set --auto-compaction-retention or --history; \
@@ -201,7 +202,9 @@ impl QuotaManager {
         };
         // Only one count runs at a time, because it keeps the disk busy.
         let _turn = tokio::time::timeout_at(deadline, self.counting.lock()).await.map_err(|_| late())?;
-        let (consistency, min_revision, at_revision) = (Consistency::Linearizable, None, None);
+        let consistency = Consistency::Linearizable;
+        let min_revision = None;
+        let at_revision = None;
         let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
         let view = read(&self.context, options).await?.view;
         let stopping = self.context.tasks.stopping().clone();
@@ -210,7 +213,8 @@ impl QuotaManager {
 
     /// Spawns the task that counts the existing data of new quotas while this node is the leader.
     pub(in crate::node) fn spawn_counting(self: &Arc<Self>, submitter: Submitter, raft: &RaftNode) {
-        let (manager, raft) = (Arc::clone(self), raft.clone());
+        let manager = Arc::clone(self);
+        let raft = raft.clone();
         let work = async move {
             let mut declared = raft.quotas();
             loop {
@@ -243,7 +247,8 @@ impl QuotaManager {
     ) -> Result<(), WriteError> {
         let bytes = match raft.reader().view_at(since) {
             Ok(view) => {
-                let (raft, stopping) = (raft.clone(), self.context.tasks.stopping().clone());
+                let raft = raft.clone();
+                let stopping = self.context.tasks.stopping().clone();
                 let counted = count(view, prefix.clone(), move || !raft.leads() || stopping.is_cancelled()).await;
                 let Some(bytes) = counted.map_err(WriteError::before)? else { return Ok(()) };
                 Some(bytes)
@@ -289,7 +294,8 @@ impl QuotaAlarms {
             };
             let Some(at) = (0..THRESHOLDS.len()).find(is_above) else { continue };
             let Quota { prefix, limit_bytes, used_bytes } = quota;
-            let (used, limit) = (shown(used_bytes.unwrap_or_default()), shown(limit_bytes));
+            let used = shown(used_bytes.unwrap_or_default());
+            let limit = shown(limit_bytes);
             let detail = format!("{used} of the quota of {limit} are used");
             let Threshold { name, action, .. } = THRESHOLDS[at];
             found.push((label(&prefix), Cause { name, since: None, detail, action }));
@@ -360,7 +366,8 @@ mod tests {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut index = 0;
         let mut apply = |operation| {
-            let (proposed_at, principal) = (WallTime::ZERO, Principal::System);
+            let proposed_at = WallTime::ZERO;
+            let principal = Principal::System;
             let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
             let command = Command { proposed_at, principal, request: None, operation };
             machine.apply_entry(position, &[command]).unwrap()[0].clone().unwrap();
@@ -383,7 +390,8 @@ mod tests {
                 cause.name
             })
         };
-        let (nearly, full) = ("quota_nearly_full", "quota_full");
+        let nearly = "quota_nearly_full";
+        let full = "quota_full";
         let all = [79, 80, 78, 77, 98, 99, 100, 97, 96, 77].map(&mut alarm_at);
         assert_eq!(all, ["", nearly, nearly, "", nearly, full, full, full, nearly, ""]);
     }

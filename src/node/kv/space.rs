@@ -136,7 +136,8 @@ impl SpaceCheck {
         deadline: Instant,
     ) -> Result<Option<InFlight<'_>>, WriteError> {
         let Some(bytes) = added_bytes(command) else { return Ok(None) };
-        let (mut copies, mut waited) = (bytes_to_copy(raft, command).await, Duration::ZERO);
+        let mut copies = bytes_to_copy(raft, command).await;
+        let mut waited = Duration::ZERO;
         while !self.fits(raft, bytes + copies.current)? {
             waited += WAIT_INTERVAL;
             if clock::now() + waited + WAIT_INTERVAL >= deadline {
@@ -153,7 +154,8 @@ impl SpaceCheck {
 
     /// Whether the command fits; `false` if that is not known yet. Fails if it does not fit.
     fn fits(&self, raft: &RaftNode, bytes: u64) -> Result<bool, WriteError> {
-        let (own, others) = (raft.disk().report(), self.prober.disk_reports());
+        let own = raft.disk().report();
+        let others = self.prober.disk_reports();
         // Every member admits writes, and the others may have as many in flight.
         let in_flight = self.in_flight.load(Ordering::Relaxed) * (others.len() as u64 + 1);
         let demand = Demand { own: bytes, in_flight, added: raft.added_bytes() };
@@ -201,7 +203,8 @@ mod tests {
     #[test]
     fn only_a_majority_of_full_or_unreachable_voters_blocks_writes() {
         let full = DiskReport { is_short: true, ..FREE };
-        let (free, full) = (Some(FREE), Some(full));
+        let free = Some(FREE);
+        let full = Some(full);
         for (reports, expected) in [
             ([free, free, full], &[][..]),
             ([free, free, None], &[]),
@@ -220,7 +223,8 @@ mod tests {
             let step =
                 MirrorStep { now: MirrorProgress::default(), writes: vec![("k".into(), value.map(Bytes::from))] };
             let take = MirrorChange::Take { name: "m".into(), was: MirrorProgress::default(), steps: vec![step] };
-            let (principal, operation) = (Principal::System, Operation::Mirror(take));
+            let principal = Principal::System;
+            let operation = Operation::Mirror(take);
             added_bytes(&Command { proposed_at: WallTime::ZERO, principal, request: None, operation })
         };
         assert_eq!([Some("value"), None].map(added), [Some(6 + OPERATION_BYTES as u64), None]);

@@ -72,7 +72,8 @@ impl Submitter {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         if raft.reader().applied().level < Level::LARGE_TXNS && command.operation.is_large() {
             // A member of an earlier release could not receive the entry, so it must not reach the log.
-            let (level, needed) = (Box::pin(current_state(raft, deadline)).await?.level, Level::LARGE_TXNS);
+            let level = Box::pin(current_state(raft, deadline)).await?.level;
+            let needed = Level::LARGE_TXNS;
             if level < needed {
                 return Err(Rejection::LevelTooLow { level, needed }.into());
             }
@@ -196,7 +197,9 @@ impl Submitter {
         let check = async {
             let mut usage = Arc::clone(&self.response_usage).lock_owned().await;
             // Taken under the lock, so that the count never sees an older view after a newer one.
-            let (view, user, now) = (raft.reader().view(), user.to_owned(), clock::wall());
+            let view = raft.reader().view();
+            let user = user.to_owned();
+            let now = clock::wall();
             host::blocking(move || usage.check(&view, &user, now)).await
         };
         match tokio::time::timeout_at(deadline, check).await {
@@ -213,7 +216,8 @@ async fn check_values(raft: &RaftNode, unreadable: Arc<LostValues>, command: &Co
     if raft.integrity().corrupt_values().is_apply_stuck() {
         return Err(WriteError::NotReady("applying the log waits for a lost value; see 'quorate alarms'".into()));
     }
-    let (reader, checked) = (raft.reader(), command.clone());
+    let reader = raft.reader();
+    let checked = command.clone();
     if let Ok(false) = host::blocking(move || unreadable.are_needed_by(&checked, &reader)).await {
         return Ok(());
     }
@@ -226,7 +230,9 @@ async fn check_values(raft: &RaftNode, unreadable: Arc<LostValues>, command: &Co
 async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Result<(), WriteError> {
     let now = clock::wall();
     let checked = if command.operation.txn().is_some_and(|txn| txn.cost() > INLINE_COST_MAX) {
-        let (view, users, command) = (view.clone(), applied.users.clone(), command.clone());
+        let view = view.clone();
+        let users = applied.users.clone();
+        let command = command.clone();
         let checking = host::blocking(move || view.authorize(&users, &command, now));
         checking.await.map_err(|error| WriteError::NotReady(format!("authorizing the request failed: {error}")))?
     } else {

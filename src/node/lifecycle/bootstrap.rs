@@ -233,7 +233,9 @@ async fn attempt_once(
             }
         };
         if member.name != **name {
-            let (address, found, expected) = ((*address).clone(), member.name, (*name).clone());
+            let address = (*address).clone();
+            let found = member.name;
+            let expected = (*name).clone();
             return Err(BootstrapError::OtherNode { address, found, expected });
         }
         members.insert(member.name.clone(), member);

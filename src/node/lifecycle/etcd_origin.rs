@@ -89,7 +89,8 @@ impl EtcdOrigin {
 
     /// Marks this as the copy of a restored snapshot, which `fingerprint` identifies.
     pub(crate) fn record_adoption(&mut self, copy: ClusterId, revision: u64, fingerprint: u64) {
-        (self.copy, self.revision) = (copy, revision);
+        self.copy = copy;
+        self.revision = revision;
         // Members compare their copies only if this id is equal.
         self.etcd_cluster ^= fingerprint;
         // Two restored snapshots can have the same transaction id, so etcd's files never count as unchanged.
@@ -114,7 +115,8 @@ impl EtcdOrigin {
 pub(super) fn choose(all: &[EtcdOrigin]) -> Result<CopyChoice, String> {
     let voters = || all.iter().filter(|origin| origin.me.votes);
     let newest = voters().max_by_key(|origin| (origin.applied, origin.me.id)).ok_or("etcd has no voter")?;
-    let (name, repair) = (&newest.me.member.name, EtcdOrigin::REPAIR);
+    let name = &newest.me.member.name;
+    let repair = EtcdOrigin::REPAIR;
     for origin in all {
         let other = &origin.me.member.name;
         if origin.members != newest.members {
@@ -190,7 +192,8 @@ mod tests {
 
     #[test]
     fn a_corrupt_record_never_counts_as_missing() {
-        let (dir, origin) = (tempfile::tempdir().unwrap(), origins(&[(9, 0)]).remove(0));
+        let dir = tempfile::tempdir().unwrap();
+        let origin = origins(&[(9, 0)]).remove(0);
         origin.write(dir.path()).unwrap();
         assert_eq!(EtcdOrigin::read(dir.path()).unwrap(), Some(origin));
         fs::write(dir.path().join(FILE), MAGIC).unwrap();

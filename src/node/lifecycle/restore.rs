@@ -296,7 +296,8 @@ async fn build_member(
     member_dir: &Path,
     accept: impl FnOnce(HashMismatches) -> Result<(), RebuildError>,
 ) -> Result<(Recovered, ReplaySummary), RestoreError> {
-    let (engine, draft) = (raft::first_engine(member_dir)?, raft::begin_snapshot(member_dir)?);
+    let engine = raft::first_engine(member_dir)?;
+    let draft = raft::begin_snapshot(member_dir)?;
     let building =
         tokio::task::spawn_blocking(move || build(memory, &staged, target, &engine, Some(draft), on_progress));
     let built = building.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;

@@ -92,7 +92,8 @@ impl Node {
         };
         let survey = self.0.pending_start.take_survey();
         let started = Box::pin(startup.execute(survey, &neighbours, metrics)).await?;
-        let (identity, raft) = (started.identity, started.raft);
+        let identity = started.identity;
+        let raft = started.raft;
         self.open_verifier(config, &raft, metrics);
         raft.set_witness_stores(Arc::new(StoreOpener::new(&config.archive)));
         // Set before anything can fail, so that stopping the node stops Raft.
@@ -134,7 +135,8 @@ impl Node {
         let parts = &*self.0;
         let peers = parts.context.peers(raft);
         let settings = parts.verify_config.get().copied().unwrap_or_default();
-        let (name, bandwidth) = (&config.member.name, config.raft.catchup_bytes_per_second);
+        let name = &config.member.name;
+        let bandwidth = config.raft.catchup_bytes_per_second;
         let open = || Verifier::open(settings, name, &config.data_dir, bandwidth, peers, metrics);
         let verifier = parts.verifier.get_or_init(open);
         parts.peer_router.set_verifier(verifier.clone());
@@ -144,7 +146,8 @@ impl Node {
     fn open_parts(&self, config: &NodeConfig, raft: &RaftNode, metrics: &Metrics) -> RunningParts<'_> {
         let parts = &*self.0;
         let peers = parts.context.peers(raft);
-        let (cluster, transport) = (peers.cluster, &parts.context.transport);
+        let cluster = peers.cluster;
+        let transport = &parts.context.transport;
         let transfers = self.new_transfers(raft);
         let membership =
             parts.membership.get_or_init(|| Membership::new(peers.clone(), transfers.clone(), &parts.context));
@@ -180,7 +183,9 @@ impl Node {
     }
 
     fn spawn_event_tasks(&self, raft: &RaftNode) {
-        let (context, events, router) = (&self.0.context, self.0.events.clone(), self.0.peer_router.clone());
+        let context = &self.0.context;
+        let events = self.0.events.clone();
+        let router = self.0.peer_router.clone();
         context.tasks.spawn_until_stopped(observer::observe(
             events.log.clone(),
             raft.clone(),
@@ -200,8 +205,11 @@ impl Node {
         running: &RunningParts<'_>,
         metrics: &Metrics,
     ) {
-        let (parts, submitter, data_dir) = (&*self.0, &self.1, &config.data_dir);
-        let (context, tasks) = (&parts.context, &parts.context.tasks);
+        let parts = &*self.0;
+        let submitter = &self.1;
+        let data_dir = &config.data_dir;
+        let context = &parts.context;
+        let tasks = &parts.context.tasks;
         cleanup::prune_quarantine(tasks, data_dir, raft);
         metrics.register(|registry| registry.register_collector(Box::new(QuarantineCollector(data_dir.clone()))));
         running.membership.spawn_tasks(context, &config.policy);

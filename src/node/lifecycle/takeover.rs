@@ -56,7 +56,8 @@ pub(in crate::node) async fn take_over(
 /// Waits until another member has recorded a choice, or this node's copy is known to be the newest.
 async fn await_choice(transport: &dyn Transport, mine: &EtcdOrigin) -> Result<CopyChoice, String> {
     for attempt in 1_u32.. {
-        let (mut all, mut waiting) = (vec![mine.clone()], Vec::new());
+        let mut all = vec![mine.clone()];
+        let mut waiting = Vec::new();
         let mut calls = Vec::new();
         for other in mine.others() {
             calls.push(origin_of(transport, mine, other));

@@ -49,8 +49,11 @@ impl Membership {
     /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved. `others`
     /// holds the peer addresses in this node's configuration.
     pub(in crate::node) fn advertise(&self, context: &Context, here: AdvertisedLocation, others: Vec<String>) {
-        let (local, follows_settings) = (context.local.clone(), context.follows_settings);
-        let (membership, looking, addresses) = (self.clone(), self.clone(), others.clone());
+        let local = context.local.clone();
+        let follows_settings = context.follows_settings;
+        let membership = self.clone();
+        let looking = self.clone();
+        let addresses = others.clone();
         context.tasks.spawn_until_stopped(async move {
             membership.publish_location(&local, here, &addresses, follows_settings).await;
         });
@@ -71,7 +74,8 @@ impl Membership {
         if patch != MemberPatch::default() {
             self.move_to(local, &patch, others).await;
         }
-        let (now, own) = (here.clone().or(last.unwrap_or_default()), local.clone());
+        let now = here.clone().or(last.unwrap_or_default());
+        let own = local.clone();
         let written = host::blocking(move || now.write(own.directory().path(), &own.member().peer_addr)).await;
         if let Ok(Err(error)) = written {
             tracing::warn!(%error, "can't save the advertised addresses of this node");
@@ -87,7 +91,8 @@ impl Membership {
         let Some(known) = self.current_entry().await else { return };
         let changed = |own: &String, known: &String| (own != known).then(|| own.clone());
         let own = self.local.member();
-        let (name, client_url) = (changed(&own.name, &known.name), changed(&own.client_url, &known.client_url));
+        let name = changed(&own.name, &known.name);
+        let client_url = changed(&own.client_url, &known.client_url);
         let patch = MemberPatch { name, client_url, ..MemberPatch::default() };
         if patch != MemberPatch::default() {
             self.move_to(&self.local, &patch, &[]).await;
@@ -114,8 +119,8 @@ impl Membership {
                 probes.push(self.responds_at(*id, &member.peer_addr));
             }
         }
-        let (left, needed) =
-            (join_all(probes).await.into_iter().filter(|answers| *answers).count(), majority(roster.voters.len()));
+        let left = join_all(probes).await.into_iter().filter(|answers| *answers).count();
+        let needed = majority(roster.voters.len());
         if left >= needed {
             return Ok(());
         }

@@ -218,7 +218,8 @@ mod tests {
     }
 
     async fn join_through(nodes: Vec<Vec<Answer>>) -> Result<(), String> {
-        let (network, dir) = (Network::new(), crate::test_support::files::store_dir().unwrap());
+        let network = Network::new();
+        let dir = crate::test_support::files::store_dir().unwrap();
         let addresses: Vec<String> = (0..nodes.len()).map(|number| format!("h{number}:1")).collect();
         for (address, answers) in addresses.iter().zip(nodes) {
             network.serve(address, Arc::new(Answers(Mutex::new(answers))));

@@ -206,7 +206,8 @@ impl Membership {
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
     pub(super) fn spawn_tasks(&self, context: &Context, policy: &MemberPolicy) {
         let Context { tasks, local, removal, .. } = context;
-        let (cluster, stopping) = (self.peers.cluster, tasks.stopping());
+        let cluster = self.peers.cluster;
+        let stopping = tasks.stopping();
         tasks.spawn(reconciler::reconcile(self.clone(), policy.clone(), stopping.clone()));
         tasks.spawn(own_entry::follow_own_entry(
             cluster,
@@ -236,7 +237,8 @@ impl Membership {
             Err(error) => return conflict(describe_decode_error(error)),
         };
         if request.cluster.is_some_and(|cluster| cluster != self.peers.cluster) {
-            let (theirs, ours) = (request.cluster.unwrap_or_default(), self.peers.cluster);
+            let theirs = request.cluster.unwrap_or_default();
+            let ours = self.peers.cluster;
             return conflict(other_cluster(theirs, ours));
         }
         if let Some(caller) = caller.filter(|caller| self.is_non_member(caller) && !request.change.is_for(caller)) {
@@ -321,7 +323,8 @@ impl Membership {
         {
             return self.start_member(&roster, id, new, options, deadline).await;
         }
-        let (me, mut cut_off) = (self.raft().id(), None);
+        let me = self.raft().id();
+        let mut cut_off = None;
         let (id, plan) = match change {
             Change::Add(new) if new.is_witness() => {
                 return Box::pin(self.add_witness(&roster, new, options, deadline)).await;

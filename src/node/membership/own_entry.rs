@@ -31,7 +31,8 @@ pub(super) async fn follow_own_entry(
         if let Some(name) = name {
             let others = LastMembers::of(cluster, &roster, raft.id());
             let has_changed = saved.as_ref() != Some(&others);
-            let (keeping, now) = (local.clone(), others.clone());
+            let keeping = local.clone();
+            let now = others.clone();
             // Writes and fsyncs small files.
             let kept = host::blocking(move || {
                 if !follows_settings {

@@ -140,7 +140,8 @@ impl Plan {
                 return Err(Refusal::Conflict(format!("{} is leaving already", old.name)));
             }
         }
-        let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
+        let mut members = roster.members.clone();
+        let mut voters = roster.voters.clone();
         for was in earlier.iter().filter(|was| member.wish != DesiredRole::Vote { replaces: Some(**was) }) {
             voters.remove(was);
             members.entry(*was).and_modify(|theirs| theirs.wish = DesiredRole::Leave);
@@ -177,7 +178,8 @@ impl Plan {
         // If the member to replace no longer exists, it was replaced already.
         let old = new.replaces.as_ref().filter(|_| new.votes).and_then(|old| resolve(roster, old).ok());
         let Some(old) = old.filter(|old| *old != id) else { return Ok(plan) };
-        let (mut members, mut voters) = (plan.members, plan.voters);
+        let mut members = plan.members;
+        let mut voters = plan.voters;
         if voters.contains(&id) {
             voters.remove(&old);
             members.entry(old).and_modify(|old| old.wish = DesiredRole::Leave);
@@ -188,7 +190,8 @@ impl Plan {
     }
 
     pub(super) fn with(members: BTreeMap<NodeId, Member>, voters: BTreeSet<NodeId>) -> Self {
-        let (mut final_voters, mut final_members) = (voters.clone(), members.keys().copied().collect::<BTreeSet<_>>());
+        let mut final_voters = voters.clone();
+        let mut final_members = members.keys().copied().collect::<BTreeSet<_>>();
         for (id, member) in &members {
             match member.wish {
                 DesiredRole::Stay => {}
@@ -224,7 +227,8 @@ impl Plan {
     /// Refuses a plan after which no quorum would be reachable.
     pub(super) fn check_quorum(&self, roster: &Roster, reachable: &BTreeSet<NodeId>) -> Result<(), Refusal> {
         for voters in [&self.voters, &self.final_voters] {
-            let (there, needed) = (voters.intersection(reachable).count(), majority(voters.len()));
+            let there = voters.intersection(reachable).count();
+            let needed = majority(voters.len());
             if *voters != roster.voters && there < needed {
                 let missing =
                     voters.difference(reachable).map(|id| self.members.get(id).map_or("the witness", |one| &one.name));
@@ -245,7 +249,8 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
     if member.is_unstarted() && patch.name.is_some() {
         return Err(Refusal::Conflict(format!("member {id} is unstarted; it gets the name of the node that joins")));
     }
-    let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
+    let mut members = roster.members.clone();
+    let mut voters = roster.voters.clone();
     for (field, new) in [
         (&mut member.name, &patch.name),
         (&mut member.peer_addr, &patch.peer_addr),
@@ -280,7 +285,8 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
 }
 
 fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
-    let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
+    let mut members = roster.members.clone();
+    let mut voters = roster.voters.clone();
     if voters.remove(&id) && !members.contains_key(&id) {
         // The witness.
         return Ok(Plan::with(members, voters));
@@ -329,7 +335,8 @@ fn check_unique(roster: &Roster, id: NodeId, member: &Member, earlier: &BTreeSet
             return Err(Refusal::Conflict(format!("{name} is the name of member {other} already; choose another")));
         }
         if was.is_none_or(Member::is_unstarted) && theirs.peer_addr == member.peer_addr {
-            let (address, name) = (&member.peer_addr, &theirs.name);
+            let address = &member.peer_addr;
+            let name = &theirs.name;
             return Err(Refusal::Conflict(format!("{address} is the address of {name} (member {other}) already")));
         }
     }

@@ -20,7 +20,8 @@ impl Membership {
     }
 
     fn reachable_within(&self, roster: &Roster, plan: &Plan, age_max: Duration) -> BTreeSet<NodeId> {
-        let (me, status) = (self.raft().id(), self.raft().status());
+        let me = self.raft().id();
+        let status = self.raft().status();
         let silence = self.peers.timers.leader_silence();
         let heard = |id: &NodeId| {
             *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < age_max)
@@ -46,7 +47,8 @@ impl Membership {
         plan: &Plan,
         deadline: Instant,
     ) -> Result<(), MemberError> {
-        let (started, mut is_store_probed) = (clock::now(), false);
+        let started = clock::now();
+        let mut is_store_probed = false;
         let is_quorum = |members: &BTreeSet<NodeId>| plan.check_quorum(roster, members).is_ok();
         while is_quorum(&self.reachable(roster, plan)) {
             let mut fresh = self.reachable_within(roster, plan, started.elapsed());

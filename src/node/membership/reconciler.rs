@@ -84,7 +84,9 @@ impl Membership {
     }
 
     fn view(&self, roster: &Roster, state: &mut ReconcilerState) -> LeaderView {
-        let (me, status, now) = (self.raft().id(), self.raft().status(), clock::now());
+        let me = self.raft().id();
+        let status = self.raft().status();
+        let now = clock::now();
         let silence = self.peers.timers.leader_silence();
         state.heard.retain(|id, _| roster.members.contains_key(id));
         let leaves = |id: &NodeId| roster.members.get(id).is_some_and(|member| member.wish == DesiredRole::Leave);

@@ -103,7 +103,8 @@ impl Membership {
 
     /// The views of the other members that respond.
     async fn reports_of_others(&self) -> Vec<MemberReport> {
-        let (me, roster) = (self.raft().id(), self.raft().committed_roster());
+        let me = self.raft().id();
+        let roster = self.raft().committed_roster();
         let others = roster.members.iter().filter(|(id, _)| **id != me);
         let asked = others.map(|(id, member)| view::ask(&self.peers, *id, &member.peer_addr));
         futures::future::join_all(asked).await.into_iter().flatten().collect()
@@ -140,7 +141,8 @@ mod tests {
 
     #[test]
     fn only_a_newer_membership_proves_a_removal() {
-        let (me, mine) = (NodeId::new(4), roster(5, DesiredRole::Stay, true, true));
+        let me = NodeId::new(4);
+        let mine = roster(5, DesiredRole::Stay, true, true);
         let report = |index, members: &[u64]| {
             let members = members.iter().copied().map(NodeId::new).collect();
             MemberReport { roster: Some(KnownMembers { position: at(index), members }), ..MemberReport::default() }

@@ -150,7 +150,8 @@ fn promote(roster: &Roster, view: &LeaderView) -> Option<Step> {
         if view.progress(*id).matched < roster.position {
             continue;
         }
-        let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
+        let mut members = roster.members.clone();
+        let mut voters = roster.voters.clone();
         voters.insert(*id);
         members.insert(*id, Member { wish: DesiredRole::Stay, ..member.clone() });
         let mut why = format!("{} (member {id}) has caught up and votes", member.name);

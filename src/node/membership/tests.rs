@@ -70,7 +70,8 @@ fn answers() -> Vec<(&'static str, Answer)> {
 
 #[test]
 fn the_bytes_of_format_one_stay_readable() {
-    let (requests, answers) = (requests(), answers());
+    let requests = requests();
+    let answers = answers();
     let written = requests.iter().map(|(name, request)| (*name, request.encode(()).to_vec()));
     let written =
         written.chain(answers.iter().map(|(name, answer)| (*name, ChangeRequest::encode_response(answer).to_vec())));

@@ -33,7 +33,8 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<(Option<NodeId>, Plan), MemberError> {
-        let (level, needed) = (self.raft().reader().applied().level, Level::CHECKED_APPLY);
+        let level = self.raft().reader().applied().level;
+        let needed = Level::CHECKED_APPLY;
         if level < needed {
             return Err(MemberError::Conflict(Rejection::LevelTooLow { level, needed }.to_string()));
         }

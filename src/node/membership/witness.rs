@@ -15,7 +15,8 @@ use crate::types::{Member, NodeId};
 impl Change {
     /// Adds the witness at `url`. `declaration` has the store's settings, in the JSON form of a backup target.
     pub(crate) fn add_witness(url: String, declaration: String, replaces: Option<NodeId>) -> Self {
-        let (name, replaces) = (Member::WITNESS_NAME.to_owned(), replaces.map(MemberRef::Id));
+        let name = Member::WITNESS_NAME.to_owned();
+        let replaces = replaces.map(MemberRef::Id);
         Self::Add(NewMember { name, peer_addr: url, client_url: Some(declaration), replaces, ..NewMember::default() })
     }
 }
@@ -31,7 +32,8 @@ fn invalid_url(error: impl std::fmt::Display) -> MemberError {
 impl Membership {
     /// Checked before a request is forwarded too, because an older leader would take it for a node.
     pub(super) fn check_witness_level(&self) -> Result<(), MemberError> {
-        let (level, needed) = (self.raft().reader().applied().level, Level::WITNESS);
+        let level = self.raft().reader().applied().level;
+        let needed = Level::WITNESS;
         if level < needed {
             return Err(MemberError::Conflict(Rejection::LevelTooLow { level, needed }.to_string()));
         }
@@ -46,7 +48,8 @@ impl Membership {
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
         self.check_witness_level()?;
-        let (raft, url) = (self.raft(), address::parse(&new.peer_addr).map_err(invalid_url)?.into());
+        let raft = self.raft();
+        let url = address::parse(&new.peer_addr).map_err(invalid_url)?.into();
         let folder = format!("witness-{}-{:016x}", self.peers.cluster, host::random());
         let location = WitnessLocation { url, declaration: new.client_url.clone().unwrap_or_default(), folder };
         let mut reachable = self.reachable(roster, &Plan::unchanged(roster));
@@ -82,7 +85,8 @@ impl Membership {
             return Ok(outcome);
         }
         // A membership never has two witnesses, so a replacement takes two changes.
-        let (mut position, replaces) = (roster.position, voters != roster.voters);
+        let mut position = roster.position;
+        let replaces = voters != roster.voters;
         if replaces {
             position = raft.set_members(position, roster.members.clone(), voters, deadline).await?;
         }
@@ -105,7 +109,8 @@ impl Membership {
         deadline: Instant,
     ) -> Result<(), MemberError> {
         // Leave time for the change, or to report the error.
-        let (url, timeout) = (&location.url, deadline.saturating_duration_since(clock::now()) * 3 / 4);
+        let url = &location.url;
+        let timeout = deadline.saturating_duration_since(clock::now()) * 3 / 4;
         match tokio::time::timeout(timeout, self.raft().prepare_witness(location, options.dry_run)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err((id, why))) => Err(conflict(format!("{} can't use {url}: {why}", name_of(&roster.members, id)))),

@@ -21,11 +21,13 @@ impl Startup<'_> {
     /// Repeats the join request until the local log says that this node is a member. The change that assigned its
     /// identity may be incomplete, or the node may have been removed before it caught up.
     pub(in crate::node) fn continue_joining(&self, identity: &Identity, raft: &RaftNode) {
-        let (context, raft) = (self.context.clone(), raft.clone());
+        let context = self.context.clone();
+        let raft = raft.clone();
         let joins = join_requests(self.context, self.config, identity);
         let mut search = self.search_of(identity);
         self.context.tasks.spawn_until_stopped(async move {
-            let (local, removal) = (&context.local, &context.removal);
+            let local = &context.local;
+            let removal = &context.removal;
             let is_member = || raft.committed_roster().members.contains_key(&raft.id());
             while !is_member() && removal.get().is_none() {
                 // A node that is known to have been a member only asks whether it still is one.

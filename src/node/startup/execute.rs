@@ -32,7 +32,8 @@ impl Startup<'_> {
         neighbours: &Neighbours,
         metrics: &Metrics,
     ) -> Result<Started, StartError> {
-        let (config, local) = (self.config, &self.context.local);
+        let config = self.config;
+        let local = &self.context.local;
         let settings = Settings::of(config, &self.context.search.settings);
         let mut first_membership = None;
         let mut has_lost_log = false;
@@ -107,7 +108,8 @@ impl Startup<'_> {
     }
 
     async fn search(&self, survey: &mut Survey) -> Option<FirstMembership> {
-        let (local, request) = (&self.context.local, survey.join_request.clone());
+        let local = &self.context.local;
+        let request = survey.join_request.clone();
         // A request was followed from the beginning, unless the data seemed to be intact then.
         if let Some(request) = request.as_ref().filter(|_| !local.has_join_request()) {
             local.begin_requested_join(request.clone());

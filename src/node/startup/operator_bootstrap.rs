@@ -68,7 +68,8 @@ impl OperatorBootstrap {
     /// Returns once the request is on disk. Repeating it changes nothing.
     pub(in crate::node) async fn request(&self, request: NewBootstrap, deadline: Instant) -> Result<(), MemberError> {
         let NewBootstrap { members, ignores_archive } = request;
-        let (local, me) = (self.context.local.clone(), &self.context.member);
+        let local = self.context.local.clone();
+        let me = &self.context.member;
         if !local.awaits_bootstrap() {
             return Err(conflict(&format!("{} belongs to a cluster, is rejoining one, or has no --peers", me.name)));
         }

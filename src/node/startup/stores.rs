@@ -55,7 +55,9 @@ impl Startup<'_> {
             zone: self.config.member.zone.clone(),
             transport: self.context.transport.clone(),
         };
-        let (config, metrics, fatal) = (self.config.raft.fitted_to_disk(), metrics.clone(), self.context.fatal.clone());
+        let config = self.config.raft.fitted_to_disk();
+        let metrics = metrics.clone();
+        let fatal = self.context.fatal.clone();
         let serving = self.raft_runtime.map(|_| tokio::runtime::Handle::current());
         // Raft's tasks run on the runtime that opens it.
         let opening =
@@ -75,7 +77,8 @@ impl Startup<'_> {
         let no_identity = || StartError::NoIdentity(config.data_dir.clone());
         let identity = self.context.local.identity().ok_or_else(no_identity)?;
         if !identity.has_log {
-            let (dir, log) = (config.raft.data_dir.join("log"), config.raft.log.clone());
+            let dir = config.raft.data_dir.join("log");
+            let log = config.raft.log.clone();
             let is_new_with_peers = identity.id.get() <= FIRST_IDS
                 && self.context.local.first_members().is_some_and(|first| first.len() > 1)
                 && EtcdOrigin::read(&config.data_dir)?.is_none();

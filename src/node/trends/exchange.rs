@@ -112,7 +112,8 @@ impl SeriesExchange {
     }
 
     async fn ask_members(&self, peers: &Peers) -> ClusterSeries {
-        let (now_ms, step_ms) = (clock::wall().get(), STEP.as_secs() * 1_000);
+        let now_ms = clock::wall().get();
+        let step_ms = STEP.as_secs() * 1_000;
         let asked = peers.raft.roster().members.into_iter().map(|(id, member)| async move {
             let mut response = match id == peers.raft.id() {
                 true => MemberResponse::Report(self.local_report()),

@@ -5,7 +5,8 @@ use crate::raft::RaftNode;
 use crate::types::NodeId;
 
 pub(super) fn apply_progress(raft: &RaftNode) -> LogProgress {
-    let (committed, applied) = (raft.status().committed(), raft.reader().applied().position);
+    let committed = raft.status().committed();
+    let applied = raft.reader().applied().position;
     let [target, reached] = [committed, applied].map(|position| position.map_or(0, |position| position.index.get()));
     LogProgress { reached, target }
 }

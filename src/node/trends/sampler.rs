@@ -59,7 +59,8 @@ struct DiskSizes {
 
 impl DiskSizes {
     fn read(raft: &RaftNode, data_dir: &Path) -> Self {
-        let (space, tightest) = (fullest_disk(data_dir), raft.disk().usage());
+        let space = fullest_disk(data_dir);
+        let tightest = raft.disk().usage();
         let size = |space: Option<DiskSpace>| space.map(|space| space.size);
         Self {
             state: raft.reader().engine_bytes().ok(),
@@ -105,9 +106,11 @@ impl Sampler {
 
     /// Takes the sample that was due at `due`.
     pub(super) async fn step(&mut self, due: Instant) {
-        let (raft, data_dir) = (self.parts.raft.clone(), self.parts.data_dir.clone());
+        let raft = self.parts.raft.clone();
+        let data_dir = self.parts.data_dir.clone();
         let Ok(sizes) = host::blocking(move || DiskSizes::read(&raft, &data_dir)).await else { return };
-        let (now, totals) = (clock::now(), fsync_totals(&self.parts.raft));
+        let now = clock::now();
+        let totals = fsync_totals(&self.parts.raft);
         let (then, before) = std::mem::replace(&mut self.last, (now, totals));
         let fsyncs = Fsyncs {
             count: totals.count.saturating_sub(before.count),
@@ -128,7 +131,8 @@ impl Sampler {
         let per_second = |count: u64| (count as f64 / elapsed.max(STEP / 2).as_secs_f64() * 100.0).round() / 100.0;
         let traffic = |class| {
             let summary = trends.requests.take(class);
-            let (http_per_second, grpc_per_second) = (per_second(summary.http), per_second(summary.grpc));
+            let http_per_second = per_second(summary.http);
+            let grpc_per_second = per_second(summary.grpc);
             Traffic { http_per_second, grpc_per_second, p50_ms: summary.p50_ms, p99_ms: summary.p99_ms }
         };
         let applied = raft.reader().applied();

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn a_time_series_keeps_one_hour_and_leaves_missed_samples_empty() {
-        let (mut series, start) = (Series::default(), clock::now());
+        let mut series = Series::default();
+        let start = clock::now();
         for step in (1..=1_000).chain([1_003]) {
             series.push(start + STEP * step, sample(step.into()));
         }

@@ -98,12 +98,14 @@ impl SlowdownDetector {
             self.window.pop_front();
         }
         let values = || self.window.iter().map(|(_, seconds)| *seconds);
-        let (recent, threshold) = (median(values()), rule.floor.max(baseline * rule.factor));
+        let recent = median(values());
+        let threshold = rule.floor.max(baseline * rule.factor);
         self.is_active = match self.is_active {
             true => recent > threshold * RECOVERY_SHARE,
             false => self.window.len() == WINDOW && values().filter(|value| *value > threshold).count() >= SLOW_MIN,
         };
-        let (lowest, highest) = (baseline / (1.0 / HALVING as f64).exp2(), baseline * (1.0 / DOUBLING as f64).exp2());
+        let lowest = baseline / (1.0 / HALVING as f64).exp2();
+        let highest = baseline * (1.0 / DOUBLING as f64).exp2();
         self.baseline = Some(recent.clamp(lowest, highest));
     }
 

@@ -79,8 +79,9 @@ impl Cluster {
         let host = SimulatedHost::new(1);
         host.set_wall(WallTime::new(1_800_000_009_999));
         let _host = host.enter();
-        let (dir, network, faults) =
-            (crate::test_support::files::store_dir().unwrap(), Network::new(), Arc::<Mutex<Faults>>::default());
+        let dir = crate::test_support::files::store_dir().unwrap();
+        let network = Network::new();
+        let faults = Arc::<Mutex<Faults>>::default();
         let start = async |name: &str| {
             let data_dir = dir.path().join(name);
             let log = LogConfig { medium: LogMedium::Memory(MemoryLog::new()), ..LogConfig::default() };
@@ -186,7 +187,8 @@ async fn the_leader_warns_of_a_slow_link_and_of_a_member_that_falls_behind() {
     };
     assert_eq!(run(11, 1).await, [""; 0]);
 
-    let (distant, behind) = (cluster.name(1), cluster.name(2));
+    let distant = cluster.name(1);
+    let behind = cluster.name(2);
     *cluster.faults.lock() =
         Faults { distant: Some(distant.clone()), without_appends: Some(behind.clone()), older: None };
     assert_eq!(run(7, 4).await, [format!("member_lag_growing {behind}"), format!("member_link_slow {distant}")]);

@@ -101,7 +101,8 @@ pub(super) struct Warnings {
 
 impl Warnings {
     pub(super) fn new(timers: Timers, data_dir: String) -> Self {
-        let (fsync, disk) = (SlowdownDetector::default(), GrowthDetector::default());
+        let fsync = SlowdownDetector::default();
+        let disk = GrowthDetector::default();
         Self { timers, data_dir, fsync, links: BTreeMap::new(), lags: BTreeMap::new(), disk, quotas: BTreeMap::new() }
     }
 
@@ -131,7 +132,8 @@ impl Warnings {
     }
 
     fn assess_links(&mut self, links: Vec<(Member, Option<Duration>)>, result: &mut Assessment) {
-        let (mut before, limit) = (std::mem::take(&mut self.links), self.timers.rtt_max().as_secs_f64());
+        let mut before = std::mem::take(&mut self.links);
+        let limit = self.timers.rtt_max().as_secs_f64();
         for (Member { name, peer_addr, zone, .. }, rtt) in links {
             let key = (peer_addr, zone);
             let mut detector = before.remove(&key).unwrap_or_default();
@@ -153,7 +155,8 @@ impl Warnings {
         for (name, progress) in progress {
             let mut detector = before.remove(&name).unwrap_or_default();
             if let Some(lag) = detector.observe(progress) {
-                let (entries, rate) = (lag.entries, lag.entries_per_minute);
+                let entries = lag.entries;
+                let rate = lag.entries_per_minute;
                 let expected = entries.saturating_add(rate.saturating_mul(LAG_FORECAST_MINUTES));
                 result.outlook.expected_lags.insert(name.clone(), expected as f64);
                 let detail = format!(

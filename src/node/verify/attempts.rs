@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn a_refill_whose_downloads_fail_for_two_minutes_backs_off() {
-        let (mut attempts, start) = (Attempts::default(), crate::clock::now());
+        let mut attempts = Attempts::default();
+        let start = crate::clock::now();
         let pauses = [0, 119, 120, 150].map(|seconds| {
             let now = start + Duration::from_secs(seconds);
             attempts.note_offer(7, true, now);
@@ -61,7 +62,8 @@ mod tests {
 
     #[test]
     fn neither_a_wait_for_a_source_nor_one_long_download_makes_a_refill_back_off() {
-        let (mut attempts, later) = (Attempts::default(), crate::clock::now() + BACK_OFF_AFTER);
+        let mut attempts = Attempts::default();
+        let later = crate::clock::now() + BACK_OFF_AFTER;
         assert_eq!(attempts.pause_max(later), PAUSE_MAX);
         attempts.note_offer(7, true, later);
         assert_eq!(attempts.pause_max(later + BACK_OFF_AFTER), PAUSE_MAX);
@@ -69,7 +71,8 @@ mod tests {
 
     #[test]
     fn an_offer_that_does_not_fit_counts_for_ten_minutes_or_until_one_fits() {
-        let (mut attempts, start) = (Attempts::default(), crate::clock::now());
+        let mut attempts = Attempts::default();
+        let start = crate::clock::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         attempts.note_offer(7, false, start);
         assert_eq!([599, 600].map(|seconds| attempts.rejected_bytes(after(seconds))), [Some(7), None]);

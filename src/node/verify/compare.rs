@@ -142,7 +142,8 @@ impl Verifier {
             let (log_index, revision) = mark.map(|mark| (mark.index, mark.revision)).unwrap_or_default();
             let detected_at = clock::wall();
             state.report = Some(DifferenceReport { detected_at, log_index, revision, reason, ..Default::default() });
-            (state.needs_narrowing, state.needs_self_check) = (true, !is_proved);
+            state.needs_narrowing = true;
+            state.needs_self_check = !is_proved;
             self.wake_worker.notify_one();
         }
         // A broken state serves nothing anyway.
@@ -189,7 +190,8 @@ impl Verifier {
         let mut state = self.state();
         if std::mem::take(&mut state.needs_self_check) {
             // A scrub in progress is restarted, because it may have skipped the check of the key index.
-            (state.requested, state.pending) = (Some(ScrubSpeed::Full), Some(ScrubSpeed::Full));
+            state.requested = Some(ScrubSpeed::Full);
+            state.pending = Some(ScrubSpeed::Full);
             self.wake_worker.notify_one();
         }
     }
@@ -197,7 +199,8 @@ impl Verifier {
     /// Confirms a replica that was copied from another member, so that it counts in verdicts. That takes the same state
     /// on all other voters, or on a majority that includes no unconfirmed copy.
     async fn confirm_copy(&self, mine: StateMark, answers: &Answers) {
-        let (raft, roster) = (self.raft.clone(), self.raft.roster());
+        let raft = self.raft.clone();
+        let roster = self.raft.roster();
         let voters = roster.voters.iter().chain(roster.leaving_voters.iter().flatten());
         let mut voters = voters.filter(|id| roster.members.contains_key(id));
         let is_unanimous = voters.all(|id| *id == raft.id() || answers.marks.get(id) == Some(&mine));
@@ -212,7 +215,8 @@ impl Verifier {
 
     /// Updates the set of members that differ, and the finding about the state hash.
     fn note_answers(&self, mine: StateMark, answers: &Answers, replacements: u64) {
-        let (roster, mut state) = (self.raft.roster(), self.state());
+        let roster = self.raft.roster();
+        let mut state = self.state();
         let (equal, different): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             answers.marks.keys().partition(|id| answers.marks[*id] == mine);
         if !answers.marks.is_empty() {

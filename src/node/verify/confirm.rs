@@ -81,13 +81,15 @@ impl Verifier {
         if status.is_fenced || status.is_disputed {
             return (Confirmation::Disputed, BTreeSet::new());
         }
-        let (roster, request) = (self.raft.storing_roster(), &request);
+        let roster = self.raft.storing_roster();
+        let request = &request;
         let mut others = &roster.voters | &roster.leaving_voters.clone().unwrap_or_default();
         others.remove(&self.raft.id());
         let is_possible = !others.is_empty() && self.raft.reader().applied().level >= known_from;
         // Ask the members that confirmed last time first. Asking all would cancel the slower calls, and a cancelled
         // call closes its connection.
-        let (first, ask_all) = (&self.state().confirmed_by.clone(), &CancellationToken::new());
+        let first = &self.state().confirmed_by.clone();
+        let ask_all = &CancellationToken::new();
         let ask = |id| async move {
             if !first.is_empty() && !first.contains(&id) {
                 let _ = tokio::time::timeout(self.peers.timers.heartbeat * 2, ask_all.cancelled()).await;
@@ -95,7 +97,8 @@ impl Verifier {
             (id, self.ask_with_retries(id, request.clone()).await)
         };
         let mut responses: FuturesUnordered<_> = others.into_iter().map(ask).collect();
-        let (mut equal, mut differing) = (BTreeSet::from([self.raft.id()]), BTreeSet::new());
+        let mut equal = BTreeSet::from([self.raft.id()]);
+        let mut differing = BTreeSet::new();
         while let Some((id, response)) = responses.next().await {
             let agrees = response.and_then(&is_equal);
             if agrees != Some(true) {

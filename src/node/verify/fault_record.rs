@@ -16,7 +16,8 @@ const GONE_AFTER: Duration = Duration::from_secs(10);
 
 /// The highest revision that this replica served before its last quarantine.
 pub(super) fn served_before_restart(raft: &RaftNode, report: Option<&DifferenceReport>) -> Revision {
-    let (found_at, applied) = (report.map_or(Revision::ZERO, |report| report.revision), raft.reader().applied());
+    let found_at = report.map_or(Revision::ZERO, |report| report.revision);
+    let applied = raft.reader().applied();
     // The replica kept serving for a moment after the difference was found.
     let is_unrecorded = raft.integrity().is_fenced() && applied.mirrors.fault_revision() <= found_at;
     if is_unrecorded { found_at.max(applied.revision) } else { found_at }

@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn verification_requests_have_a_stable_encoding_and_channel() {
-        let (index, at) = (LogIndex::new(9), Revision::new(5));
+        let index = LogIndex::new(9);
+        let at = Revision::new(5);
         let keys = Slice::Keys { at, start: Bytes::from("k"), end: None, values: true };
         let scope = DigestScope { at, range: KeyRange::prefix("k".to_owned()).unwrap(), skip: 3, keys: 4 };
         let part = [&[5_u8][..], &[8; 32], &[6]].concat();

@@ -177,7 +177,8 @@ impl Verifier {
     ) -> Arc<Self> {
         let raft = peers.raft.clone();
         let evidence = Evidence::new(data_dir.to_owned(), peers.cluster, raft.id());
-        let (quarantined, repaired) = (evidence.read_marker(), evidence.repairs().pop());
+        let quarantined = evidence.read_marker();
+        let repaired = evidence.repairs().pop();
         if quarantined.is_some() {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
             raft.integrity().set_quarantined(true);
@@ -267,7 +268,8 @@ impl Verifier {
     fn request_scrub(&self, speed: ScrubSpeed) {
         let mut state = self.state();
         if state.pending < Some(speed) && !self.is_fenced() {
-            (state.requested, state.pending) = (Some(speed), Some(speed));
+            state.requested = Some(speed);
+            state.pending = Some(speed);
             self.wake_worker.notify_one();
         }
     }
@@ -301,7 +303,8 @@ impl Verifier {
             let requested = {
                 let mut state = self.state();
                 let requested = state.requested.take().filter(|_| !self.is_fenced());
-                (state.pending, state.progress) = (requested, None);
+                state.pending = requested;
+                state.progress = None;
                 requested
             };
             if self.is_quarantined() {

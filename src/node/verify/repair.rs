@@ -61,7 +61,8 @@ fn new_state_bytes(reader: &StateReader) -> u64 {
 impl Verifier {
     /// Returns once the replica is repaired and serves again.
     pub(super) async fn repair(&self) {
-        let (mut pause, mut attempts) = (FIRST_PAUSE, Attempts::default());
+        let mut pause = FIRST_PAUSE;
+        let mut attempts = Attempts::default();
         loop {
             let replacements = self.raft.integrity().status().replacements;
             let Err(error) = self.try_repair(&mut attempts).await else { return };
@@ -80,7 +81,8 @@ impl Verifier {
     /// Writes the report to the quarantine marker, unless the replica was repaired meanwhile.
     pub(super) async fn save_marker(&self) -> io::Result<DifferenceReport> {
         let _marker = self.marker.lock().await;
-        let (evidence, report) = (self.evidence.clone(), self.state().report.clone().unwrap_or_default());
+        let evidence = self.evidence.clone();
+        let report = self.state().report.clone().unwrap_or_default();
         if !self.is_quarantined() {
             return Ok(report);
         }
@@ -88,7 +90,8 @@ impl Verifier {
     }
 
     async fn try_repair(&self, attempts: &mut Attempts) -> io::Result<()> {
-        let (evidence, detected_at) = (self.evidence.clone(), self.save_marker().await?.detected_at);
+        let evidence = self.evidence.clone();
+        let detected_at = self.save_marker().await?.detected_at;
         self.record_fault().await;
         let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
         let mut earlier = host::blocking(move || evidence.repairs()).await?;
@@ -130,9 +133,11 @@ impl Verifier {
             self.raft.integrity().set_quarantined(true);
         }
         let source = sources.get(attempts.failures % sources.len().max(1)).copied();
-        let (mut report, before) = (self.save_marker().await?, *self.raft.applied().borrow());
+        let mut report = self.save_marker().await?;
+        let before = *self.raft.applied().borrow();
         let was_broken = self.raft.integrity().is_broken();
-        let (evidence, prepared) = (self.evidence.clone(), report.clone());
+        let evidence = self.evidence.clone();
+        let prepared = report.clone();
         let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
         let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
             RefillSource::Member(id) => {
@@ -152,7 +157,8 @@ impl Verifier {
         // A broken state has skipped entries, so its hash is not that of its position.
         let is_other_hash = !was_broken && after.position == before.position && after.hash != before.hash;
         if after.revision < before.revision || is_other_hash {
-            let (before, after) = (before.revision, after.revision);
+            let before = before.revision;
+            let after = after.revision;
             report.reason += "; writes had wrong outcomes here";
             if before != after {
                 report.reason += &format!(", and the revision {before} became {after}");
@@ -166,7 +172,9 @@ impl Verifier {
     /// only if all members that outvoted it are now unhealthy or quarantined. If a download `lacks_space`, they are also
     /// used if the healthy members have the same state hash. Also returns whether one of those has another.
     async fn sources(&self, lacks_space: bool) -> (Vec<RefillSource>, bool) {
-        let (others, roster, mut answers) = (self.others(), self.raft.roster(), Answers::default());
+        let others = self.others();
+        let roster = self.raft.roster();
+        let mut answers = Answers::default();
         let newest = self.raft.integrity().newest_mark();
         if let Some(mine) = newest {
             let ask = |id| async move { (id, self.ask_with_retries(id, Request::Mark(mine.index)).await) };
@@ -193,7 +201,8 @@ impl Verifier {
         if self.raft.integrity().status().corruptions == 0 && self.state().is_rebuilt {
             return Ok(());
         }
-        let (path, reader) = (self.raft.refill_path(), self.raft.reader());
+        let path = self.raft.refill_path();
+        let reader = self.raft.reader();
         // The garbage counts, because the replay may write those versions again.
         let fits = host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await?;
         if let Err(error) = &fits
@@ -236,12 +245,15 @@ impl Verifier {
         if self.raft.is_catching_up().await? || !self.raft.integrity().awaits_refill() {
             return Err(io::Error::other("this member is receiving the leader's snapshot instead"));
         }
-        let (mut offset, mut tries) = (0, 0);
+        let mut offset = 0;
+        let mut tries = 0;
         while offset < file_bytes {
             match self.ask(source, Request::Part { sha256, offset }).await {
                 Some(Response::Part(bytes)) if !bytes.is_empty() => {
-                    (offset, tries) = (offset + bytes.len() as u64, 0);
-                    let (disk, path) = (self.raft.disk().clone(), self.raft.refill_path());
+                    offset += bytes.len() as u64;
+                    tries = 0;
+                    let disk = self.raft.disk().clone();
+                    let path = self.raft.refill_path();
                     let write = move || {
                         // The log has grown since the first check.
                         disk.check_snapshot(&path, bytes.len() as u64)?;
@@ -260,8 +272,10 @@ impl Verifier {
 
     /// Fails unless a snapshot of this size fits, with the state that it is loaded into.
     async fn make_space(&self, file_bytes: u64, quarantine: &Path) -> io::Result<()> {
-        let (path, reader) = (self.raft.refill_path(), self.raft.reader());
-        let (disk, quarantine) = (self.raft.disk().clone(), quarantine.to_owned());
+        let path = self.raft.refill_path();
+        let reader = self.raft.reader();
+        let disk = self.raft.disk().clone();
+        let quarantine = quarantine.to_owned();
         let work = move || {
             let needed = file_bytes.saturating_add(new_state_bytes(&reader));
             // The load leaves some space for the log, and would fail only after the whole download.
@@ -279,11 +293,16 @@ impl Verifier {
     /// Ends the quarantine.
     async fn finish(&self, report: DifferenceReport) -> io::Result<()> {
         let _marker = self.marker.lock().await;
-        let (evidence, kept) = (self.evidence.clone(), report.clone());
+        let evidence = self.evidence.clone();
+        let kept = report.clone();
         host::blocking(move || evidence.finish(&kept)).await??;
         let mut state = self.state();
-        (state.finding, state.repair_error, state.progress, state.needs_narrowing) = (None, None, None, false);
-        (state.report, state.repaired) = (Some(report.clone()), Some(report));
+        state.finding = None;
+        state.repair_error = None;
+        state.progress = None;
+        state.needs_narrowing = false;
+        state.report = Some(report.clone());
+        state.repaired = Some(report);
         state.differing.clear();
         state.is_rebuilt = false;
         self.metrics.repairs.inc();

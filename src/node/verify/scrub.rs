@@ -257,9 +257,11 @@ impl Scrub<'_> {
     }
 
     async fn check_records(&mut self, checks_index: bool) -> Result<(), Fault> {
-        let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
+        let verifier = self.verifier;
+        let reader = self.verifier.raft.reader();
         verifier.set_progress(VerifyPhase::Records, 0, 0);
-        let (source, others) = (reader.clone(), verifier.others());
+        let source = reader.clone();
+        let others = verifier.others();
         // A scrub request reaches all members at once. They take turns to reopen their stores, so that a quorum keeps
         // working.
         let turn = others.iter().filter(|id| **id < verifier.raft.id()).count();
@@ -297,8 +299,10 @@ impl Scrub<'_> {
     /// Compares all keys and their metadata with the other members, each slice at the newest revision.
     async fn compare_keys(&mut self) -> Result<(), Fault> {
         let verifier = self.verifier;
-        let (mut members, mut skipped) = (BTreeSet::from_iter(verifier.others()), BTreeSet::new());
-        let (mut start, mut keys) = (Some(Bytes::new()), 0);
+        let mut members = BTreeSet::from_iter(verifier.others());
+        let mut skipped = BTreeSet::new();
+        let mut start = Some(Bytes::new());
+        let mut keys = 0;
         while let Some(from) = start.filter(|_| !members.is_empty()) {
             verifier.set_progress(VerifyPhase::Keys, keys, 0);
             let (mine, answers) = self.compare_slice(from, &members).await?;
@@ -386,7 +390,8 @@ impl Scrub<'_> {
             // The directory may have been that of another state.
             self.verified = Arc::default();
         }
-        let (mut done, total) = (0, files.iter().map(SnapshotHandle::data_bytes).sum());
+        let mut done = 0;
+        let total = files.iter().map(SnapshotHandle::data_bytes).sum();
         let mut result = Ok(());
         // A handle keeps its snapshot on disk, so only one is held at a time.
         let paths: Vec<_> = files.into_iter().map(|file| file.path().to_owned()).collect();
@@ -415,7 +420,8 @@ impl Scrub<'_> {
         (done, total): (u64, u64),
     ) -> Result<(), Fault> {
         let is_shared = file.is_shared();
-        let (file, verified) = (file.clone(), Arc::clone(&self.verified));
+        let file = file.clone();
+        let verified = Arc::clone(&self.verified);
         let open = move || {
             page_cache::evict(file.path());
             SnapshotScrub::open(file.path(), &mut verified.lock()).map(Box::new)
@@ -452,7 +458,8 @@ impl Scrub<'_> {
     async fn read_log(&mut self) -> Result<(), Fault> {
         let raft = self.verifier.raft.clone();
         let mut scrub = self.work(move || raft.scrub_log()).await?;
-        let (mut done, total) = (0, scrub.total_bytes());
+        let mut done = 0;
+        let total = scrub.total_bytes();
         loop {
             self.verifier.set_progress(VerifyPhase::Log, done, total);
             let read;

@@ -89,14 +89,16 @@ impl Verifier {
         tracing::warn!(keys = search.keys.len(), is_complete, "searched for the keys that differ");
         let mut state = self.state();
         if let Some(known) = state.report.as_mut().filter(|known| known.detected_at == report.detected_at) {
-            (known.ranges, known.are_ranges_complete) = (ranges_of(&search.keys), is_complete);
+            known.ranges = ranges_of(&search.keys);
+            known.are_ranges_complete = is_complete;
         }
         self.wake_comparison.notify_one();
     }
 
     /// The other members; first those that are known to differ.
     fn references(&self) -> Vec<NodeId> {
-        let (mut others, state) = (self.others(), self.state());
+        let mut others = self.others();
+        let state = self.state();
         let is_witness = |id: &NodeId| state.report.iter().flat_map(|report| &report.witnesses).any(|one| one.0 == *id);
         others.sort_by_key(|id| (!is_witness(id), !state.differing.contains(id)));
         others
@@ -159,7 +161,8 @@ impl Search<'_> {
     }
 
     async fn compare_once(&mut self, slice: Slice) -> Option<Slice> {
-        let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
+        let verifier = self.verifier;
+        let reader = self.verifier.raft.reader();
         verifier.set_progress(VerifyPhase::Narrowing, self.compared, 0);
         let mine: SliceContents = host::blocking(move || reader.read_slice(&slice)).await.ok()?.ok()?.ok()?;
         let digest = verifier.ask_with_retries(self.reference, Request::Digest(mine.covered.clone())).await?;
@@ -223,7 +226,8 @@ mod tests {
         let entries = |list: &[(&'static str, u128)]| -> Vec<SliceEntry> {
             list.iter().map(|(key, hash)| SliceEntry { key: Bytes::from(*key), hash: *hash }).collect()
         };
-        let (mine, theirs) = (entries(&[("a", 1), ("b", 2), ("c", 3)]), entries(&[("a", 1), ("b", 9), ("d", 4)]));
+        let mine = entries(&[("a", 1), ("b", 2), ("c", 3)]);
+        let theirs = entries(&[("a", 1), ("b", 9), ("d", 4)]);
         assert_eq!(BTreeSet::from_iter(differing_keys(&mine, &theirs)), ["b", "c", "d"].map(Bytes::from).into());
     }
 }

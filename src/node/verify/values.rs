@@ -66,14 +66,16 @@ impl Verifier {
         loop {
             let values = self.raft.integrity().corrupt_values();
             let _ = tokio::time::timeout(RETRY_PAUSE, values.wait_for_report()).await;
-            let (pending, lost): (_, Vec<_>) = (values.pending(), values.lost().owners().collect());
+            let pending = values.pending();
+            let lost: Vec<_> = values.lost().owners().collect();
             if pending.is_empty() && lost.is_empty() {
                 self.state().value_write_error = None;
                 continue;
             }
             retried = (retried + RETRIED_MAX) % lost.len().max(1);
             let lost: Vec<_> = lost.iter().cycle().skip(retried).take(RETRIED_MAX.min(lost.len())).copied().collect();
-            let (reader, members) = (StateReader::clone(&self.raft.reader()), self.others().into_iter().collect());
+            let reader = StateReader::clone(&self.raft.reader());
+            let members = self.others().into_iter().collect();
             let repaired = self.metrics.repaired_values.get();
             let repair = ValueRepair { verifier: Arc::clone(&self), reader, values, members };
             let result = Box::pin(repair.run(pending, lost)).await;
@@ -120,8 +122,10 @@ impl Verifier {
 
 impl ValueRepair {
     async fn run(mut self, pending: Vec<ValueOwner>, lost: Vec<ValueOwner>) -> io::Result<()> {
-        let (mut missing, mut awaited) = (Vec::new(), None);
-        let (pending, lost) = (self.check(pending).await?, self.check(lost).await?);
+        let mut missing = Vec::new();
+        let mut awaited = None;
+        let pending = self.check(pending).await?;
+        let lost = self.check(lost).await?;
         for (wanted, is_new) in
             pending.into_iter().map(|one| (one, true)).chain(lost.into_iter().map(|one| (one, false)))
         {
@@ -136,7 +140,8 @@ impl ValueRepair {
         }
         for wanted in local::search(&self, missing).await? {
             if self.values.mark_lost(wanted.owner()) {
-                let (key, revision) = (wanted.key(), wanted.revision());
+                let key = wanted.key();
+                let revision = wanted.revision();
                 tracing::error!(%key, %revision, "no reachable member has an intact copy of a corrupt value");
             }
         }
@@ -167,9 +172,12 @@ impl ValueRepair {
         if self.values.is_abandoned() {
             return Ok(None);
         }
-        let (repair, verifier, owner) = (self.clone(), Arc::clone(&self.verifier), wanted.owner());
+        let repair = self.clone();
+        let verifier = Arc::clone(&self.verifier);
+        let owner = wanted.owner();
         let request = Request::Value { key: wanted.key().clone(), owner, bytes: wanted.stored_bytes() };
-        let (verifier, request) = (&verifier, &request);
+        let verifier = &verifier;
+        let request = &request;
         let ask = |id| async move { (id, verifier.request_value(id, request).await) };
         let mut responses: FuturesUnordered<_> = self.members.iter().copied().map(ask).collect();
         let mut can_refill = BTreeSet::new();

@@ -93,7 +93,9 @@ mod tests {
 
     #[test]
     fn a_different_hash_is_outvoted_only_by_an_agreeing_majority() {
-        let (three, five, hash) = (roster(&[1, 2, 3]), roster(&[1, 2, 3, 4, 5]), FindingKind::Hash);
+        let three = roster(&[1, 2, 3]);
+        let five = roster(&[1, 2, 3, 4, 5]);
+        let hash = FindingKind::Hash;
         assert_eq!(verdict(&three, &hash, &[(2, 7), (3, 7)]), Some(ids(&[2, 3])));
         assert_eq!(verdict(&three, &hash, &[(2, 7), (3, 8)]), None, "all three differ");
         assert_eq!(verdict(&three, &hash, &[(2, 7)]), None, "one is down or in doubt");

@@ -111,7 +111,8 @@ impl EarlyCommit {
                 continue;
             };
             let Some(flushed) = point.last_log_id else { continue };
-            let (leader, membership) = (point.vote, self.0.leadership.membership());
+            let leader = point.vote;
+            let membership = self.0.leadership.membership();
             let excluded = [self.0.leadership.me(), leader.leader_id.node_id];
             let followers = data_members(&membership).filter(|(id, _)| !excluded.contains(id));
             let recipients = followers.map(|(id, member)| (*id, member.clone())).collect();
@@ -121,10 +122,13 @@ impl EarlyCommit {
 
     /// Commits entries as notices arrive and this node's log is flushed.
     pub(super) async fn complete_quorums(&self) {
-        let (mut received, mut progress) = (self.0.received.subscribe(), self.0.raft.watch_log_progress());
-        let (mut relayed, mut committed) = (None, None);
+        let mut received = self.0.received.subscribe();
+        let mut progress = self.0.raft.watch_log_progress();
+        let mut relayed = None;
+        let mut committed = None;
         loop {
-            let (mut notices, point) = (received.borrow_and_update().clone(), progress.get());
+            let mut notices = received.borrow_and_update().clone();
+            let point = progress.get();
             let announced = notices.announced();
             let waits_for_flush = point.as_ref().and_then(|point| point.last_log_id) < announced;
             // openraft would commit an entry that it has merely accepted, so the flush is checked here.
@@ -217,7 +221,8 @@ mod tests {
 
     #[test]
     fn early_commit_waits_for_the_readers_in_the_leaders_newest_notice() {
-        let (mut notices, membership) = (ReceivedNotices::default(), membership(&[&[1, 2, 3]]));
+        let mut notices = ReceivedNotices::default();
+        let membership = membership(&[&[1, 2, 3]]);
         let mut committed_after = |from, index, readers: &[u64]| {
             let notice = FlushNotice { leader: leader(1), flushed: entry(1, index), placements: Vec::new() };
             notices.add_notice(NodeId::new(from), &notice, readers.iter().copied().map(NodeId::new).collect());

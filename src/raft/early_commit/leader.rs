@@ -86,7 +86,8 @@ impl EarlyCommit {
     /// Sends a notice for each offered entry once it is flushed here.
     pub(super) async fn announce_offers(&self) {
         let Self(shared) = self;
-        let (mut offers, mut progress) = (shared.offers.newest.subscribe(), shared.raft.watch_log_progress());
+        let mut offers = shared.offers.newest.subscribe();
+        let mut progress = shared.raft.watch_log_progress();
         let mut last = None;
         while let Ok(Some(entry)) = offers.wait_for(|newest| *newest > last).await {
             last = Some(entry);
@@ -98,7 +99,8 @@ impl EarlyCommit {
             // First, because a follower may acknowledge the entry as soon as the notice leaves.
             *shared.read_floor.lock() = Some(entry);
             // A later grant has an index at or after this entry.
-            let (membership, readers) = (shared.leadership.membership(), shared.grants.readers());
+            let membership = shared.leadership.membership();
+            let readers = shared.grants.readers();
             let others = data_members(&membership).filter(|(id, _)| **id != shared.leadership.me());
             let others = others.filter(|(id, _)| is_voter(&membership, **id) || readers.contains(id));
             let recipients = others.map(|(id, member)| (*id, member.clone())).collect();

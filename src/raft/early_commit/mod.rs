@@ -71,8 +71,11 @@ impl EarlyCommit {
         (grants, local): (Grants, LocalReads),
         commands: Counter,
     ) -> Self {
-        let (offers, read_floor, received) = Default::default();
-        let (contacts, notifier) = (peers.contacts.clone(), Notifier::new(peers, timers));
+        let offers = Default::default();
+        let read_floor = Default::default();
+        let received = Default::default();
+        let contacts = peers.contacts.clone();
+        let notifier = Notifier::new(peers, timers);
         Self(Arc::new(EarlyCommitState {
             raft,
             leadership,

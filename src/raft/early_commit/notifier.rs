@@ -70,7 +70,8 @@ impl Notifier {
 
     pub(super) async fn run(&self) {
         let mut announcements = self.newest.subscribe();
-        let (mut busy, mut links) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut busy = BTreeSet::new();
+        let mut links = FuturesUnordered::new();
         loop {
             for id in announcements.borrow_and_update().iter().flat_map(|newest| newest.recipients.keys()) {
                 if busy.insert(*id) {
@@ -97,8 +98,10 @@ impl Notifier {
 
     /// Sends notices to one member, until it has responded to the newest.
     async fn notify(&self, to: NodeId) -> Result<(), PeerError> {
-        let (mut announcements, timeout) = (self.newest.subscribe(), self.timers.election_max);
-        let (mut pipe, mut deadlines): (Option<Box<dyn Pipe>>, _) = (None, VecDeque::new());
+        let mut announcements = self.newest.subscribe();
+        let timeout = self.timers.election_max;
+        let mut pipe: Option<Box<dyn Pipe>> = None;
+        let mut deadlines = VecDeque::new();
         loop {
             let notice = self.notice(to, announcements.borrow_and_update().as_ref());
             match notice {

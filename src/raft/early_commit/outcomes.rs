@@ -44,7 +44,8 @@ pub(in crate::raft) struct Delivery(oneshot::Sender<EarlyOutcomes>, EarlyOutcome
 impl AwaitedOutcomes {
     pub(super) fn ticket(&self, commands: usize) -> Ticket {
         // Random, so that a late notice for a ticket from before a restart matches no round.
-        let (number, (reply, outcomes)) = (host::random(), oneshot::channel());
+        let number = host::random();
+        let (reply, outcomes) = oneshot::channel();
         self.0.lock().insert(number, AwaitedRound { commands, position: None, reply });
         Ticket { number, outcomes, awaited: self.clone() }
     }
@@ -107,7 +108,8 @@ mod tests {
 
     /// The outcomes for two commands placed at `offset` of leader 1's entry, after `applied` was applied.
     fn delivered(offset: usize, applied: LogId) -> Option<Vec<Outcome>> {
-        let (awaited, mut deliveries) = (AwaitedOutcomes::default(), Vec::new());
+        let awaited = AwaitedOutcomes::default();
+        let mut deliveries = Vec::new();
         let ticket = awaited.ticket(2);
         awaited.place(&Placement {
             ticket: ticket.number,

@@ -87,7 +87,8 @@ impl Failover {
         let mut led: Option<Vote> = None;
         loop {
             let mut changes = self.leadership.subscribe();
-            let (vote, leader) = (self.leadership.vote(), self.leadership.leader());
+            let vote = self.leadership.vote();
+            let leader = self.leadership.leader();
             led = match leader {
                 Leader::Me => Some(vote),
                 Leader::Other(..) => None,
@@ -128,7 +129,8 @@ impl Failover {
     /// Keeps a call open at the leader, and suspects the leader if it has failed or can't reach its followers.
     async fn probe_leader(&self, vote: Vote, leader: &Member) {
         let hold = self.timers.failover_silence() / RESPONSES_PER_SILENCE;
-        let (mut backoff, mut is_unreachable) = (self.retry_pause(), false);
+        let mut backoff = self.retry_pause();
+        let mut is_unreachable = false;
         loop {
             let began = clock::now();
             let probe = tokio::select! {
@@ -162,9 +164,11 @@ impl Failover {
     /// Makes one `WatchLeader` call. If its connection breaks, a call on a new one decides whether the leader has
     /// failed.
     async fn watch_leader(&self, vote: Vote, leader: &Member, hold: Duration) -> Probe {
-        let (id, leader) = (vote.leader_id.node_id, self.peers.located(vote.leader_id.node_id, leader));
+        let id = vote.leader_id.node_id;
+        let leader = self.peers.located(vote.leader_id.node_id, leader);
         let watch = Request::WatchLeader { hold_ms: u64::try_from(hold.as_millis()).unwrap_or(u64::MAX) };
-        let (status, timeout) = (Request::LeadershipStatus, self.timers.election_max);
+        let status = Request::LeadershipStatus;
+        let timeout = self.timers.election_max;
         let mut deadline = clock::now() + hold + timeout;
         let mut response = self.peers.call(id, &leader, Channel::Control, &watch, hold + timeout).await;
         if matches!(response, Err(PeerError::Refused(_))) {
@@ -197,7 +201,8 @@ impl Failover {
     }
 
     async fn count_silence(&self, vote: Vote) {
-        let (mut contacts, mut steps) = (self.detector().contacts(), 0);
+        let mut contacts = self.detector().contacts();
+        let mut steps = 0;
         loop {
             tokio::time::sleep(self.timers.silence_step()).await;
             let before = std::mem::replace(&mut contacts, self.detector().contacts());
@@ -288,7 +293,8 @@ impl Failover {
         suspect: Option<NodeId>,
         witness: Option<(NodeId, &BTreeSet<NodeId>)>,
     ) -> bool {
-        let (me, membership) = (self.peers.me, self.leadership.membership());
+        let me = self.peers.me;
+        let membership = self.leadership.membership();
         let request = VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), self.last_log_id());
         if self.votes.has_reused_ids() || (witness.is_none() && self.peers.witness.bars_vote(&request, &membership)) {
             return false;
@@ -317,8 +323,10 @@ impl Failover {
         // The first writes to a new leader need those connections themselves.
         let mut new_leader = self.leadership.leader().id();
         loop {
-            let (membership, leader) = (self.leadership.membership(), new_leader.take());
-            let (request, timeout) = (Request::LeadershipStatus, self.timers.election_max);
+            let membership = self.leadership.membership();
+            let leader = new_leader.take();
+            let request = Request::LeadershipStatus;
+            let timeout = self.timers.election_max;
             let mut calls = Vec::new();
             for (id, member) in voters(&membership) {
                 for channel in [Channel::Control, Channel::Append, Channel::Forward] {

@@ -78,7 +78,8 @@ impl VoteGate {
         if raft.watch_vote_progress().get().is_none_or(|saved| saved.leader_id != leader.leader_id) {
             return Ok(false);
         }
-        let (_voting, gate) = (self.0.voting.lock().await, self.clone());
+        let _voting = self.0.voting.lock().await;
+        let gate = self.clone();
         // On Raft's own task, so that a campaign of this node either prevents the promise or sees it.
         raft.with_raft_state(move |state| {
             let follows = *state.vote_ref() == leader;
@@ -114,7 +115,8 @@ impl VoteGate {
         detector: &FailureDetector,
         request: VoteRequest,
     ) -> Result<VoteResponse<TypeConfig>, openraft::error::RaftError<TypeConfig>> {
-        let (candidate, last_log_id) = (request.vote, request.last_log_id);
+        let candidate = request.vote;
+        let last_log_id = request.last_log_id;
         let mut response = raft.pre_vote(openraft::raft::VoteRequest::new(candidate, last_log_id)).await?;
         if detector.suspected() == Some(response.vote) || has_stepped_down(response.vote, candidate) {
             response.vote_granted = candidate > response.vote && last_log_id >= response.last_log_id;

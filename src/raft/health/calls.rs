@@ -20,7 +20,8 @@ pub(super) fn are_calls_blocked(
     reports: &BTreeMap<NodeId, HealthReport>,
     membership: &StoredMembership,
 ) -> bool {
-    let (witness, checked) = (witness_of(membership), for_new_connections(reports));
+    let witness = witness_of(membership);
+    let checked = for_new_connections(reports);
     let others_fail = reports.values().any(|report| !report.unconnectable.is_empty());
     if others_fail && !has_successor(&checked, membership, None) {
         for id in &own.unconnectable {
@@ -71,7 +72,8 @@ mod tests {
                 has_witness_vote: true,
                 ..HealthReport::default()
             };
-            let (contacts, own) = (Contacts::default(), report(ME));
+            let contacts = Contacts::default();
+            let own = report(ME);
             for id in &own.reaches {
                 contacts.responded(*id, Duration::ZERO);
                 contacts.note_call(*id);
@@ -119,7 +121,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_voter_is_blocked_although_its_successor_needs_the_witness() {
-        let (mut voter, stopped) = (Voter::among(4), NodeId::new(4));
+        let mut voter = Voter::among(4);
+        let stopped = NodeId::new(4);
         voter.own.reaches.remove(&stopped);
         voter.reports.remove(&stopped);
         assert!(!voter.is_blocked_after_failed_check());

@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn a_disk_stays_slow_for_a_while_after_a_stall() {
-        let (mut watch, timers) = (DiskWatch::default(), Timers::default());
+        let mut watch = DiskWatch::default();
+        let timers = Timers::default();
         assert_eq!((0..1_000).filter(|_| watch.tick(0..1, timers) != DiskHealth::Stalled).count(), 7);
         assert_eq!(watch.waited(), timers.cut_off_after(false));
         assert_eq!((0..100).filter(|_| watch.tick(1..1, timers) == DiskHealth::Slow).count(), 19);

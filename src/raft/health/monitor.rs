@@ -51,7 +51,12 @@ struct Monitor {
 }
 
 pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
-    let (disk, commits, unfit_for, fit_for, yielding, suspension) = Default::default();
+    let disk = Default::default();
+    let commits = Default::default();
+    let unfit_for = Default::default();
+    let fit_for = Default::default();
+    let yielding = Default::default();
+    let suspension = Default::default();
     let mut monitor =
         Monitor { node, disk, commits, serving: ServingWatch::new(serving), unfit_for, fit_for, yielding, suspension };
     loop {
@@ -63,7 +68,9 @@ pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
 impl Monitor {
     fn tick(&mut self) {
         let Failover { peers, leadership, log, timers, votes, .. } = &self.node;
-        let (contacts, timers, membership) = (peers.contacts.clone(), *timers, leadership.membership());
+        let contacts = peers.contacts.clone();
+        let timers = *timers;
+        let membership = leadership.membership();
         let others = voters(&membership).into_iter().map(|(id, _)| id).filter(|id| *id != peers.me);
         let is_serving = self.serving.tick() < timers.election_min;
         let committed = self.node.raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
@@ -100,7 +107,8 @@ impl Monitor {
             if self.yielding.is_some() && leadership.leader() == Leader::Me {
                 self.suspension.begin();
             }
-            (self.unfit_for, self.yielding) = (Duration::ZERO, None);
+            self.unfit_for = Duration::ZERO;
+            self.yielding = None;
         }
         let health = OwnHealth {
             distances,
@@ -134,7 +142,8 @@ impl Monitor {
     /// Decides for a leader that could be replaced. It goes on yielding if the impairment ends, because a slow disk
     /// would otherwise interrupt every election.
     fn decide(&mut self, impairment: Option<Impairment>, needs_witness: bool) {
-        let (vote, timers) = (self.node.leadership.vote(), self.node.timers);
+        let vote = self.node.leadership.vote();
+        let timers = self.node.timers;
         let contacts = &self.node.peers.contacts;
         // The stalls of consecutive fsyncs add up.
         let is_between_stalls = contacts.own_disk() != DiskHealth::Fast && self.fit_for < timers.leader_silence();

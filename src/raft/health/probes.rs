@@ -24,7 +24,8 @@ const CHECK_BYTES: usize = 9_000;
 
 pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: StateAccess) {
     loop {
-        let (mut changes, members) = (leadership.subscribe(), probed_members(&leadership));
+        let mut changes = leadership.subscribe();
+        let members = probed_members(&leadership);
         let mut probes = Vec::new();
         for (id, member) in &members {
             probes.push(keep_probing(&peers, &state, *id, member));
@@ -43,7 +44,9 @@ pub(in crate::raft) async fn run(peers: Peers, leadership: Leadership, state: St
 }
 
 fn probed_members(leadership: &Leadership) -> Vec<(NodeId, Member)> {
-    let (me, leader, membership) = (leadership.me(), leadership.leader(), leadership.membership());
+    let me = leadership.me();
+    let leader = leadership.leader();
+    let membership = leadership.membership();
     let are_voters = |id| is_voter(&membership, me) && is_voter(&membership, id);
     let is_probed = |id| id != me && (are_voters(id) || leader == Leader::Me || leader.id() == Some(id));
     data_members(&membership).filter(|(id, _)| is_probed(**id)).map(|(id, member)| (*id, member.clone())).collect()
@@ -111,7 +114,8 @@ fn probe_request(peers: &Peers, state: &StateAccess) -> Request {
 }
 
 async fn keep_probing(peers: &Peers, state: &StateAccess, id: NodeId, member: &Member) {
-    let (timers, mut pipe) = (peers.contacts.timers(), None);
+    let timers = peers.contacts.timers();
+    let mut pipe = None;
     loop {
         let next = clock::now() + timers.probe_interval();
         let request = probe_request(peers, state);

@@ -22,7 +22,8 @@ impl ServingWatch {
     /// Returns how long the last task has waited.
     pub(super) fn tick(&mut self) -> Duration {
         if self.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            (self.task, self.waited) = (self.runtime.spawn_empty_task(), Duration::ZERO);
+            self.task = self.runtime.spawn_empty_task();
+            self.waited = Duration::ZERO;
         } else {
             self.waited += TICK;
         }

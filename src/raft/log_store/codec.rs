@@ -354,7 +354,8 @@ mod tests {
 
     #[test]
     fn an_entry_decrypts_only_with_its_own_log_position_and_payload_kind() {
-        let (keyring, here) = (Keyring::ephemeral(), LogPosition::default());
+        let keyring = Keyring::ephemeral();
+        let here = LogPosition::default();
         let keyring = Some(&keyring);
         let plain = WalPayload::encode_entry(Payload::Normal(Bytes::from("batch").into())).unwrap();
         let stored = plain.clone().encrypted(keyring, here).unwrap();

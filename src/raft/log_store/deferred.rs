@@ -31,7 +31,8 @@ impl LogStore {
         range: Range<u64>,
         content: Content,
     ) -> impl Stream<Item = io::Result<Entry>> + Send + Unpin + use<> {
-        let (inner, to) = (self.inner.clone(), range.end);
+        let inner = self.inner.clone();
+        let to = range.end;
         let batches = stream::try_unfold(range.start, move |from| {
             let inner = inner.clone();
             async move {

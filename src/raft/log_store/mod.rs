@@ -318,7 +318,8 @@ impl LogStore {
             LogMedium::Memory(_) => None,
         };
         let origins = Arc::new(Origins::new(dir));
-        let (metrics, fatal) = (LogMetrics::default(), latest_value::Sender::new(None));
+        let metrics = LogMetrics::default();
+        let fatal = latest_value::Sender::new(None);
         let context = FlushContext { metrics, fatal, mark, origins, progress: Arc::default() };
         let inner = Inner {
             dir: dir.to_owned(),
@@ -331,7 +332,8 @@ impl LogStore {
             archived: Mutex::new(Some(0)),
             held_chunks: wal::held_chunk_permits(),
         };
-        let (inner, enabling) = (Arc::new(inner), AuthEntries::default());
+        let inner = Arc::new(inner);
+        let enabling = AuthEntries::default();
         Ok((Self { inner, enabling, hides_committed: false, defers_reads: false }, lost))
     }
 

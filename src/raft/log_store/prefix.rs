@@ -52,7 +52,9 @@ impl PrefixPurge {
     pub(in crate::raft) fn plan(dir: &Path, covered: LogPosition) -> Result<Option<Self>, LogError> {
         let mut chunks = scan::list(dir)?;
         let Some(newest) = chunks.last().map(|chunk| chunk.path.clone()) else { return Ok(None) };
-        let (synced, mut next_start, mut has_later_vote) = (EndMark::read(dir), None, false);
+        let synced = EndMark::read(dir);
+        let mut next_start = None;
+        let mut has_later_vote = false;
         while let Some(Chunk { start, path }) = chunks.pop() {
             let (mut bytes, is_readable) = read(&path).map_err(LogError::io("read", &path))?;
             let prefix = find_prefix(&bytes, covered).ok();
@@ -86,7 +88,8 @@ impl PrefixPurge {
     pub(in crate::raft) fn each_entry(&self, mut visit: impl FnMut(Entry) -> io::Result<()>) -> io::Result<()> {
         let keyring = encryption::keyring_of(&self.dir);
         for Chunk { path, .. } in scan::list(&self.dir).map_err(io::Error::other)? {
-            let (bytes, mut offset) = (read(&path)?.0, 0);
+            let bytes = read(&path)?.0;
+            let mut offset = 0;
             while let Some(rest) = bytes.get(offset..) {
                 let len = codec::append_record_bytes(rest).filter(|len| *len <= rest.len() as u64);
                 if let Some(entry) = len.and_then(|_| codec::unverified_entry(rest, keyring.as_deref())) {
@@ -156,14 +159,20 @@ fn append(path: &Path, record: &[u8]) -> io::Result<()> {
 /// A client's value may look like records. Such a run ends in invalid bytes, which discard its votes, and which
 /// [`check_kept`] rejects.
 fn find_prefix(bytes: &[u8], covered: LogPosition) -> Result<ChunkSummary, ChunkSummary> {
-    let (mut seen, mut previous, mut knows_boundaries) = (ChunkSummary::default(), None, true);
+    let mut seen = ChunkSummary::default();
+    let mut previous = None;
+    let mut knows_boundaries = true;
     while let Some(rest) = bytes.get(seen.end..).filter(|rest| !rest.is_empty()) {
-        let (mut entry, decoded) = (None, scan::decode_record(rest));
+        let mut entry = None;
+        let decoded = scan::decode_record(rest);
         seen.ends_in_valid_record = decoded.is_ok();
         if let Ok((record, len)) = decoded {
             seen.end += len;
             match record {
-                WALRecord::Checkpoint(state) => (seen.vote, previous) = (state.vote().cloned(), state.last().copied()),
+                WALRecord::Checkpoint(state) => {
+                    seen.vote = state.vote().cloned();
+                    previous = state.last().copied();
+                }
                 WALRecord::Action(Action::SaveVote(vote)) => seen.vote = Some(vote),
                 WALRecord::Action(Action::Append(position, _)) => entry = Some(position),
                 WALRecord::Action(Action::TruncateAfter(last)) => previous = last,
@@ -172,11 +181,14 @@ fn find_prefix(bytes: &[u8], covered: LogPosition) -> Result<ChunkSummary, Chunk
             }
         } else if let Some(len) = codec::append_record_bytes(rest).filter(|_| knows_boundaries) {
             // The length has its own checksum, but the log id has none. A later entry must not pass for a covered one.
-            (seen.end, seen.is_corrupt) = (seen.end + len as usize, true);
+            seen.end += len as usize;
+            seen.is_corrupt = true;
             let next = previous.take().map(|previous| previous.index.next());
             entry = codec::append_record_position(rest).filter(|position| Some(position.index) == next);
         } else {
-            (seen.end, seen.is_corrupt, seen.vote) = (seen.end + 1, true, None);
+            seen.end += 1;
+            seen.is_corrupt = true;
+            seen.vote = None;
             knows_boundaries = false;
         }
         previous = entry.or(previous);

@@ -120,7 +120,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_commit_before_the_leaders_flush_ends_the_fsync_stage() {
-        let (progress, proposed) = (LogProgress::default(), clock::now());
+        let progress = LogProgress::default();
+        let proposed = clock::now();
         pass(4).await;
         progress.committed.reach(7);
         pass(1).await;

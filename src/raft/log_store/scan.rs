@@ -164,7 +164,9 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
     if chunks.is_empty() && synced > 0 {
         return Err(Fault::Damaged(missing_end_reason(synced)).at(dir, 0));
     }
-    let (mut end, mut lost, mut unfinished) = (None, None, Vec::new());
+    let mut end = None;
+    let mut lost = None;
+    let mut unfinished = Vec::new();
     let oldest = chunks.first().map(|chunk| chunk.start);
     // Usually one iteration. An interrupted rotation leaves a chunk without its first record. Only then can the
     // previous chunk be torn too, because raft-log writes that record after it has synced the previous chunk.

@@ -102,7 +102,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map(|entry| {
                 self.enabling.note(&entry);
                 self.inner.context.progress.appends.note(&entry);
-                let (position, payload) = (LogPosition::from(entry.log_id), WalPayload::encode_entry(entry.payload)?);
+                let position = LogPosition::from(entry.log_id);
+                let payload = WalPayload::encode_entry(entry.payload)?;
                 Ok((position, payload.encrypted(self.inner.keyring.as_deref(), position)?))
             })
             .collect();

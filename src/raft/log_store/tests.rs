@@ -164,7 +164,8 @@ async fn purged_chunks_are_deleted() {
     let dir = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
-    let (files, bytes) = (chunk_files(dir.path()).len(), store.size_on_disk());
+    let files = chunk_files(dir.path()).len();
+    let bytes = store.size_on_disk();
     store.purge(id(1, 150)).await.unwrap();
     // The writer deletes chunks after it has flushed the purge, so a second sync waits for the deletion.
     store.sync().await.unwrap();
@@ -175,12 +176,15 @@ async fn purged_chunks_are_deleted() {
 
 #[tokio::test]
 async fn purged_chunks_are_removed_and_closed_and_a_link_of_the_state_stays_whole() {
-    let (dir, state) = (store_dir().unwrap(), store_dir().unwrap());
+    let dir = store_dir().unwrap();
+    let state = store_dir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
-    let (chunks, link) = (chunk_files(dir.path()), state.path().join("link"));
+    let chunks = chunk_files(dir.path());
+    let link = state.path().join("link");
     std::fs::hard_link(&chunks[0], &link).unwrap();
-    let (linked_bytes, permits) = (std::fs::read(&link).unwrap(), store.inner.held_chunks.available_permits());
+    let linked_bytes = std::fs::read(&link).unwrap();
+    let permits = store.inner.held_chunks.available_permits();
     store.purge(id(1, 150)).await.unwrap();
     let freeing = async {
         while chunks[1].exists() || store.inner.held_chunks.available_permits() < permits {
@@ -199,7 +203,8 @@ async fn a_scrub_reports_a_chunk_that_shrinks_under_it_but_not_one_that_is_remov
     let large =
         |index| Entry { log_id: id(1, index), payload: Payload::Normal(Bytes::from(vec![7; 900 * 1024]).into()) };
     append(&mut store, (0..15).map(large)).await.unwrap();
-    let (mut first, mut second) = (store.scrub().unwrap(), store.scrub().unwrap());
+    let mut first = store.scrub().unwrap();
+    let mut second = store.scrub().unwrap();
     assert!(first.step().unwrap().is_some() && second.step().unwrap().is_some());
     let chunk = &chunk_files(dir.path())[0];
     let file = std::fs::File::options().write(true).open(chunk).unwrap();

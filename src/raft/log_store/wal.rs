@@ -275,7 +275,8 @@ impl Inner {
     /// Purges the entries up to `upto`, without waiting for the disk.
     pub(super) async fn purge(self: &Arc<Self>, upto: LogPosition) -> io::Result<()> {
         let (tx, removed) = oneshot::channel();
-        let (synced, context) = (self.flush_callback(Waiter::Detached), Arc::clone(&self.context));
+        let synced = self.flush_callback(Waiter::Detached);
+        let context = Arc::clone(&self.context);
         let permits = Arc::clone(&self.held_chunks);
         let hold = move |chunk: &PathBuf| {
             let permit = Arc::clone(&permits).try_acquire_owned().ok()?;
@@ -344,7 +345,8 @@ impl Inner {
             wal.marks.has_sync_task = false;
             return Ok(None);
         }
-        let (made, waiting) = (marks.made, marks.written < marks.made);
+        let made = marks.made;
+        let waiting = marks.written < marks.made;
         let quiet = COMMITTED_TICK.saturating_mul(quiet_ticks) >= COMMITTED_QUIET;
         if made == seen && (waiting || quiet) {
             let flush_callback = self.flush_callback(Waiter::Detached);
@@ -357,7 +359,8 @@ impl Inner {
 /// Flushes marks that no append has flushed. Under load, an append always comes first, so the task only costs a timer.
 /// It ends when all marks are synced or the store is dropped.
 async fn sync_pending_marks(store: Weak<Inner>) {
-    let (mut seen, mut quiet_ticks) = (0, 0);
+    let mut seen = 0;
+    let mut quiet_ticks = 0;
     loop {
         tokio::time::sleep(COMMITTED_TICK).await;
         let Some(inner) = store.upgrade() else { return };

@@ -194,7 +194,8 @@ impl Proposer {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let queued = Arc::new(AtomicUsize::new(0));
         let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
-        let (timing, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
+        let timing = (timers, log.metrics().flush_time.clone());
+        let log = log.progress();
         let arrivals = Arrivals::new(serving.clone());
         let filler = BatchFiller::new(Arc::clone(&arrivals));
         let sender = RoundSender {

@@ -107,7 +107,8 @@ impl InFlight {
     /// Sets the destination of new rounds. A change orphans the rounds in flight.
     fn set_destination(&mut self, to: Destination) {
         if self.to != Some(to) {
-            (self.to, self.current) = (Some(to), RoundStarts::default());
+            self.to = Some(to);
+            self.current = RoundStarts::default();
             self.epoch += 1;
         }
     }
@@ -140,7 +141,8 @@ impl InFlight {
 
     /// Whether another round may start with `waiting` commands.
     fn has_capacity(&self, waiting: usize) -> bool {
-        let (spacing, current) = (self.spacing(), self.current.count());
+        let spacing = self.spacing();
+        let current = self.current.count();
         let has_slot =
             current < spacing.depth().max(self.full_rounds().0) && self.rounds.len() - current <= ORPHANED_ROUNDS_MAX;
         has_slot && (waiting >= self.size_min() || self.current.next_at(spacing).is_some_and(|at| at <= clock::now()))
@@ -243,7 +245,9 @@ impl Queue {
     fn take(&mut self) -> Vec<ProposalGroup> {
         let now = clock::now();
         self.first.retain(|group| group.is_wanted(now));
-        let (mut commands, mut bytes, mut reply_bytes) = (0, 0, 0);
+        let mut commands = 0;
+        let mut bytes = 0;
+        let mut reply_bytes = 0;
         let mut groups: Vec<ProposalGroup> = Vec::new();
         while let Some(group) = self.pop() {
             if !group.is_wanted(now) {
@@ -289,7 +293,8 @@ impl ProposerLoop {
         filler: BatchFiller,
         shutdown: CancellationToken,
     ) -> Self {
-        let (silence, in_flight) = (timers.leader_silence(), InFlight::default());
+        let silence = timers.leader_silence();
+        let in_flight = InFlight::default();
         Self { sender: Arc::new(sender), leadership, silence, queue, in_flight, flush, filler, pause: None, shutdown }
     }
 
@@ -320,8 +325,8 @@ impl ProposerLoop {
                 heard => Destination::of(heard),
             };
             destination.into_iter().for_each(|to| self.in_flight.set_destination(to));
-            (self.in_flight.distances, self.in_flight.mean_flush) =
-                (self.sender.peers.contacts.distances(), self.flush.get());
+            self.in_flight.distances = self.sender.peers.contacts.distances();
+            self.in_flight.mean_flush = self.flush.get();
             let may_begin = self.pause.is_none() && self.in_flight.awaits_more();
             if may_begin {
                 self.queue.receive();
@@ -336,7 +341,8 @@ impl ProposerLoop {
                     continue;
                 }
             }
-            let (paused, size_min) = (self.pause.is_some(), self.in_flight.size_min());
+            let paused = self.pause.is_some();
+            let size_min = self.in_flight.size_min();
             let next_round_at = self.in_flight.paused_until().filter(|_| !paused && self.queue.commands() > 0);
             tokio::select! {
                 biased;
@@ -433,7 +439,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn at_a_distance_a_further_round_waits_only_a_fraction_of_a_round_trip() {
-        let (mut rounds, rtt) = (near(), Duration::from_millis(128));
+        let mut rounds = near();
+        let rtt = Duration::from_millis(128);
         rounds.distances = Distances { leader: rtt, quorum: rtt, ..Distances::default() };
         for (to, pause, limit) in [(Destination::Own, 2, 64), (LEADER, 8, 32)] {
             let pause = Duration::from_millis(pause);

@@ -48,7 +48,8 @@ impl RoundSender {
     pub(super) async fn propose(self: Arc<Self>, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
         let mut groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let stamp = self.peers.clocks.stamp();
-        let (mut commands, mut forwarded) = (Vec::with_capacity(groups.len()), Vec::new());
+        let mut commands = Vec::with_capacity(groups.len());
+        let mut forwarded = Vec::new();
         groups.iter_mut().flat_map(|group| &mut group.commands).for_each(|command| command.proposed_at = stamp);
         for group in &groups {
             forwarded.extend(group.origin.map(|origin| ForwardedCommands { origin, offset: commands.len() }));
@@ -111,7 +112,8 @@ impl RoundSender {
         let leaders_time = timeout - (timeout / RETURN_TIME_DIVISOR).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let batch = Batch::with_capacity(&commands, bytes_of(&groups));
-        let (encoded, ticket) = (batch.as_bytes().clone(), self.early_commit.ticket(&commands));
+        let encoded = batch.as_bytes().clone();
+        let ticket = self.early_commit.ticket(&commands);
         let request = match &ticket {
             Some(ticket) => Request::ForwardWithTicket { commands: encoded, timeout_ms, ticket: ticket.number },
             None => Request::Forward { commands: encoded, timeout_ms },
@@ -200,7 +202,8 @@ fn bytes_of(groups: &[ProposalGroup]) -> usize {
 
 /// Sends each group its outcomes. A group with a missing outcome gets "unknown", which does not affect the others.
 fn answer(serving: &ServingRuntime, groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<Outcome>>) {
-    let (mut outcomes, mut local) = (outcomes.into_iter(), Vec::with_capacity(groups.len()));
+    let mut outcomes = outcomes.into_iter();
+    let mut local = Vec::with_capacity(groups.len());
     for group in groups {
         let share: Vec<Outcome> = outcomes.by_ref().take(group.commands.len()).flatten().collect();
         let whole = share.len() == group.commands.len();
@@ -244,7 +247,8 @@ mod tests {
     use crate::types::WallTime;
 
     fn command(txn: Txn) -> Command {
-        let (principal, request) = (Principal::User("u".repeat(100)), None);
+        let principal = Principal::User("u".repeat(100));
+        let request = None;
         Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) }
     }
 

@@ -168,7 +168,8 @@ mod tests {
     use crate::types::{Key, KeyRange, LeaseId, Revision, WallTime};
 
     fn command(txn: Txn) -> Command {
-        let (principal, request) = (Principal::User("u".repeat(100)), None);
+        let principal = Principal::User("u".repeat(100));
+        let request = None;
         Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) }
     }
 
@@ -180,8 +181,10 @@ mod tests {
         let compare = |target| Compare { key: key(), target, operator: CompareOperator::Equal };
         let last = Revision::new(u64::MAX);
         let query = |selector| {
-            let (modified, created) = (Span { min: last, max: last }, Span { min: last, max: last });
-            let (sort, descending) = (SortBy::Value, true);
+            let modified = Span { min: last, max: last };
+            let created = Span { min: last, max: last };
+            let sort = SortBy::Value;
+            let descending = true;
             let query =
                 Query { selector, limit: 10_000, keys_only: true, revision: last, modified, created, sort, descending };
             TxnOp::Query(Box::new(query))
@@ -202,7 +205,8 @@ mod tests {
             },
         ];
         for command in txns.map(command) {
-            let (counted, taken) = (payload_bytes(&command), Batch::new(std::slice::from_ref(&command)).len());
+            let counted = payload_bytes(&command);
+            let taken = Batch::new(std::slice::from_ref(&command)).len();
             assert!(counted >= taken && counted < taken + 2_000, "{counted} for {taken}");
         }
     }
@@ -212,7 +216,8 @@ mod tests {
         let key = || Selector::Key(Key::new("k").unwrap());
         let get = |selector, keys_only| TxnOp::Get { selector, limit: 1, keys_only };
         let weight = |success, failure| reply_weight(&command(Txn { success, failure, ..Txn::default() }));
-        let (small, value) = (weight(vec![], vec![get(key(), true)]), weight(vec![get(key(), false)], vec![]));
+        let small = weight(vec![], vec![get(key(), true)]);
+        let value = weight(vec![get(key(), false)], vec![]);
         let range = weight(vec![get(Selector::Range(KeyRange::all()), true)], vec![]);
         let emptying = weight(vec![TxnOp::Delete { selector: Selector::Range(KeyRange::all()) }], vec![]);
         assert!(small < 200 && value > 1_000 * small && range > value, "{small}, {value}, {range}");

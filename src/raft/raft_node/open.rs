@@ -147,19 +147,25 @@ impl RaftNode {
         metrics: &Metrics,
         fatal: Fatal,
     ) -> Result<Self, OpenError> {
-        let (cluster, me, timers) = (identity.cluster, identity.me, config.timers);
+        let cluster = identity.cluster;
+        let me = identity.me;
+        let timers = config.timers;
         let (log, (store, state)) = open_or_repair_stores(config, cluster, metrics, &fatal).await?;
         let forked_leader = ForkedLeader::open(config.data_dir.join("log"))?;
 
-        let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
+        let holds = LogHolds::default();
+        let transfers = metrics.register(SnapshotTransferMetrics::register);
         let counters = metrics.register(LatencyMetrics::register);
         let votes = VoteGate::new(log.voted_in().is_some());
         votes.set_reused_ids(forked_leader.is_id_reused());
         let lease = ReadLease::new(counters.lease_reads.clone(), timers);
         let network = network(config, identity, (&state, &log), (&holds, &transfers), (&votes, &lease), metrics);
-        let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
+        let peers = network.peers.clone();
+        let refusals = network.refusals.clone();
         let acknowledged = network.acknowledged.clone();
-        let (shutdown, tasks, serving) = (store.shutdown.clone(), TaskTracker::new(), ServingRuntime::new(serving));
+        let shutdown = store.shutdown.clone();
+        let tasks = TaskTracker::new();
+        let serving = ServingRuntime::new(serving);
         let raft = start_openraft(config, network, log.clone(), store).await?;
 
         let leadership = Leadership::new(me, raft.server_metrics());
@@ -215,7 +221,8 @@ impl RaftNode {
 
 /// Opens the log, which must have been created before.
 async fn open_log(config: &RaftConfig) -> Result<LogStore, OpenError> {
-    let (dir, log_config) = (config.data_dir.join("log"), config.log.clone());
+    let dir = config.data_dir.join("log");
+    let log_config = config.log.clone();
     let opening = host::blocking(move || LogStore::open_existing(&dir, log_config));
     let log = opening.await.map_err(io::Error::other)??;
     log.mark_end();
@@ -246,8 +253,10 @@ async fn open_stores(
     metrics: &Metrics,
     fatal: &Fatal,
 ) -> Result<(LogStore, (StateStore, StateAccess)), OpenError> {
-    let (generations, opened_at) = (generations(config), clock::now());
-    let (dir, log_bytes) = (config.data_dir.join("snapshots"), config.snapshot_log_bytes);
+    let generations = generations(config);
+    let opened_at = clock::now();
+    let dir = config.data_dir.join("snapshots");
+    let log_bytes = config.snapshot_log_bytes;
     let open_snapshots = move || SnapshotStore::open(&dir, cluster).map(|store| store.with_sharing(log_bytes));
     let (mut log, early, snapshots) = if UncheckedState::opens_early(&generations, &config.data_dir.join("log")) {
         let state = UncheckedState::open(&generations, &config.state);
@@ -316,8 +325,10 @@ fn network(
     let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
     let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
-    let (notices, contacts) = (Default::default(), Contacts::new(config.timers));
-    let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
+    let notices = Default::default();
+    let contacts = Contacts::new(config.timers);
+    let book = AddressBook::default();
+    let clocks = state.snapshots.clocks.clone();
     let peers = Peers {
         transport,
         cluster,
@@ -331,8 +342,10 @@ fn network(
         witness: Arc::default(),
     };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
-    let (votes, lease) = (votes.clone(), lease.clone());
-    let (refusals, voter_logs) = (Arc::default(), VoterLogs::default());
+    let votes = votes.clone();
+    let lease = lease.clone();
+    let refusals = Arc::default();
+    let voter_logs = VoterLogs::default();
     NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs, log: log.progress() }
 }
 
@@ -380,7 +393,9 @@ fn read_index_source(
     lease: ReadLease,
     counters: &LatencyMetrics,
 ) -> ReadIndexSource {
-    let (raft, peers, leadership) = (raft.clone(), peers.clone(), leadership.clone());
+    let raft = raft.clone();
+    let peers = peers.clone();
+    let leadership = leadership.clone();
     let commands = counters.early_commit_commands.clone();
     let local = LocalReads::new(counters.local_reads.clone());
     let readers = (lease.grants.clone(), local.clone());
@@ -392,7 +407,8 @@ fn read_index_source(
 /// Starts the notices of leadership changes, the quorum watch, early commit, the renewal of read leases and grants,
 /// the health checks, fast failover and the witness. Returns the flag that allows fast failover to campaign.
 fn spawn_latency_tasks(server: &PeerServer, serving: ServingRuntime, counters: &LatencyMetrics) -> Arc<AtomicBool> {
-    let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
+    let source = &server.read_index;
+    let may_campaign = Arc::new(AtomicBool::new(true));
     let failover = Failover {
         raft: source.raft.clone(),
         peers: source.peers.clone(),

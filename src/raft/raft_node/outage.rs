@@ -81,7 +81,8 @@ impl RaftNode {
     /// Completes once the leader at `address` does not respond. For a request that was just forwarded there.
     pub(crate) fn leader_unresponsive<'a>(&self, leader: NodeId, address: &'a str) -> BoxFuture<'a, ()> {
         let source = &self.0.server.read_index;
-        let (peers, leadership) = (source.peers.clone(), source.leadership.clone());
+        let peers = source.peers.clone();
+        let leadership = source.leadership.clone();
         let probe = LeaderProbe { peers, leadership, timers: source.timers };
         Box::pin(async move { probe.unresponsive(leader, address).await })
     }

@@ -140,7 +140,8 @@ impl RaftNode {
             }
             return self.remove_older_snapshots().await;
         }
-        let (path, snapshots) = (self.refill_path(), Arc::clone(&self.0.state.snapshots));
+        let path = self.refill_path();
+        let snapshots = Arc::clone(&self.0.state.snapshots);
         let old_snapshots = quarantine.join("snapshots");
         let load = move |engine: &Generation| {
             load_file(engine, &path).map_err(io::Error::other)?;
@@ -153,7 +154,8 @@ impl RaftNode {
     /// Waits until this member has applied a snapshot's `last` entry. If it does not get those entries, returns the
     /// vote with which to install the snapshot.
     async fn wait_for_log(&self, source: NodeId, last: LogPosition) -> io::Result<Option<Vote>> {
-        let (mut applied, began_at) = (self.applied(), clock::now());
+        let mut applied = self.applied();
+        let began_at = clock::now();
         if applied.borrow().position >= Some(last) {
             return Ok(None);
         }

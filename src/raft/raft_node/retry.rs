@@ -26,12 +26,14 @@ impl RaftNode {
 
     async fn propose_idempotent(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
         let leadership = &self.0.leadership;
-        let (leader, began) = (leadership.vote().leader_id, clock::now());
+        let leader = leadership.vote().leader_id;
+        let began = clock::now();
         let first = self.propose_once(command.clone(), deadline).await;
         if !matches!(first, Err(ProposeError::Unknown(_))) {
             return first;
         }
-        let (timers, failed_at) = (self.0.server.read_index.timers, clock::now());
+        let timers = self.0.server.read_index.timers;
+        let failed_at = clock::now();
         let retry_deadline = deadline.min(failed_at + timers.election_max);
         // A leader that has used up most of the time is slow, and a second attempt would add to its load.
         let has_time = deadline.saturating_duration_since(failed_at) > (deadline - began) / 4;

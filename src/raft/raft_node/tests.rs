@@ -47,7 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Election timeouts above the defaults, so that a one-second stall of the test machine causes no election.
 fn steady() -> Timers {
-    let (election_min, election_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
+    let election_min = Duration::from_millis(1_500);
+    let election_max = Duration::from_secs(3);
     Timers { election_min, election_max, ..Timers::default() }
 }
 
@@ -204,8 +205,10 @@ impl Cluster {
     }
 
     fn empty(timers: Timers) -> Self {
-        let (network, dir) = (Network::new(), crate::test_support::files::store_dir().unwrap());
-        let (snapshot_log_bytes, catchup_bytes_per_second) = (u64::MAX, 50 * 1024 * 1024);
+        let network = Network::new();
+        let dir = crate::test_support::files::store_dir().unwrap();
+        let snapshot_log_bytes = u64::MAX;
+        let catchup_bytes_per_second = 50 * 1024 * 1024;
         Self { network, dir, timers, snapshot_log_bytes, catchup_bytes_per_second, members: BTreeMap::new() }
     }
 

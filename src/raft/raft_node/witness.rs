@@ -97,7 +97,8 @@ impl RaftNode {
     pub(crate) fn watch_log_match(&self) -> impl Fn() -> bool {
         let before = self.0.server.forked_leader.matches();
         move || {
-            let (leadership, applied) = (&self.0.leadership, self.applied().borrow().position.map(LogId::from));
+            let leadership = &self.0.leadership;
+            let applied = self.applied().borrow().position.map(LogId::from);
             let leads = leadership.leads() && applied.is_some_and(|id| id.leader_id == leadership.vote().leader_id);
             self.forked_leader().is_none() && (leads || self.0.server.forked_leader.matches() > before)
         }
@@ -192,7 +193,8 @@ impl RaftNode {
     /// Before a planned stop, lets the leader engage the witness if it needs that without this node.
     pub(crate) async fn announce_stop(&self) {
         if self.witness().is_some() {
-            let (phase, timeout) = (&self.peers().witness.stop, self.0.server.read_index.timers.election_max * 3);
+            let phase = &self.peers().witness.stop;
+            let timeout = self.0.server.read_index.timers.election_max * 3;
             phase.send_replace(StopPhase::Requested);
             let _ =
                 tokio::time::timeout(timeout, phase.subscribe().wait_for(|phase| *phase == StopPhase::Allowed)).await;

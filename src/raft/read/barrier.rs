@@ -136,7 +136,8 @@ impl ReadBarrier {
         shutdown: CancellationToken,
     ) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        let (leadership, contacts) = (source.leadership.clone(), source.peers.contacts.clone());
+        let leadership = source.leadership.clone();
+        let contacts = source.peers.contacts.clone();
         let arrivals = Arrivals::new(serving.clone());
         let driver = BarrierLoop { source, waiting, arrivals: Arc::clone(&arrivals), serving, shutdown };
         let integrity = state.integrity.clone();
@@ -173,7 +174,8 @@ impl ReadBarrier {
     }
 
     async fn attempts(&self, deadline: Instant) -> Result<(), BarrierError> {
-        let (mut last, mut allows_local) = (None, true);
+        let mut last = None;
+        let mut allows_local = true;
         loop {
             let mut changes = self.leadership.subscribe();
             let leader = self.leadership.vote().leader_id;
@@ -326,7 +328,8 @@ impl BarrierLoop {
     pub(in crate::raft) async fn run(mut self) {
         let shutdown = self.shutdown.clone();
         let work = async {
-            let (mut rounds, mut filler) = (FuturesUnordered::new(), BatchFiller::new(self.arrivals));
+            let mut rounds = FuturesUnordered::new();
+            let mut filler = BatchFiller::new(self.arrivals);
             let mut starts = RoundStarts::default();
             loop {
                 let latency = self.source.peers.contacts.distances().quorum;
@@ -364,7 +367,8 @@ impl BarrierLoop {
 
 /// Runs one round for the readers that were waiting when it started.
 async fn round(source: &ReadIndexSource, serving: &ServingRuntime, readers: Vec<WaitingRead>) {
-    let (sent_at, leader) = (clock::now(), source.leadership.vote().leader_id.node_id);
+    let sent_at = clock::now();
+    let leader = source.leadership.vote().leader_id.node_id;
     let allows_local = readers.iter().all(|reader| reader.allows_local);
     let obtain = async {
         if allows_local && let Some(index) = source.read_by_grant().await {

@@ -180,7 +180,8 @@ impl ReadIndexSource {
             return Vec::new();
         }
         let contacts = &self.peers.contacts;
-        let (mut others, replicas) = (quorum::voters(membership), self.peers.witness.counted_replicas());
+        let mut others = quorum::voters(membership);
+        let replicas = self.peers.witness.counted_replicas();
         others.retain(|(id, _)| !asked.contains(id));
         if selection == Selection::All {
             return others;

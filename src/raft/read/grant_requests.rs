@@ -29,7 +29,8 @@ impl ReadIndexSource {
         if state.integrity.is_fenced() {
             return Err(GrantRefusal::Unavailable);
         }
-        let (lease, me) = (self.lease.clone(), self.peers.me);
+        let lease = self.lease.clone();
+        let me = self.peers.me;
         let rtt = self.peers.contacts.rtt(reader).unwrap_or_default();
         // On Raft's own task, so that no entry is appended between recording the grant and reading the last index.
         let granting = self.raft.with_raft_state(move |state| {
@@ -78,10 +79,12 @@ impl ReadIndexSource {
     }
 
     async fn request_grants(&self, state: &StateAccess, leader: NodeId, member: &Member, logged: &mut Option<String>) {
-        let (mut pipe, mut granted_at) = (None, None);
+        let mut pipe = None;
+        let mut granted_at = None;
         let began = clock::now();
         loop {
-            let (next, requested) = (clock::now() + RENEWAL_INTERVAL, Uptime::now());
+            let next = clock::now() + RENEWAL_INTERVAL;
+            let requested = Uptime::now();
             let is_overdue = granted_at.unwrap_or(began).elapsed() > WARN_AFTER;
             let mut problem = None;
             if *state.levels().borrow() < Level::LOCAL_READS {

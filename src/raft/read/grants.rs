@@ -63,7 +63,8 @@ impl GrantTable {
             self.followers.clear();
         }
         self.newest = self.newest.max(Some(acknowledged));
-        let (tracked_since, suspension) = (clock::now(), Suspension::default());
+        let tracked_since = clock::now();
+        let suspension = Suspension::default();
         let first = FollowerProgress { acknowledged, missing: None, tracked_since, rtt: Duration::ZERO, suspension };
         let progress = self.followers.entry(member).or_insert(first);
         progress.acknowledged = progress.acknowledged.max(acknowledged);
@@ -250,7 +251,8 @@ mod tests {
     async fn an_acknowledgement_waits_until_the_reader_has_the_entry_or_its_longest_grant_expires() {
         let grants = granted().await;
         grant(&grants, LENGTH / 5).unwrap();
-        let (mut responses, began) = (acknowledgements(&grants, 64), clock::now());
+        let mut responses = acknowledgements(&grants, 64);
+        let began = clock::now();
         assert!(passed(&mut responses).is_empty());
         acknowledge(&grants, READER, 3);
         assert_eq!(passed(&mut responses), [2, 3]);
@@ -307,7 +309,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_outwaits_the_grants_and_ends_when_it_is_dropped_or_cancelled() {
-        let (grants, began) = (granted().await, clock::now());
+        let grants = granted().await;
+        let began = clock::now();
         assert!(grants.pause().now_or_never().is_none());
         let pause = grants.pause().await;
         assert_eq!((began.elapsed(), grant(&grants, LENGTH)), (LENGTH, Err(GrantRefusal::Unavailable)));

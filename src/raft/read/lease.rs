@@ -124,7 +124,8 @@ impl ReadIndexSource {
         let _ = self.lease.is_enabled.subscribe().wait_for(|is_enabled| *is_enabled).await;
         loop {
             let mut changes = self.leadership.subscribe();
-            let (vote, membership) = (self.leadership.vote(), self.leadership.membership());
+            let vote = self.leadership.vote();
+            let membership = self.leadership.membership();
             self.lease.promises.lock().requested.retain(|id, _| is_voter(&membership, *id));
             let mut renewals = Vec::new();
             if vote.leader_id.node_id == self.peers.me && self.leadership.leader() == Leader::Me {
@@ -143,7 +144,8 @@ impl ReadIndexSource {
     async fn renew_promises(&self, votes: &VoteGate, leader: Vote, id: NodeId, member: &Member) {
         let mut pipe = None;
         while !self.lease.has_ended(leader) {
-            let (next, requested) = (clock::now() + RENEWAL_INTERVAL, Uptime::now());
+            let next = clock::now() + RENEWAL_INTERVAL;
+            let requested = Uptime::now();
             // A leader that receives no responses must let the voters elect another.
             let has_quorum = self.leadership.leads() && !self.peers.contacts.is_quorum_silent();
             if has_quorum && self.request_promise(votes, leader, (id, member), &mut pipe).await.unwrap_or(false) {

@@ -248,7 +248,8 @@ fn persist_state(
     folder: &Path,
     cluster: ClusterId,
 ) -> Result<SnapshotSummary, RecoverError> {
-    let (checkpointer, pinned) = (machine.checkpointer(), machine.pin());
+    let checkpointer = machine.checkpointer();
+    let pinned = machine.pin();
     thread::scope(|scope| {
         let moving = scope.spawn(|| checkpointer.run());
         let counting = scope.spawn(|| pinned.keys());
@@ -285,7 +286,8 @@ async fn load_initial_state(
     into: &Path,
     may_link: bool,
 ) -> Result<(StateMachine, Draft, Placeholders), RecoverError> {
-    let (generations, mut draft) = (Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
+    let generations = Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES);
+    let mut draft = begin_snapshot(into)?;
     let snapshot = source.snapshot.clone();
     let loaded = blocking(move || {
         let config = StateConfig::default();

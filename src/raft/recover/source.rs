@@ -211,7 +211,8 @@ impl OpenSource {
     ) -> Result<(), RecoverError> {
         let Some(log) = &self.log else { return Ok(()) };
         let missing = |index| RecoverError::Entry { index, reason: "is missing".into() };
-        let (mut next, end) = (self.replay.start, self.replay.end);
+        let mut next = self.replay.start;
+        let end = self.replay.end;
         while next < end {
             let entries = log.read(LogIndex::new(next), LogIndex::new(end), READ_BYTES_MAX).await?;
             if entries.is_empty() {
@@ -242,7 +243,8 @@ fn snapshot_for(
     verified: Option<&Path>,
 ) -> Result<Option<(SnapshotHandle, LostValues)>, RecoverError> {
     let purged = log.purged();
-    let (mut candidates, mut read_error) = (Vec::new(), None::<RecoverError>);
+    let mut candidates = Vec::new();
+    let mut read_error = None::<RecoverError>;
     let mut record_error = |error| read_error = read_error.take().filter(|other| !other.is_damage()).or(Some(error));
     for path in snapshot_files(&dir.join("snapshots"))? {
         match SnapshotHandle::open(path.clone(), cluster) {

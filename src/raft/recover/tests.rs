@@ -296,7 +296,8 @@ async fn the_old_cluster_can_not_be_opened_with_the_new_data_or_the_other_way_ro
 async fn long_values_are_written_once_if_the_format_level_has_shared_snapshots() {
     let shared = Level::SHARED_SNAPSHOTS;
     for (level, is_encrypted, skipped) in [(shared, false, 0), (shared, true, 1_000), (Level::VALUE_FILES, false, 0)] {
-        let (dir, into) = (store_dir().unwrap(), store_dir().unwrap());
+        let dir = store_dir().unwrap();
+        let into = store_dir().unwrap();
         if is_encrypted {
             encryption::unlock(into.path(), Keyring::ephemeral());
         }
@@ -322,7 +323,8 @@ async fn a_file_that_the_survey_has_skipped_is_verified_while_it_is_loaded() {
     corrupt(&file);
     for bytes in [fs::read(&file).unwrap(), whole[..whole.len() - 1].to_vec(), wrong_etcd_digest] {
         fs::write(&file, bytes).unwrap();
-        let (source, into) = (DataSource::File(file.clone()), store_dir().unwrap());
+        let source = DataSource::File(file.clone());
+        let into = store_dir().unwrap();
         let (surveyed, _) = survey_except(source, Some(file.clone()), LogConfig::default()).await.unwrap();
         let refused = recover(&surveyed, &initial_member(), 0, into.path(), LogConfig::default()).await.unwrap_err();
         assert!(matches!(refused, RecoverError::Snapshot { .. }) && refused.is_damage(), "{refused}");

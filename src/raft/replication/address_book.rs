@@ -70,7 +70,8 @@ impl AddressBook {
         let locations = self.locations.read();
         let zone =
             |id, otherwise| locations.get(&id).map_or(otherwise, |location: &MemberLocation| location.zone.as_str());
-        let (one, other) = (zone(one, one_zone), zone(other, other_zone));
+        let one = zone(one, one_zone);
+        let other = zone(other, other_zone);
         !one.is_empty() && !other.is_empty() && one != other
     }
 
@@ -94,7 +95,8 @@ impl AddressBook {
 
     /// The member name that is expected at each address.
     pub(in crate::raft) fn expected(&self) -> HashMap<String, String> {
-        let (locations, found) = (self.locations.read(), self.found.read());
+        let locations = self.locations.read();
+        let found = self.found.read();
         // While two members swap addresses, the membership may briefly list both at the same one.
         let has_unique_address = |location: &&MemberLocation| {
             locations.values().filter(|other| other.peer_addr == location.peer_addr).count() == 1
@@ -151,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_sender_must_be_a_known_member_or_have_a_newer_member_id() {
-        let (book, id) = (AddressBook::default(), NodeId::new);
+        let book = AddressBook::default();
+        let id = NodeId::new;
         assert_eq!(book.identity_mismatch(id(3), "n3", false), None, "no membership is known yet");
         let location = |name: &str| MemberLocation { name: name.into(), ..MemberLocation::default() };
         book.set(BTreeMap::from([(id(1), location("n1")), (id(1_007), location("n4"))]));
@@ -167,7 +170,8 @@ mod tests {
 
     #[test]
     fn an_address_override_lasts_until_the_membership_changes_the_address() {
-        let (book, id) = (AddressBook::default(), NodeId::new(2));
+        let book = AddressBook::default();
+        let id = NodeId::new(2);
         let set = |address: &str| {
             book.set(BTreeMap::from([(id, MemberLocation { peer_addr: address.into(), ..MemberLocation::default() })]));
         };
@@ -183,7 +187,8 @@ mod tests {
 
     #[test]
     fn finding_a_member_at_a_new_address_updates_the_peer_name_expected_at_that_address() {
-        let (book, id) = (AddressBook::default(), NodeId::new);
+        let book = AddressBook::default();
+        let id = NodeId::new;
         let location = |name: &str, address: &str| MemberLocation {
             name: name.into(),
             peer_addr: address.into(),

@@ -66,7 +66,8 @@ impl<S: Stream<Item = Append> + Unpin> Coalescer<S> {
     async fn next(&mut self) -> Option<Append> {
         let mut append = self.appends.next().await?;
         while append.entries.is_empty() {
-            let (noticed, sent_commit) = (*self.noticed.get_or_insert_with(clock::now), self.sent_commit);
+            let noticed = *self.noticed.get_or_insert_with(clock::now);
+            let sent_commit = self.sent_commit;
             if self.close_rounds < CLOSE_ROUNDS {
                 break;
             }
@@ -108,7 +109,8 @@ mod tests {
         /// A link after `CLOSE_ROUNDS` back-to-back rounds with undelayed notices. The notice for entry 100 is being
         /// delayed.
         fn busy() -> Self {
-            let (notices, (made, appends)) = (CommitNotices::default(), unbounded());
+            let notices = CommitNotices::default();
+            let (made, appends) = unbounded();
             let mut link = Self { sent: notices.coalesce(appends), notices, made };
             for (committed, entries) in (1..=u64::from(CLOSE_ROUNDS)).flat_map(|round| [(round, 0), (round, 1)]) {
                 assert_eq!(link.make(committed, entries), Some((committed, entries)));
@@ -120,7 +122,8 @@ mod tests {
         fn make(&mut self, committed: u64, entries: usize) -> Option<(u64, usize)> {
             let leader_id = LeaderId { term: Term::new(1), node_id: NodeId::new(1) };
             let entry = |index| Entry { log_id: LogId { leader_id, index }, payload: Payload::Blank };
-            let (vote, last) = (Vote { leader_id, committed: true }, Some(entry(committed).log_id));
+            let vote = Vote { leader_id, committed: true };
+            let last = Some(entry(committed).log_id);
             let entries = (committed + 1..).take(entries).map(entry).collect();
             self.made.unbounded_send(Append { vote, prev_log_id: last, leader_commit: last, entries }).unwrap();
             self.sent_at_once()
@@ -143,7 +146,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_delayed_notice_is_sent_after_the_wait_and_none_is_delayed_after_an_idle_period() {
-        let (mut link, began) = (Link::busy(), clock::now());
+        let mut link = Link::busy();
+        let began = clock::now();
         assert_eq!(link.sent.next().await.unwrap().leader_commit.unwrap().index, 100);
         assert!((WAIT..=2 * WAIT).contains(&(clock::now() - began)));
         tokio::time::advance(10 * WAIT).await;

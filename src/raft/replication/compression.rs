@@ -94,7 +94,8 @@ impl MessageCompressor {
         if message.len() < COMPRESS_BYTES_MIN || form(&message) != Some(Form::Plain) {
             return message;
         }
-        let (this, plain) = (self.clone(), message.clone());
+        let this = self.clone();
+        let plain = message.clone();
         let work = move || {
             let started = clock::now();
             let compressed = this.compressed(&plain);

@@ -119,7 +119,8 @@ impl Contacts {
     /// Records a response of a member.
     pub(in crate::raft) fn responded(&self, id: NodeId, took: Duration) {
         self.0.members.send_if_modified(|members| {
-            let (contact, now) = (members.entry(id).or_default(), clock::now());
+            let contact = members.entry(id).or_default();
+            let now = clock::now();
             let was_silent = !self.is_recent(contact.last.replace(now));
             if was_silent {
                 contact.resumed = Some(now);
@@ -137,7 +138,8 @@ impl Contacts {
         self.responded(id, took);
         self.update(id, |contact| {
             contact.peak_rtt = Some(took.max(contact.peak_rtt.unwrap_or_default() * 3 / 4));
-            (contact.probed, contact.report) = (Some(clock::now()), report);
+            contact.probed = Some(clock::now());
+            contact.report = report;
         });
     }
 
@@ -320,7 +322,8 @@ mod tests {
     /// The time at which a call sent at `sent` counts as stranded, if the member answers other calls at the times in
     /// `responses`. All times are in milliseconds.
     async fn stranded_at(sent: u64, responses: &[u64]) -> Option<u128> {
-        let (contacts, began) = (Contacts::default(), clock::now());
+        let contacts = Contacts::default();
+        let began = clock::now();
         let at = |millis| began + Duration::from_millis(millis);
         let respond = async {
             for millis in responses {

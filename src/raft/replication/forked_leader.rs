@@ -63,7 +63,8 @@ impl ForkedLeader {
 
     pub(super) async fn save(&self) -> io::Result<()> {
         let _saving = self.saving.lock().await;
-        let (dir, fork) = (self.log_dir.clone(), *self.fork.lock());
+        let dir = self.log_dir.clone();
+        let fork = *self.fork.lock();
         host::blocking(move || match fork {
             Some(fork) => host::replace_file(&dir, FILE, &serde_json::to_vec(&fork)?),
             None => fs::remove_file(dir.join(FILE)).and_then(|()| fs::File::open(&dir)?.sync_all()),

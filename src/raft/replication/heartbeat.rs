@@ -17,7 +17,8 @@ pub(super) async fn respond(
     raft: &Raft,
     heartbeat: AppendEntriesRequest<TypeConfig>,
 ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
-    let (leader, previous) = (heartbeat.vote, heartbeat.prev_log_id);
+    let leader = heartbeat.vote;
+    let previous = heartbeat.prev_log_id;
     let confirmed = async {
         let flushed = raft.watch_log_progress().get();
         let is_flushed = flushed.is_some_and(|point| point.vote == leader && point.last_log_id >= previous);

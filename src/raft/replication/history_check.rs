@@ -82,7 +82,8 @@ impl PeerServer {
     /// Removes a commit that may be of another history.
     pub(super) async fn check_history(&self, request: &mut Request) -> io::Result<Option<Response>> {
         if let Request::Append(rpc) = request {
-            let (sender, own_vote) = (rpc.vote.leader_id, self.leadership.vote().leader_id);
+            let sender = rpc.vote.leader_id;
+            let own_vote = self.leadership.vote().leader_id;
             rpc.leader_commit.take_if(|commit| !is_trusted(*commit, sender, own_vote));
         }
         let mut known = *self.forked_leader.fork.lock();

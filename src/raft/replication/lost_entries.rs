@@ -107,7 +107,8 @@ impl AckTracker {
             upto.remove(&id);
         }
         self.found.inc();
-        let (acknowledged, missing) = (LogIndex::new(known.index), LogIndex::new(missing.index));
+        let acknowledged = LogIndex::new(known.index);
+        let missing = LogIndex::new(missing.index);
         tracing::error!(
             member = id.get(),
             acknowledged = acknowledged.get(),
@@ -157,7 +158,8 @@ mod tests {
         assert_eq!(acknowledged.lost_entries(), [], "the conflict is after the acknowledged entries");
         acknowledged.record_response(&begin_append(2, 8, 8), &conflict);
         assert_eq!(acknowledged.lost_entries(), [], "another leader may have removed it in between");
-        let (first, second) = (begin_append(1, 8, 8), begin_append(1, 8, 9));
+        let first = begin_append(1, 8, 8);
+        let second = begin_append(1, 8, 9);
         acknowledged.record_response(&first, &conflict);
         acknowledged.record_response(&second, &conflict);
         let reported = acknowledged.lost_entries();

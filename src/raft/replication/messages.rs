@@ -622,7 +622,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_format_two_stay_readable() {
-        let (requests, responses) = (requests(), responses());
+        let requests = requests();
+        let responses = responses();
         let written = requests.iter().map(|(name, request)| (*name, encode_request(ENVELOPE, request)));
         let written = written.chain(responses.iter().map(|(name, response)| (*name, encode_response(response))));
         let stored = golden::check("peer-messages-v2", written.map(|(name, bytes)| (name, bytes.unwrap().to_vec())));
@@ -698,8 +699,8 @@ mod tests {
     fn stage_times_in_a_forward_response_are_backward_and_forward_compatible() {
         let response = Response::Forward(Err(ForwardRefusal::Unknown("why".into())));
         let times = StageTimes::default().with(Stage::Queue, Duration::ZERO).with(Stage::Fsync, Duration::from_secs(2));
-        let (plain, timed) =
-            (encode_response(&response).unwrap(), encode_timed_response(&response, times.into()).unwrap());
+        let plain = encode_response(&response).unwrap();
+        let timed = encode_timed_response(&response, times.into()).unwrap();
         assert_eq!(timed, [&plain[..], b"\x01\x00\x01\x80\x89\x7A\x00\x00"].concat());
         assert_eq!(decode_timed_response(&timed).unwrap().1.map(StageTimes::from), Some(times));
         assert_eq!(decode_timed_response(&plain).unwrap().1, None);

@@ -183,7 +183,8 @@ impl PeerClient {
 
     /// Opens a connection for pipelined requests.
     pub(in crate::raft) async fn pipe(&self, channel: Channel, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
-        let (transport, address) = (&self.peers.transport, self.member().peer_addr.clone());
+        let transport = &self.peers.transport;
+        let address = self.member().peer_addr.clone();
         if !transport.has_pipes() {
             return Ok(Box::new(SerialPipe::new(Arc::clone(transport), address, channel)));
         }
@@ -212,7 +213,8 @@ impl PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let (grants, target) = (self.lease.grants.clone(), self.target);
+            let grants = self.lease.grants.clone();
+            let target = self.target;
             Ok(if let Some(witness) = self.witness() {
                 // With one member in each site, only the witness's acknowledgements show that a reader lags.
                 grants.withhold(grants.record(target, witness.append(input)), 1)
@@ -305,7 +307,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         self.may_append()?;
         let timeout = self.append_timeout(&option);
-        let (prev, last) = (rpc.prev_log_id, last_of(&rpc));
+        let prev = rpc.prev_log_id;
+        let last = last_of(&rpc);
         let pending = self.acknowledged.begin_append(self.target, rpc.vote, prev, last);
         let request = Request::Append(rpc);
         match self.unless_stranded(clock::now(), self.call(self.channel, &request, timeout)).await? {

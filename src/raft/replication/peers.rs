@@ -102,7 +102,8 @@ impl Peers {
         request: &Request,
         timeout: Duration,
     ) -> Result<(Response, Duration), PeerError> {
-        let (member, began) = (self.located(to, member), clock::now());
+        let member = self.located(to, member);
+        let began = clock::now();
         if !self.transport.has_pipes() {
             return Ok((self.call(to, &member, Channel::Control, request, timeout).await?, began.elapsed()));
         }
@@ -131,7 +132,8 @@ impl Peers {
 
     /// Asks a member for its vote and role. That resets no timer there, and does not wait for its Raft task.
     pub(in crate::raft) async fn ping(&self, to: NodeId, member: &Member) -> Result<LeadershipStatus, PeerError> {
-        let (channel, timeout) = (Channel::Heartbeat, self.contacts.call_timeout(to));
+        let channel = Channel::Heartbeat;
+        let timeout = self.contacts.call_timeout(to);
         let mut response = self.call_located(to, member, channel, &Request::WatchLeader { hold_ms: 0 }, timeout).await;
         if matches!(response, Err(PeerError::Refused(_))) {
             // The member is of an older version.
@@ -277,8 +279,10 @@ mod tests {
     fn peers(answer: Bytes, zone: &str) -> (Peers, Arc<FixedTransport>) {
         let transport = Arc::new(FixedTransport { answer, last_request: Mutex::default() });
         let compressor = MessageCompressor::default();
-        let (cluster, me) = (ClusterId::new(1), NodeId::new(1));
-        let (book, clocks) = (AddressBook::default(), Clocks::default());
+        let cluster = ClusterId::new(1);
+        let me = NodeId::new(1);
+        let book = AddressBook::default();
+        let clocks = Clocks::default();
         (
             Peers {
                 transport: transport.clone(),
@@ -312,7 +316,8 @@ mod tests {
         ] {
             let (peers, _) = peers(answer.clone(), "");
             let request = Request::Forward { commands: Bytes::new(), timeout_ms: 1 };
-            let (to, member) = (NodeId::new(2), member(""));
+            let to = NodeId::new(2);
+            let member = member("");
             let call = peers.call(to, &member, Channel::Forward, &request, Duration::from_secs(1));
             let error = call.await.unwrap_err();
             assert_eq!(error.may_have_arrived(), may_have_arrived, "{answer:?}: {error}");
@@ -333,7 +338,8 @@ mod tests {
     #[tokio::test]
     async fn commands_are_compressed_only_between_zones() {
         let answer = encode_response(&Response::Forward(Ok(Vec::new()))).unwrap();
-        let (large, small) = (Bytes::from(vec![7; 100_000]), Bytes::from(vec![7; 100]));
+        let large = Bytes::from(vec![7; 100_000]);
+        let small = Bytes::from(vec![7; 100]);
         for (mine, theirs, commands, expected) in [
             ("dc1", "dc2", &large, Form::Zstd),
             ("dc1", "dc2", &small, Form::Plain),
@@ -343,7 +349,8 @@ mod tests {
         ] {
             let (peers, transport) = peers(answer.clone(), mine);
             let request = Request::Forward { commands: commands.clone(), timeout_ms: 1 };
-            let (to, limit) = (NodeId::new(2), Duration::from_secs(1));
+            let to = NodeId::new(2);
+            let limit = Duration::from_secs(1);
             peers.call(to, &member(theirs), Channel::Forward, &request, limit).await.unwrap();
             let last_request = transport.last_request.lock().clone();
             assert_eq!(form(&last_request), Some(expected), "{mine} {theirs} {}", commands.len());

@@ -46,7 +46,8 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let timeout = client.append_timeout(option);
-    let (sent, last_response_at) = (VecDeque::new(), clock::now());
+    let sent = VecDeque::new();
+    let last_response_at = clock::now();
     let pipeline =
         Pipeline { client, timeout, input, input_ended: false, pipe: None, sent, last_response_at, service_time: None };
     Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
@@ -85,7 +86,8 @@ where
             if self.input_ended && self.sent.is_empty() {
                 return Ok(None);
             }
-            let (may_send, due) = (self.has_capacity() && !self.input_ended, self.due());
+            let may_send = self.has_capacity() && !self.input_ended;
+            let due = self.due();
             let since = self.sent.front().map(|front| front.at.max(self.last_response_at));
             tokio::select! {
                 biased;
@@ -127,7 +129,8 @@ where
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
         self.client.may_append()?;
         let at = clock::now();
-        let (prev, last) = (request.prev_log_id, last_of(&request));
+        let prev = request.prev_log_id;
+        let last = last_of(&request);
         let pending = self.client.acknowledged.begin_append(self.client.target(), request.vote, prev, last);
         let request = Request::Append(request);
         let mut pipe = match self.pipe.take() {
@@ -293,10 +296,12 @@ mod tests {
         far: bool,
         requests: Vec<AppendEntriesRequest<TypeConfig>>,
     ) -> Vec<Option<LogId>> {
-        let (book, transport) = (AddressBook::default(), Arc::new(member.clone()));
+        let book = AddressBook::default();
+        let transport = Arc::new(member.clone());
         let location = |zone: &str| MemberLocation { name: "n2".into(), peer_addr: "n2:1".into(), zone: zone.into() };
         book.set(BTreeMap::from([(ME, location("dc1")), (OTHER, location(if far { "dc2" } else { "dc1" }))]));
-        let (compressor, clocks) = (MessageCompressor::default(), Clocks::default());
+        let compressor = MessageCompressor::default();
+        let clocks = Clocks::default();
         let peers = Peers {
             transport,
             cluster: CLUSTER,
@@ -310,7 +315,12 @@ mod tests {
             witness: Default::default(),
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
-        let (refusals, acknowledged, votes, lease, voter_logs, log) = Default::default();
+        let refusals = Default::default();
+        let acknowledged = Default::default();
+        let votes = Default::default();
+        let lease = Default::default();
+        let voter_logs = Default::default();
+        let log = Default::default();
         let mut network = NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs, log };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
@@ -320,7 +330,8 @@ mod tests {
 
     #[tokio::test]
     async fn appends_to_another_zone_are_compressed_and_answered_in_order() {
-        let (member, requests) = (FakeMember::default(), appends(&[300_000, 100, 30_000]));
+        let member = FakeMember::default();
+        let requests = appends(&[300_000, 100, 30_000]);
         let matched = send(&member, true, requests.clone()).await;
         assert_eq!(matched, [Some(log_id(11)), Some(log_id(12)), Some(log_id(13))]);
         let forms = [Form::Zstd, Form::Plain, Form::Zstd];
@@ -336,7 +347,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_timeout_of_an_append_includes_its_transmission_time() {
-        let (member, large) = (FakeMember::default(), 16 * 1024 * 1024);
+        let member = FakeMember::default();
+        let large = 16 * 1024 * 1024;
         send(&member, false, appends(&[100, large])).await;
         let timeouts: Vec<Duration> = member.received.lock().iter().map(|(_, timeout)| *timeout).collect();
         assert!(timeouts[0] >= TIMEOUT && timeouts[0] < TIMEOUT * 2, "{timeouts:?}");

@@ -53,7 +53,8 @@ impl QuorumWatch {
     pub(in crate::raft) async fn run(self) {
         loop {
             let mut changes = self.leadership.subscribe();
-            let (vote, membership) = (self.leadership.vote(), self.leadership.membership());
+            let vote = self.leadership.vote();
+            let membership = self.leadership.membership();
             let watch = async {
                 if self.leadership.leader() == Leader::Me && membership.membership().nodes().count() > 1 {
                     let steps = Steps::default();
@@ -73,9 +74,11 @@ impl QuorumWatch {
 
     /// Counts the steps without an acknowledgement, and ends openraft's backoff for each member that is back.
     async fn count(&self, steps: &Steps, membership: &StoredMembership) {
-        let (metrics, absence) = (self.raft.metrics(), self.timers.heartbeat * ABSENT_HEARTBEATS);
+        let metrics = self.raft.metrics();
+        let absence = self.timers.heartbeat * ABSENT_HEARTBEATS;
         let is_alone = is_quorum(membership, &BTreeSet::from([self.peers.me]));
-        let (mut acked, mut absent) = (None, BTreeSet::new());
+        let mut acked = None;
+        let mut absent = BTreeSet::new();
         loop {
             tokio::time::sleep(self.timers.silence_step()).await;
             let before = std::mem::replace(&mut acked, metrics.borrow_watched().last_quorum_acked);

@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn the_latest_rejection_is_reported_until_it_expires() {
-        let (refusals, start) = (Rejections::default(), clock::now());
+        let refusals = Rejections::default();
+        let start = clock::now();
         assert_eq!(refusals.recent(), None);
         refusals.note_at(start, NodeId::new(2), "h2:1", "no");
         refusals.note_at(start + LOG_INTERVAL / 2, NodeId::new(3), "h3:1", "never");
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn the_same_rejection_is_logged_once_per_interval() {
-        let (refusals, start) = (Rejections::default(), clock::now());
+        let refusals = Rejections::default();
+        let start = clock::now();
         for (at, reason, logged_at) in [
             (start, "no", start),
             (start + LOG_INTERVAL / 2, "no", start),

@@ -171,7 +171,8 @@ impl PeerServer {
         request: Request,
         hint: &mut Option<Vec<LogId>>,
     ) -> io::Result<Response> {
-        let (detector, witness) = (self.leadership.detector(), &self.read_index.peers.witness);
+        let detector = self.leadership.detector();
+        let witness = &self.read_index.peers.witness;
         Ok(match request {
             Request::Append(rpc) => Response::Append(self.append(channel, rpc, hint).await?),
             Request::Vote(rpc) | Request::PreVote(rpc) if witness.bars_vote(&rpc, &self.leadership.membership()) => {
@@ -235,7 +236,8 @@ impl PeerServer {
     }
 
     fn health(&self, from: NodeId, yielding: Option<Vote>) -> Response {
-        let (contacts, detector) = (&self.read_index.peers.contacts, self.leadership.detector());
+        let contacts = &self.read_index.peers.contacts;
+        let detector = self.leadership.detector();
         contacts.note_call(from);
         if let Some(leader) = yielding.filter(|vote| vote.leader_id.node_id == from && *vote == self.leadership.vote())
         {
@@ -253,7 +255,8 @@ impl PeerServer {
             self.shutdown.run_until_cancelled(held).await;
         }
         // Use the published vote and role. Raft's own task waits for an fsync whenever the log starts a new file.
-        let (vote, leads) = (self.leadership.vote(), self.leadership.leader() == Leader::Me);
+        let vote = self.leadership.vote();
+        let leads = self.leadership.leader() == Leader::Me;
         self.report(LeadershipStatus { vote, leads, committed: None, membership: None })
     }
 

@@ -66,7 +66,8 @@ impl PeerServer {
 
     pub(super) async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
         self.leadership.heard();
-        let (snapshots, mut receiver) = (&self.state.snapshots, self.receiver.lock().await);
+        let snapshots = &self.state.snapshots;
+        let mut receiver = self.receiver.lock().await;
         if (receiver.is_out_of_space() || snapshots.disk.check_snapshot(snapshots.dir(), 0).is_err())
             && let Some(offer) = receiver.offer()
         {
@@ -92,7 +93,8 @@ impl PeerServer {
             let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other)?;
             return Ok(SnapshotResponse::new(vote));
         }
-        let (raft, snapshots) = (self.raft.clone(), Arc::clone(&self.state.snapshots));
+        let raft = self.raft.clone();
+        let snapshots = Arc::clone(&self.state.snapshots);
         self.run_installation(async move {
             let file = receiver.end(&offer).await.map_err(io::Error::other)?;
             install(raft, snapshots, receiver, file, (offer.vote, offer.meta.last_log_id)).await
@@ -102,7 +104,8 @@ impl PeerServer {
 
     /// The newest leader or candidate that another member knows, if it responds.
     pub(in crate::raft) async fn leader_known_to(&self, id: NodeId) -> Option<LeaderId> {
-        let (member, timeout) = (self.leadership.roster().members.remove(&id)?, self.read_index.timers.election_max);
+        let member = self.leadership.roster().members.remove(&id)?;
+        let timeout = self.read_index.timers.election_max;
         let call =
             self.read_index.peers.call_located(id, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout);
         match call.await {
@@ -125,7 +128,8 @@ impl PeerServer {
     /// Installs the file of a refill, as if the leader of `vote` had sent it. Raft ignores it if the vote is outdated.
     pub(in crate::raft) async fn install_refill(&self, sha256: [u8; 32], vote: Vote, last: LogId) -> io::Result<()> {
         let mut receiver = Arc::clone(&self.receiver).lock_owned().await;
-        let (raft, snapshots) = (self.raft.clone(), Arc::clone(&self.state.snapshots));
+        let raft = self.raft.clone();
+        let snapshots = Arc::clone(&self.state.snapshots);
         self.run_installation(async move {
             let file = receiver.load_file(snapshots.refill_path(), sha256).await?;
             install(raft, snapshots, receiver, file, (vote, Some(last))).await.map(drop)
@@ -169,7 +173,8 @@ async fn install(
         receiver.abandon().await?;
         return Err(reject(&snapshots, last));
     }
-    let (path, is_preloaded) = (incoming.clone(), preloaded.is_some());
+    let path = incoming.clone();
+    let is_preloaded = preloaded.is_some();
     let adopt = move || match (preloaded, fingerprint) {
         (Some(state), _) => snapshots.adopt_preloaded(&path, fingerprint, state),
         (None, Fingerprint::File(sha256)) => snapshots.adopt_copy(&path, sha256),

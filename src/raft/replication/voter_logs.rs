@@ -160,7 +160,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_log_position_from_a_vote_is_used_for_one_match_index_search_and_expires() {
-        let (request, [used, old]) = (append(15, 21), [(); 2].map(|()| after_vote(3, true, (2, 20))));
+        let request = append(15, 21);
+        let [used, old] = [(); 2].map(|()| after_vote(3, true, (2, 20)));
         assert_eq!([(); 2].map(|()| used.acknowledge(VOTER, &request)), [Some(id((2, 20))), None]);
         assert!(old.has(VOTER));
         tokio::time::advance(EVIDENCE_AGE_MAX).await;

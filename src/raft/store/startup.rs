@@ -77,7 +77,8 @@ pub(in crate::raft) struct UncheckedState(Result<Result<StartedMachine, storage:
 impl UncheckedState {
     /// Has no time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
     pub(in crate::raft) async fn open(generations: &Generations, config: &StateConfig) -> Self {
-        let (generations, config) = (generations.clone(), config.clone());
+        let generations = generations.clone();
+        let config = config.clone();
         Self(host::blocking(move || open_newest(&generations, config)).await)
     }
 
@@ -149,9 +150,12 @@ async fn with_newer_snapshot(
     snapshots: &Arc<SnapshotStore>,
     config: &StateConfig,
 ) -> Result<StartedMachine, StartupError> {
-    let (position, mut old) = (started.machine.applied().position, Some(started));
+    let position = started.machine.applied().position;
+    let mut old = Some(started);
     for snapshot in newest_first(snapshots).take_while(|snapshot| snapshot.meta().position > position) {
-        let (generations, snapshots, config) = (generations.clone(), Arc::clone(snapshots), config.clone());
+        let generations = generations.clone();
+        let snapshots = Arc::clone(snapshots);
+        let config = config.clone();
         let loading = host::blocking(move || {
             let loaded = load_or_replace(&generations, &snapshots, &snapshot, &mut old, &config);
             (loaded.inspect_err(|error| mark_if_corrupt(&snapshot, error)), old)
@@ -252,7 +256,8 @@ fn rebuild(
     config: &StateConfig,
     may_repair_values: bool,
 ) -> Result<StartedMachine, StartupError> {
-    let (mut unread, mut linked) = (snapshots.unread(extent.purged.map(Into::into)), Vec::new());
+    let mut unread = snapshots.unread(extent.purged.map(Into::into));
+    let mut linked = Vec::new();
     for snapshot in newest_first(snapshots) {
         if snapshot.meta().position < extent.purged.map(Into::into) {
             break;

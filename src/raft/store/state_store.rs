@@ -297,8 +297,10 @@ impl StateStore {
             return Ok(false);
         }
         let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
-        let (from, to) = (next(self.applied.borrow().position), next(log.committed()));
-        let (reader, started) = (self.reader.load_full(), clock::now());
+        let from = next(self.applied.borrow().position);
+        let to = next(log.committed());
+        let reader = self.reader.load_full();
+        let started = clock::now();
         let is_large = reader.row_bytes().is_ok_and(|bytes| bytes >= READ_AHEAD_ROW_BYTES_MIN);
         for first in (from..to).step_by(REPLAY_ENTRIES) {
             // If the log has a gap, leave it to openraft to report.
@@ -336,8 +338,10 @@ impl StateStore {
     {
         let backlog = self.pause_for_backlog().await;
         let started = clock::now();
-        let (mut replies, mut deliveries) = (Vec::new(), Vec::new());
-        let (mut count, mut spent) = (0_u32, 0);
+        let mut replies = Vec::new();
+        let mut deliveries = Vec::new();
+        let mut count = 0_u32;
+        let mut spent = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             while !self.has_capacity() && !self.integrity.is_broken() {
                 // A checkpoint writes only published records.
@@ -428,7 +432,8 @@ impl StateStore {
     }
 
     async fn install(&mut self, snapshot: SnapshotHandle) -> io::Result<()> {
-        let (generations, config) = (self.generations.clone(), self.config.clone());
+        let generations = self.generations.clone();
+        let config = self.config.clone();
         let snapshots = self.snapshots.clone();
         let loaded = background::run("snapshot-load", move || {
             snapshots.keep(&snapshot).map_err(io::Error::other)?;
@@ -573,7 +578,8 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         if self.integrity.status().has_fenced_state() {
             return None;
         }
-        let (integrity, replacements) = (self.integrity.clone(), self.integrity.status().replacements);
+        let integrity = self.integrity.clone();
+        let replacements = self.integrity.status().replacements;
         let guard = SnapshotGuard { integrity, replacements, applied: self.applied.subscribe() };
         Some(SnapshotBuilder { guard: Some(guard), ..self.get_snapshot_builder().await })
     }

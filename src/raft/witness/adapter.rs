@@ -64,7 +64,8 @@ impl WitnessClient {
                 return Some((Err(unreachable()), None));
             }
             let AppendEntriesRequest { vote, prev_log_id, entries: sent, .. } = input.next().await?;
-            let (last, entries) = (sent.last().map(|entry| entry.log_id).or(prev_log_id), entries + sent.len());
+            let last = sent.last().map(|entry| entry.log_id).or(prev_log_id);
+            let entries = entries + sent.len();
             drop(sent);
             Some(match tokio::time::timeout(APPEND_TIMEOUT, client.flushed(vote.leader_id, last)).await {
                 // Skip ahead, or openraft would read the whole log since the last engagement.
@@ -77,7 +78,8 @@ impl WitnessClient {
 
     /// Grants the vote that `candidate` has written before it campaigned (W7).
     pub(in crate::raft) async fn vote(&self, request: &VoteRequest) -> Option<VoteResponse<TypeConfig>> {
-        let (candidate, last) = (request.vote.leader_id, request.last_log_id);
+        let candidate = request.vote.leader_id;
+        let last = request.last_log_id;
         if request.leadership_transfer {
             let series = self.state.series_of(self.id)?;
             let newest = series.read().await.ok()?;

@@ -55,7 +55,8 @@ pub(in crate::raft) fn has_witness_vote(node: &Failover) -> bool {
     let state = &node.peers.witness;
     let series = state.series.lock().1.upgrade().filter(|series| series.report().is_reachable());
     let Some(Version { record, .. }) = series.and_then(|series| series.cached()) else { return false };
-    let (local, earlier) = (local_state(node), state.rollback.lock().clone().filter(|known| known.is_certain));
+    let local = local_state(node);
+    let earlier = state.rollback.lock().clone().filter(|known| known.is_certain);
     let is_intact = earlier.into_iter().chain(Rollback::find(&record, &local)).all(|found| found.is_repaired(&local));
     is_intact && record.trusts(local.me) && record.accepts(local.last)
 }
@@ -109,7 +110,8 @@ impl Candidate<'_> {
     }
 
     fn may_ask(&self, Version { record, seen_at, .. }: &Version, period: LeaderlessPeriod) -> bool {
-        let (timers, me) = (self.node.timers, self.node.peers.me);
+        let timers = self.node.timers;
+        let me = self.node.peers.me;
         let contacts = &self.node.peers.contacts;
         let wait = if record.is_engaged() {
             // The other site can't compete.
@@ -146,7 +148,8 @@ impl Candidate<'_> {
     }
 
     async fn campaign(&self, period: LeaderlessPeriod) -> Option<()> {
-        let (node, vote) = (self.node, self.node.leadership.vote());
+        let node = self.node;
+        let vote = self.node.leadership.vote();
         node.votes.promise_ended().await;
         let known = self.series.cached()?.record;
         // The write deposes an engaged leader, so a replica must agree that there is none.

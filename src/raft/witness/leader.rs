@@ -60,7 +60,8 @@ impl WitnessLeader<'_> {
 
     /// Updates the decision at each tick, also while the store is slow.
     async fn track(&self) {
-        let (Failover { peers, timers, raft, .. }, state) = (self.node, self.state());
+        let Failover { peers, timers, raft, .. } = self.node;
+        let state = self.state();
         let mut has_won_with_witness =
             state.granted_vote.lock().as_ref().is_some_and(|(_, record)| record.vote() == self.vote.leader_id);
         let mut tracker = ProgressTracker::default();
@@ -68,12 +69,14 @@ impl WitnessLeader<'_> {
             tokio::time::sleep(TICK).await;
             if peers.contacts.own_health().yielding.is_some() {
                 // The others lag only because they get no entries, and an engagement would bar them from the election.
-                (tracker, *self.decision.lock()) = (ProgressTracker::default(), Decision::Wait);
+                tracker = ProgressTracker::default();
+                *self.decision.lock() = Decision::Wait;
                 continue;
             }
             let metrics = raft.metrics().borrow_watched().clone();
             let Some(flushed) = self.flushed(&metrics, peers.me) else { continue };
-            let (stopping, report) = (state.stopping_members(), self.series.report());
+            let stopping = state.stopping_members();
+            let report = self.series.report();
             let responds =
                 |id| id == peers.me || (peers.contacts.responds_in_time(id) && !peers.contacts.has_worse_disk(id));
             let voters = voters(&metrics.membership_config).into_iter().map(|(id, _)| id);
@@ -102,17 +105,20 @@ impl WitnessLeader<'_> {
     /// Carries out the decisions. Only this loop writes for the leader, so its writes are in order (W3).
     async fn write(&self) {
         // An engagement without a response may still be stored, until a later write has taken its number.
-        let (mut may_be_engaged, mut floor) = (false, None);
+        let mut may_be_engaged = false;
+        let mut floor = None;
         let mut floor_due = clock::now();
         loop {
             tokio::time::sleep(TICK).await;
-            let (decision, report) = (self.decision.lock().clone(), self.series.report());
+            let decision = self.decision.lock().clone();
+            let report = self.series.report();
             let counted = self.state().counted_replicas();
             let result = match decision {
                 // Stopping a whole cluster must not leave it dependent on one site.
                 Decision::Engage(_) if *self.state().stop.borrow() != StopPhase::Running => continue,
                 Decision::Engage(replicas) if counted.is_empty() || (counted != replicas && report.is_reachable()) => {
-                    (may_be_engaged, floor) = (true, None);
+                    may_be_engaged = true;
+                    floor = None;
                     floor_due = clock::now();
                     self.engage(replicas).await
                 }
@@ -151,7 +157,8 @@ impl WitnessLeader<'_> {
 
     /// W4
     async fn engage(&self, replicas: BTreeSet<NodeId>) -> Option<()> {
-        let (raft, leader) = (&self.node.raft, self.vote.leader_id);
+        let raft = &self.node.raft;
+        let leader = self.vote.leader_id;
         let newest = self.read().await.filter(|newest| !is_rolled_back(self.node, &newest.record))?;
         // The store may have been slow.
         matches!(&*self.decision.lock(), Decision::Engage(wanted) if *wanted == replicas).then_some(())?;
@@ -219,7 +226,8 @@ impl WitnessLeader<'_> {
 
     /// Passes the replicas' progress to the adapter (W5).
     async fn acknowledge(&self) {
-        let (mut engagements, mut metrics) = (self.state().engagement.subscribe(), self.node.raft.metrics());
+        let mut engagements = self.state().engagement.subscribe();
+        let mut metrics = self.node.raft.metrics();
         loop {
             self.state().engagement.send_if_modified(|engagement| {
                 let Some(engagement) = engagement else { return false };
@@ -237,7 +245,8 @@ impl WitnessLeader<'_> {
 
     /// Ends a leadership that can't use the witness any more, because openraft's leaders never campaign with it.
     async fn step_down(&self) {
-        let (mut transferring, next_term) = (TICK, self.vote.leader_id.term.next());
+        let mut transferring = TICK;
+        let next_term = self.vote.leader_id.term.next();
         loop {
             tokio::time::sleep(TICK).await;
             transferring += TICK * u32::from(self.node.lease.has_ended(self.vote));

@@ -321,11 +321,14 @@ impl Series {
                 objects.name(known)
             ));
         }
-        let (mut number, mut step, mut is_bounded) = (known, 1_u64, false);
+        let mut number = known;
+        let mut step = 1_u64;
+        let mut is_bounded = false;
         loop {
             is_bounded |= next.is_none();
             if let Some(record) = next {
-                (number, newest) = (number + step, record);
+                number += step;
+                newest = record;
             }
             step = if is_bounded { step / 2 } else { step * 2 };
             if step == 0 {

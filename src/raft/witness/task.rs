@@ -31,7 +31,8 @@ const AUDIT_DELAY_MAX: Duration = Duration::from_secs(8);
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 pub(in crate::raft) async fn run(node: Failover) {
-    let (node, state) = (&node, &node.peers.witness);
+    let node = &node;
+    let state = &node.peers.witness;
     lost_floor::load(node);
     let Ok(Some(stores)) = state.stores.subscribe().wait_for(Option::is_some).await else { return };
     let current = || WitnessLocation::of(&node.leadership.membership());
@@ -62,7 +63,8 @@ async fn restart_on_change<T: Clone + PartialEq, F: Future<Output = ()>>(
     work: impl Fn(T) -> F,
 ) {
     loop {
-        let (mut changes, value) = (leadership.subscribe(), current());
+        let mut changes = leadership.subscribe();
+        let value = current();
         let working = async {
             if let Some(value) = value.clone() {
                 Box::pin(work(value)).await;

@@ -75,12 +75,14 @@ impl Member {
 
     fn measure(&self) -> Measurements {
         let rows = self.values / ROWS_DIVISOR;
-        let (state, log) = (rows + self.values + self.garbage, self.last - self.purged);
+        let state = rows + self.values + self.garbage;
+        let log = self.last - self.purged;
         let retained = self.snapshots.iter().map(|file| file.surplus).max().unwrap();
         let snapshot_files: u64 = self.snapshots.iter().map(|file| file.values / ROWS_DIVISOR).sum();
         let own_bytes = state + log + retained + snapshot_files;
         assert!(own_bytes < DISK, "the disk is full: {self:?}");
-        let (space, parts) = (DiskSpace { free: DISK - own_bytes, size: DISK }, vec![LOG, STATE, SNAPSHOTS]);
+        let space = DiskSpace { free: DISK - own_bytes, size: DISK };
+        let parts = vec![LOG, STATE, SNAPSHOTS];
         let file = |file: &ModelSnapshot| SnapshotFileSizes {
             index: Some(file.index),
             data: file.values,
@@ -129,7 +131,9 @@ impl Member {
     }
 
     fn restart(&mut self) {
-        (self.policy, self.started_at, self.report) = (None, self.last, DiskReport::UNKNOWN);
+        self.policy = None;
+        self.started_at = self.last;
+        self.report = DiskReport::UNKNOWN;
         self.release_snapshots();
         self.step();
         self.step();
@@ -158,7 +162,9 @@ impl Member {
     }
 
     fn take_snapshot(&mut self) {
-        let (index, values, mut rank) = (self.last, self.values, 0);
+        let index = self.last;
+        let values = self.values;
+        let mut rank = 0;
         self.snapshots.retain(|file| {
             rank += u32::from(file.index != index);
             file.is_held || file.index != index && rank == 1
@@ -195,7 +201,9 @@ impl Member {
 
     fn delete(&mut self, percent: u64) {
         let bytes = self.values * percent / 100;
-        (self.values, self.garbage, self.last) = (self.values - bytes, self.garbage + bytes, self.last + 1);
+        self.values -= bytes;
+        self.garbage += bytes;
+        self.last += 1;
     }
 
     /// Whether a snapshot of as much incompressible data as this member has can be received and loaded.
@@ -211,7 +219,9 @@ impl Member {
             !self.is_catch_up_blocked
         });
         assert!(fits, "a catch-up never fits: {self:?}");
-        (self.garbage, self.purged, self.snapshots) = (0, self.last, Vec::new());
+        self.garbage = 0;
+        self.purged = self.last;
+        self.snapshots = Vec::new();
         self.take_snapshot();
     }
 }
@@ -219,10 +229,13 @@ impl Member {
 #[test]
 fn for_three_months_the_disk_never_fills_a_catch_up_fits_and_writes_resume() {
     for seed in 0..3 {
-        let (mut random, mut member) = (SmallRng::seed_from_u64(seed), Member::new(SNAPSHOT_LOG));
-        let (mut largest, mut rejected) = (0, 0);
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut member = Member::new(SNAPSHOT_LOG);
+        let mut largest = 0;
+        let mut rejected = 0;
         for _ in 0..90 {
-            let (bytes, new_percent) = (random.random_range(MIB..24 * MIB), [0, 5, 50][random.random_range(0..3)]);
+            let bytes = random.random_range(MIB..24 * MIB);
+            let new_percent = [0, 5, 50][random.random_range(0..3)];
             // An archive is down for the day.
             member.archived = random.random_ratio(1, 5).then_some(member.last);
             for minute in 0..DAY {
@@ -270,7 +283,8 @@ fn a_store_that_is_too_large_for_a_catch_up_accepts_writes_with_a_warning_until_
 #[test]
 fn a_stale_member_decides_on_the_reserve_only_after_it_has_caught_up() {
     for (values, reserves) in [(DISK / 100, true), (DISK / 5 * 2, false)] {
-        let (member, early) = (Member::new(values), Measurements { is_stale: true, ..Member::new(MIB).measure() });
+        let member = Member::new(values);
+        let early = Measurements { is_stale: true, ..Member::new(MIB).measure() };
         let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &early);
         policy.decide(member.now, &early);
         policy.decide(member.now + FITS_FOR, &early);
@@ -350,7 +364,9 @@ fn writes_during_a_refill_stop_before_they_take_its_space_and_resume_with_more_s
 fn purge_with(spare: u64, archived: u64, has_log_disk: bool) -> Option<u64> {
     let mut member = Member::new(DISK / 100);
     let needed = 100 * MIB;
-    (member.archived, member.purged, member.last) = (Some(archived), archived.min(needed), 400 * MIB);
+    member.archived = Some(archived);
+    member.purged = archived.min(needed);
+    member.last = 400 * MIB;
     member.take_snapshot();
     let mut sizes = member.measure();
     sizes.log.needed = Some(needed);
@@ -374,7 +390,9 @@ fn the_log_for_members_and_then_for_the_archive_is_purged_before_its_disk_reject
 #[test]
 fn a_full_disk_does_not_cost_an_archive_that_keeps_up_its_last_entries() {
     let mut member = Member::new(DISK / 100);
-    (member.archived, member.purged, member.last) = (Some(390 * MIB), 390 * MIB, 400 * MIB);
+    member.archived = Some(390 * MIB);
+    member.purged = 390 * MIB;
+    member.last = 400 * MIB;
     member.take_snapshot();
     let mut sizes = member.measure();
     sizes.disks[0].space.free = 0;
@@ -383,7 +401,8 @@ fn a_full_disk_does_not_cost_an_archive_that_keeps_up_its_last_entries() {
 
 #[test]
 fn free_pages_of_the_state_store_reject_no_write() {
-    let (member, rows) = (Member::new(0), DISK / 5);
+    let member = Member::new(0);
+    let rows = DISK / 5;
     let mut sizes = member.measure();
     sizes.state = StateSizes { bytes: Some(2 * rows), rows: 2 * rows, live_rows: rows, ..sizes.state };
     sizes.snapshots.next = NextSnapshotSizes { rewrite: rows, reserve: rows, data: rows };
@@ -417,7 +436,8 @@ fn a_snapshot_waits_for_an_overdue_compaction_even_on_a_low_disk_unless_compacti
         let mut member = Member::new(0);
         member.last = 2 * SNAPSHOT_LOG;
         let mut sizes = Measurements { is_short: true, ..member.measure() };
-        (sizes.state.compaction, sizes.state.is_compaction_overdue) = (CompactionStatus::Running, is_overdue);
+        sizes.state.compaction = CompactionStatus::Running;
+        sizes.state.is_compaction_overdue = is_overdue;
         sizes.disks[0].space.free = free;
         Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &sizes).decide(member.now, &sizes).snapshot
     };
@@ -433,11 +453,16 @@ fn a_low_disk_shrinks_a_state_store_with_many_free_pages_until_that_frees_nothin
     let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &member.measure());
     let shrinks = |(is_short, rows, free): (bool, u64, u64)| {
         let mut sizes = Measurements { is_short, ..member.measure() };
-        (sizes.state.rows, sizes.state.live_rows, sizes.disks[0].space.free) = (rows * MIB, 1_000 * MIB, free * MIB);
+        sizes.state.rows = rows * MIB;
+        sizes.state.live_rows = 1_000 * MIB;
+        sizes.disks[0].space.free = free * MIB;
         policy.decide(member.now, &sizes).shrinks_state
     };
-    let (ample, exhausted, dense) = ((false, 4_000, 9_000), (true, 4_000, 1), (true, 1_400, 100));
-    let (sparse, smaller) = ((true, 4_000, 100), (true, 2_000, 100));
+    let ample = (false, 4_000, 9_000);
+    let exhausted = (true, 4_000, 1);
+    let dense = (true, 1_400, 100);
+    let sparse = (true, 4_000, 100);
+    let smaller = (true, 2_000, 100);
     assert_eq!(
         [ample, exhausted, sparse, smaller, smaller, dense, smaller].map(shrinks),
         [false, false, true, true, false, false, true]
@@ -448,12 +473,14 @@ fn a_low_disk_shrinks_a_state_store_with_many_free_pages_until_that_frees_nothin
 fn a_member_that_applies_slowly_keeps_the_space_for_the_snapshot_that_frees_its_log() {
     let mut member = Member::new(0);
     member.snapshots[0].index = MIB;
-    let (gauge, snapshot_bytes) = (DiskGauge::default(), DISK / 8);
+    let gauge = DiskGauge::default();
+    let snapshot_bytes = DISK / 8;
     let mut policy = Policy::new(SNAPSHOT_LOG, NodeId::new(1), member.now, &member.measure());
     // Returns whether entries are accepted, whether the snapshot fits, and whether it is due.
     let mut measure = |member: &Member, applied: u64, free_max: u64| {
         let mut sizes = Measurements { is_short: gauge.report().is_short, ..member.measure() };
-        (sizes.state.applied, sizes.snapshots.next.reserve) = (Some(applied), snapshot_bytes);
+        sizes.state.applied = Some(applied);
+        sizes.snapshots.next.reserve = snapshot_bytes;
         let free = sizes.disks[0].space.free.min(free_max);
         sizes.disks[0].space.free = free;
         let decisions =

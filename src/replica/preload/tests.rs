@@ -54,11 +54,9 @@ fn source() -> StateMachine {
 
 impl Fixture {
     fn new(is_encrypted: bool) -> Self {
-        let (dir, leader, source) = (
-            crate::test_support::files::store_dir().unwrap(),
-            crate::test_support::files::store_dir().unwrap(),
-            source(),
-        );
+        let dir = crate::test_support::files::store_dir().unwrap();
+        let leader = crate::test_support::files::store_dir().unwrap();
+        let source = source();
         let file = SnapshotStore::open(leader.path(), ClusterId::new(7)).unwrap().write(&source.pin()).unwrap();
         if is_encrypted {
             encryption::unlock(dir.path(), Keyring::ephemeral());
@@ -123,8 +121,10 @@ async fn a_snapshot_is_loaded_during_its_transfer_and_becomes_the_next_generatio
 
 #[tokio::test]
 async fn corruption_found_late_in_a_snapshot_discards_the_preloaded_state() {
-    let (fixture, other) = (Fixture::new(false), Fixture::new(false));
-    let (whole, end) = (&fixture.snapshot, fixture.snapshot.len());
+    let fixture = Fixture::new(false);
+    let other = Fixture::new(false);
+    let whole = &fixture.snapshot;
+    let end = fixture.snapshot.len();
     let flipped = |at: usize| [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat();
     let cases = [
         ("a block", flipped(end / 2)),

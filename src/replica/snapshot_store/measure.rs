@@ -28,7 +28,8 @@ struct ListedFile {
 
 fn list(folder: &Path) -> Listing {
     let files = entries(folder).filter_map(|entry| {
-        let (file, number) = (entry.metadata().ok()?, entry.path().file_stem()?.to_str()?.parse().ok());
+        let file = entry.metadata().ok()?;
+        let number = entry.path().file_stem()?.to_str()?.parse().ok();
         Some(((file.dev(), file.ino()), ListedFile { number, bytes: file.len() }))
     });
     files.collect()
@@ -63,8 +64,10 @@ impl SnapshotStore {
     }
 
     fn measure_state(&self, reader: &StateReader) -> StateSizes {
-        let (applied, overlay) = (reader.applied(), reader.overlay_bytes() as u64);
-        let (bytes, (values, garbage)) = (reader.engine_bytes().ok(), reader.live_and_garbage_bytes());
+        let applied = reader.applied();
+        let overlay = reader.overlay_bytes() as u64;
+        let bytes = reader.engine_bytes().ok();
+        let (values, garbage) = reader.live_and_garbage_bytes();
         let compaction = if reader.is_removing_versions() {
             CompactionStatus::Running
         } else if reader.has_versions_to_remove() {
@@ -94,16 +97,21 @@ impl SnapshotStore {
         let is_wrong_kind = self.check_kind(reader);
         // No handle is held during the listings, because it would keep its snapshot from being replaced.
         let describe = |file: &SnapshotHandle| {
-            let (index, data, is_in_use) = (file.last_index(), file.data_bytes(), file.is_in_use());
+            let index = file.last_index();
+            let data = file.data_bytes();
+            let is_in_use = file.is_in_use();
             let sizes = SnapshotFileSizes { index, data, is_in_use, ..SnapshotFileSizes::default() };
             (sizes, file.folder().map(Path::to_owned), file.has_copies())
         };
         let intact: Vec<_> = self.files.lock().iter().filter(|file| !file.is_corrupt()).map(describe).collect();
-        let (mut in_use, numbers) = (list(&state_dir.join("values")), reader.value_files().unwrap_or_default());
+        let mut in_use = list(&state_dir.join("values"));
+        let numbers = reader.value_files().unwrap_or_default();
         // An engine in memory has no files to link, so its snapshots have copies too.
         let is_in_memory = in_use.is_empty();
         in_use.extend(list(&data_dir_of(&self.dir).join(disks::LOG)));
-        let (mut files, mut all, mut current_copies) = (Vec::new(), Listing::new(), Listing::new());
+        let mut files = Vec::new();
+        let mut all = Listing::new();
+        let mut current_copies = Listing::new();
         for (mut sizes, folder, has_copies) in intact {
             if let Some(listing) = folder.as_deref().map(list) {
                 if is_in_memory || is_sole_voter && has_copies && files.is_empty() {

@@ -50,7 +50,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_long_build_is_not_stuck_but_one_that_fails_or_never_starts_is() {
-        let (progress, long) = (BuildProgress::default(), CHECK_INTERVAL * 10);
+        let progress = BuildProgress::default();
+        let long = CHECK_INTERVAL * 10;
         assert!(timeout(long, progress.stuck()).await.is_ok());
         progress.begin();
         let mut stuck = std::pin::pin!(progress.stuck());

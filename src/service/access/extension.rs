@@ -75,7 +75,8 @@ impl SessionExtender {
             return None;
         }
         self.task.call_once(|| self.node.spawn_until_stopped(Arc::clone(self).run()));
-        let (is_valid, mut last_uses) = (token.is_valid_at(clock::wall()), self.last_uses.lock());
+        let is_valid = token.is_valid_at(clock::wall());
+        let mut last_uses = self.last_uses.lock();
         if is_valid && !last_uses.contains_key(id) {
             last_uses.insert(id.to_owned(), Arc::new(Mutex::new(clock::now())));
         }
@@ -85,7 +86,8 @@ impl SessionExtender {
 
     /// The new expiries that are due. Forgets the tokens that are idle.
     fn due(&self) -> Vec<(String, WallTime)> {
-        let (users, mut due) = (self.node.users(), Vec::new());
+        let users = self.node.users();
+        let mut due = Vec::new();
         self.last_uses.lock().retain(|id, last_use| {
             let Some(left) = self.ttl.checked_sub(idle_time(last_use)) else { return false };
             if users.token(id).is_some_and(|token| !token.is_valid_at(from_now(left))) {

@@ -59,7 +59,8 @@ fn merge(found: Vec<(NodeId, AuditMatches)>, limit: usize) -> AuditPage {
     let member =
         |(id, AuditMatches { matches, reached, rest })| MemberMatches { id, matches: matches.into(), reached, rest };
     let mut members: Vec<MemberMatches> = found.into_iter().map(member).collect();
-    let (mut page, mut bytes) = (AuditPage::default(), 0);
+    let mut page = AuditPage::default();
+    let mut bytes = 0;
     while page.lines.len() < limit && bytes < MATCHED_BYTES_MAX {
         let newest = members.iter_mut().max_by(|one, other| one.next_time().cmp(&other.next_time()));
         let Some(next) = newest.and_then(|member| member.matches.pop_front()) else { break };
@@ -87,7 +88,8 @@ impl AuditService {
         let responses = self.context.node.peer_queries()?.search_audit(&members, &filter, limit, deadline).await;
         // The caller may have lost the role while the members searched.
         self.context.check_admin(&caller)?;
-        let (mut found, mut silent) = (Vec::new(), from.unwrap_or_default().silent);
+        let mut found = Vec::new();
+        let mut silent = from.unwrap_or_default().silent;
         for ((id, _), response) in members.into_iter().zip(responses) {
             match response {
                 Some(matches) => found.push((id, matches)),
@@ -111,8 +113,8 @@ mod tests {
     fn step(log: &[u32], from: Option<SearchPosition>, examined: usize) -> AuditMatches {
         let end = from.map_or(log.len(), |from| from.offset as usize);
         let start = end.saturating_sub(examined);
-        let (position, time) =
-            (|at: usize| SearchPosition { file: 1, offset: at as u64 }, |at| format!("{:03}", log[at]));
+        let position = |at: usize| SearchPosition { file: 1, offset: at as u64 };
+        let time = |at| format!("{:03}", log[at]);
         let matching = (start..end).rev().filter(|at| log[*at] % 2 == 1);
         AuditMatches {
             matches: matching

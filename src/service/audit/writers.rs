@@ -46,11 +46,13 @@ impl AuditService {
         let view = self.context.node.read(Freshness::default().options(deadline)).await?.view;
         let since = |revision: &Revision| view.time_of(*revision).earliest.map(|at| at.get().saturating_sub(SLACK_MS));
         let until = |revision: &Revision| view.time_of(*revision).latest.map(|at| at.get().saturating_add(SLACK_MS));
-        let (mut found, halfway) = (Vec::new(), deadline - deadline.saturating_duration_since(clock::now()) / 2);
+        let mut found = Vec::new();
+        let halfway = deadline - deadline.saturating_duration_since(clock::now()) / 2;
         let mut silent = Vec::new();
         for _ in 0..STEPS_MAX {
             // The window shrinks with each step, so members do not send the records between two distant revisions.
-            let (since_ms, until_ms) = (revisions.iter().min().and_then(since), revisions.iter().max().and_then(until));
+            let since_ms = revisions.iter().min().and_then(since);
+            let until_ms = revisions.iter().max().and_then(until);
             let filter = AuditFilter { since_ms, until_ms, ..AuditFilter::default() };
             let operation = AuditSearch { filter, limit: STEP_RECORDS, from: from.take() };
             let page = self.search(Request { caller: caller.clone(), deadline, operation }).await?;
@@ -63,7 +65,8 @@ impl AuditService {
             }
             let has_more = !page.rest.positions.is_empty();
             revisions.retain(|revision| has_more && (reached.is_none() || since(revision) <= reached));
-            (from, silent) = (Some(page.rest), page.silent);
+            from = Some(page.rest);
+            silent = page.silent;
             if revisions.is_empty() || clock::now() >= halfway {
                 break;
             }

@@ -81,10 +81,15 @@ impl KeyService {
     ) -> Result<Deletion, ServiceError> {
         let latest = self.context.deadline(Some(TIMEOUT_MAX));
         let next_deadline = || client_deadline.unwrap_or_else(|| self.context.deadline(None).min(latest));
-        let (mut deleted, mut deadline) = (0, next_deadline());
+        let mut deleted = 0;
+        let mut deadline = next_deadline();
         loop {
             match self.delete_part(caller, range.clone(), deadline).await {
-                Ok((part, Some(rest))) => (deleted, range, deadline) = (deleted + part.deleted, rest, next_deadline()),
+                Ok((part, Some(rest))) => {
+                    deleted += part.deleted;
+                    range = rest;
+                    deadline = next_deadline();
+                }
                 Ok((part, None)) => return Ok(Deletion { deleted: deleted + part.deleted, ..part }),
                 Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(interrupted(deleted, error)),

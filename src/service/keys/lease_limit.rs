@@ -32,7 +32,8 @@ impl KeyService {
         }
         let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
         let view = self.context.read(request, None).await?.view;
-        let (users, principal) = (self.context.node.users(), caller.principal.clone());
+        let users = self.context.node.users();
+        let principal = caller.principal.clone();
         let mut keys = keys_with_ttl(txn);
         // The refusal must not disclose whether another user's key has a TTL.
         let permissions = [Permission::Write, Permission::Lock];

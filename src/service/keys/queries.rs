@@ -60,7 +60,8 @@ impl KeyService {
         let Request { caller, deadline, operation: (query, consistency) } = request;
         let read = Request { caller, deadline, operation: Freshness { consistency, ..Freshness::default() } };
         let view = self.context.read(read, Some((&[Permission::Read], (&query.selector).into()))).await?.view;
-        let (newest, is_cheap) = (view.revision(), matches!(query.selector, Selector::Key(_)));
+        let newest = view.revision();
+        let is_cheap = matches!(query.selector, Selector::Key(_));
         let memory = memory.clone();
         let run = move || {
             within_budget(
@@ -91,7 +92,8 @@ impl KeyService {
         let view = self.context.read(Request { caller: caller.clone(), deadline, operation }, None).await?.view;
         self.check_accesses(&caller, &txn)?;
         let permit = self.admit_history_reads(&txn, deadline).await?;
-        let (revision, is_cheap) = (view.revision(), txn.cost() <= INLINE_COST_MAX);
+        let revision = view.revision();
+        let is_cheap = txn.cost() <= INLINE_COST_MAX;
         let memory = memory.clone();
         let run = move || {
             let _permit = &permit;
@@ -152,7 +154,8 @@ impl KeyService {
             bytes
         } else {
             let permit = tokio::time::timeout_at(deadline, Arc::clone(&self.estimates).acquire_owned());
-            let (permit, txn) = (permit.await.map_err(|_| ServiceError::DeadlinePassed)?, txn.clone());
+            let permit = permit.await.map_err(|_| ServiceError::DeadlinePassed)?;
+            let txn = txn.clone();
             let estimating = host::blocking(move || (estimate(&txn), permit));
             estimating.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
         };
@@ -227,7 +230,9 @@ fn within_budget<T>(
     query: impl FnOnce(QueryBudget<'_>) -> Result<T, QueryError>,
     measure: impl FnOnce(SizeLimits<'_>) -> Result<usize, QueryError>,
 ) -> Result<T, ServiceError> {
-    let (mut keys, mut last_bytes, mut lacks_memory) = (0_usize, 0, false);
+    let mut keys = 0_usize;
+    let mut last_bytes = 0;
+    let mut lacks_memory = false;
     let result = query(&mut |bytes| {
         keys += 1;
         // If `bytes` did not grow, the query may just have counted a whole range, which is slow. Check the deadline

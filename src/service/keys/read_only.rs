@@ -24,7 +24,9 @@ impl KeyService {
         stages::enter(Stage::ReadBarrier);
         let reader = self.context.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
-        let (principal, now, cost) = (caller.principal.clone(), clock::wall(), txn.cost());
+        let principal = caller.principal.clone();
+        let now = clock::wall();
+        let cost = txn.cost();
         let read = move || flatten_outcome(reader.read_txn(&txn, &principal, now));
         if cost > INLINE_COST_MAX {
             self.context.scan(Some(deadline), read).await
@@ -69,9 +71,11 @@ impl KeyService {
         let reader = self.context.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
         let permit = self.admit_history_reads(&txn, deadline).await?;
-        let (principal, now) = (caller.principal.clone(), clock::wall());
+        let principal = caller.principal.clone();
+        let now = clock::wall();
         let read = move || {
-            let (_permit, has_time) = (permit, &mut || clock::now() < deadline);
+            let _permit = permit;
+            let has_time = &mut || clock::now() < deadline;
             let reads = reader.read_past_ranges(&mut txn, request.is_some(), (&principal, now), has_time);
             let reads = reads.map_err(read_error)?.map_err(WriteError::Rejected)?;
             Ok(match request {
@@ -94,7 +98,9 @@ impl KeyService {
         stages::enter(Stage::ReadBarrier);
         let reader = self.context.node.reader_for(txn, deadline).await?;
         stages::enter(Stage::Read);
-        let (txn, principal, now) = (txn.clone(), caller.principal.clone(), clock::wall());
+        let txn = txn.clone();
+        let principal = caller.principal.clone();
+        let now = clock::wall();
         self.context
             .scan(Some(deadline), move || flatten_outcome(reader.check_history_reads(&txn, &principal, now)))
             .await

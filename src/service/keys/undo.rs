@@ -77,7 +77,8 @@ fn resolve(view: &StateView, target: UndoTarget) -> Result<(Revision, bool), Ser
         UndoTarget::Revision(revision) => return Ok((revision, false)),
         UndoTarget::Time(time) => time,
     };
-    let (requested, oldest) = (view.revision_surely_at(time), view.oldest_revision());
+    let requested = view.revision_surely_at(time);
+    let oldest = view.oldest_revision();
     // A mistyped year must not select the empty store.
     if requested == Revision::ZERO {
         return Err(ReadError::Compacted { requested, oldest: oldest.max(requested.next()) }.into());
@@ -90,7 +91,8 @@ fn resolve(view: &StateView, target: UndoTarget) -> Result<(Revision, bool), Ser
 impl KeyService {
     /// Previews a page, or writes a batch in one transaction.
     pub(crate) async fn undo(&self, request: Request<UndoRequest>) -> Result<UndoResult, ServiceError> {
-        let (caller, deadline) = (&request.caller, request.deadline);
+        let caller = &request.caller;
+        let deadline = request.deadline;
         if request.operation.kind == UndoPageKind::Batch && request.operation.from.is_some() {
             tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
         }
@@ -137,7 +139,8 @@ impl KeyService {
     }
 
     async fn plan_undo(&self, request: &Request<UndoRequest>) -> Result<UndoResult, ServiceError> {
-        let (caller, deadline) = (&request.caller, request.deadline);
+        let caller = &request.caller;
+        let deadline = request.deadline;
         let UndoRequest { range, from, target, preview, options, kind } = request.operation.clone();
         let read = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
         let view = self.context.read(read, Some((&[Permission::Read][..], (&range).into()))).await?.view;
@@ -146,8 +149,10 @@ impl KeyService {
             self.context.check(caller, &[Permission::Write], (&range).into())?;
             caller.trail.iter().for_each(|trail| trail.close_keys());
         }
-        let ((target, is_approximate), revision) = (resolve(&view, target)?, view.revision());
-        let (preview, is_first_page) = (preview.unwrap_or(revision), from.is_none());
+        let (target, is_approximate) = resolve(&view, target)?;
+        let revision = view.revision();
+        let preview = preview.unwrap_or(revision);
+        let is_first_page = from.is_none();
         let start = from.unwrap_or_default().max(range.start().clone());
         let range = KeyRange::new(start, range.end().cloned()).map_err(|error| malformed(error.to_string()))?;
         let undo = Undo { range, is_first_page, target, preview, options, principal: caller.principal.clone() };

@@ -35,7 +35,8 @@ fn authorize(
         }
         let keys = view.lease_keys(*id, lease, KEYS_CHECKED_MAX).map_err(ReadError::from)?;
         if !keys.iter().all(|key| may_read(KeySpan::one(key.as_bytes()))) {
-            let (user, what) = (caller.user().unwrap_or_default().to_owned(), "the keys of all leases".to_owned());
+            let user = caller.user().unwrap_or_default().to_owned();
+            let what = "the keys of all leases".to_owned();
             return Err(Denial::NotAllowed { user, right: Permission::Read, what }.into());
         }
     }
@@ -72,9 +73,13 @@ impl LeaseService {
     pub(crate) async fn list_by_expiry(&self, request: Request<()>) -> Result<(Vec<LeaseId>, Revision), ServiceError> {
         let Request { caller, deadline, .. } = request;
         let view = self.newest_view(&caller, deadline).await?;
-        let (mut next, mut all, mut asks_leader) = (Some(LeaseId::ZERO), Vec::new(), true);
+        let mut next = Some(LeaseId::ZERO);
+        let mut all = Vec::new();
+        let mut asks_leader = true;
         while let Some(after) = next {
-            let (view, users, caller) = (view.clone(), self.context.node.applied_users()?, caller.clone());
+            let view = view.clone();
+            let users = self.context.node.applied_users()?;
+            let caller = caller.clone();
             let read = move || read_page(&view, &users, &caller, after, deadline);
             let page = self.context.scan(Some(deadline), read).await?;
             let ids: Vec<LeaseId> = page.leases.iter().map(|(id, ..)| *id).collect();
@@ -82,7 +87,8 @@ impl LeaseService {
                 true => self.context.node.peer_queries()?.lease_times(&ids, deadline).await,
                 false => BTreeMap::new(),
             };
-            (next, asks_leader) = (page.next, ids.is_empty() || !times.is_empty());
+            next = page.next;
+            asks_leader = ids.is_empty() || !times.is_empty();
             let now = clock::now();
             for (id, lease, sequence) in page.leases {
                 let left = times.get(&id).copied().unwrap_or(Duration::from_millis(lease.ttl_ms));

@@ -41,19 +41,23 @@ impl LeaseService {
         let view = self.newest_view(&caller, deadline).await?;
         let page =
             self.leases_in(&view, Request { caller: caller.clone(), deadline, operation: (after, limit) }).await?;
-        let (users, principal, revision) =
-            (self.context.node.applied_users()?, caller.principal.clone(), page.revision);
+        let users = self.context.node.applied_users()?;
+        let principal = caller.principal.clone();
+        let revision = page.revision;
         let read = move || -> Result<(Vec<ListedLease>, bool), ServiceError> {
-            let (mut listed, mut count, mut bytes) = (Vec::new(), 0, 0);
+            let mut listed = Vec::new();
+            let mut count = 0;
+            let mut bytes = 0;
             for (id, lease) in page.leases {
                 if count >= LEASE_KEYS_EXAMINED_MAX || bytes >= KEY_BYTES_MAX {
                     return Ok((listed, true));
                 }
                 let ReadableKeys { mut keys, is_all, examined, .. } =
                     readable_keys(&view, (id, &lease), KEYS_COUNTED_MAX, &users, &principal)?;
-                (count, bytes) = (count + examined.0, bytes + examined.1);
-                let (key_count, more_keys) =
-                    (keys.len().min(KEYS_COUNTED_MAX), !is_all || keys.len() > KEYS_COUNTED_MAX);
+                count += examined.0;
+                bytes += examined.1;
+                let key_count = keys.len().min(KEYS_COUNTED_MAX);
+                let more_keys = !is_all || keys.len() > KEYS_COUNTED_MAX;
                 keys.truncate(KEYS_LISTED_MAX);
                 listed.push(ListedLease { id, lease, left: None, keys, key_count, more_keys });
             }

@@ -53,7 +53,8 @@ impl LeaseService {
         let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone(), keeps_level };
         let mut reply = self.keys.write(Request { caller: caller.clone(), deadline, operation }).await?;
-        let (mut revocation, mut part) = (Revocation::default(), 0_u64);
+        let mut revocation = Revocation::default();
+        let mut part = 0_u64;
         let latest = self.context.deadline(Some(TIMEOUT_MAX));
         while revocation.add(&reply) {
             part += 1;
@@ -88,7 +89,8 @@ impl LeaseService {
             && let Some(stored) =
                 view.stored_name(&self.context.node.applied_users()?, &caller.principal, id).map_err(ReadError::from)?
         {
-            (id.key, is_replay) = (stored, true);
+            id.key = stored;
+            is_replay = true;
         }
         let txn = if is_replay {
             Some(Txn::default())

@@ -87,7 +87,8 @@ fn lock_name(key: &[u8], lease: LeaseId) -> Option<&[u8]> {
 /// All claims in a range, sorted; `None` if there are too many leases or leased keys.
 fn claims_of_leases(view: &StateView, range: &KeyRange) -> Result<Option<Vec<(Key, LeaseId)>>, LockError> {
     let leases = view.leases(LeaseId::ZERO, LEASED_MAX).map_err(read_failed)?;
-    let (mut examined, mut claims) = (leases.len(), Vec::new());
+    let mut examined = leases.len();
+    let mut claims = Vec::new();
     for (id, lease) in leases {
         if examined >= LEASED_MAX {
             break;
@@ -125,7 +126,9 @@ fn queue_of(view: &StateView, name: &[u8], examined: &mut usize) -> Result<Queue
 fn listed(view: &StateView, Record { key, meta, .. }: &Record) -> Result<ListedClaim, LockError> {
     let (value_bytes, value) = view.short_value(key, VALUE_BYTES_MAX).map_err(read_failed)?.unwrap_or_default();
     let ttl = Duration::from_millis(view.lease(meta.lease).map_err(read_failed)?.map_or(0, |lease| lease.ttl_ms));
-    let (key, lease, token) = (key.clone(), meta.lease, meta.create_revision);
+    let key = key.clone();
+    let lease = meta.lease;
+    let token = meta.create_revision;
     Ok(ListedClaim { key, lease, token, value, value_bytes, ttl, left: None })
 }
 
@@ -139,9 +142,13 @@ fn read_page(view: &StateView, list: &ListLocks) -> Result<LockPage, LockError> 
     if next.is_some()
         && let Some(all) = claims_of_leases(view, &list.rest)?
     {
-        (claims, next) = (all, None);
+        claims = all;
+        next = None;
     }
-    let (mut locks, mut queues, mut examined, mut bytes) = (Vec::new(), BTreeMap::new(), 0, 0);
+    let mut locks = Vec::new();
+    let mut queues = BTreeMap::new();
+    let mut examined = 0;
+    let mut bytes = 0;
     for (key, lease) in &claims {
         // Skip a lock if the requested prefix covers only some of its claims: the caller may not be authorized to read
         // the others.
@@ -162,7 +169,8 @@ fn read_page(view: &StateView, list: &ListLocks) -> Result<LockPage, LockError> 
         for claim in &waiters {
             bytes += CLAIM_OVERHEAD_BYTES + claim.key.as_bytes().len() + claim.value.as_ref().map_or(0, Bytes::len);
         }
-        let (name, holder) = (Bytes::copy_from_slice(name), waiters.remove(0));
+        let name = Bytes::copy_from_slice(name);
+        let holder = waiters.remove(0);
         locks.push(ListedLock { name, holder, waiters, waiter_count: queue.len as u64 - 1 });
     }
     Ok(LockPage { revision: view.revision(), locks, next })

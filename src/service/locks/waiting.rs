@@ -80,7 +80,8 @@ impl LockService {
             let error = match &queued {
                 None => match self.enqueue(&claim, clock::now() + STEP_TIMEOUT).await {
                     Ok(own) => {
-                        (queued, unknown) = (Some(own), UnknownPut::default());
+                        queued = Some(own);
+                        unknown = UnknownPut::default();
                         continue;
                     }
                     Err(error) => {
@@ -89,7 +90,8 @@ impl LockService {
                     }
                 },
                 Some(own) => {
-                    let (until, mut has_waited) = (clock::now() + claim.wait, false);
+                    let until = clock::now() + claim.wait;
+                    let mut has_waited = false;
                     let waiting = Box::pin(self.wait_for_lock(&claim, own, until, &mut has_waited));
                     match abandoned.run_until_cancelled(waiting).await {
                         Some(Ok(held)) => return Ok(Some(held)),
@@ -150,7 +152,8 @@ impl LockService {
         let deadline = clock::now() + STEP_TIMEOUT;
         for _ in 0..WITHDRAWALS_MAX {
             let view = self.context.node.read(Freshness::default().options(deadline)).await.map_err(read_failed)?.view;
-            let (name, claimed) = (claim.name.clone(), own.clone());
+            let name = claim.name.clone();
+            let claimed = own.clone();
             let find_earlier = move || match position(&view, &name, &claimed)? {
                 Position::Holding(_) => Ok(None),
                 Position::After(key) | Position::Blocked(key) => view.get(&key).map_err(read_failed),

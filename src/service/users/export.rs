@@ -24,7 +24,8 @@ pub(crate) struct ExportedUsers {
 impl UserService {
     /// A linearizable read of all users, for an administrator.
     pub(crate) async fn export(&self, request: Request<()>) -> Result<ExportedUsers, ServiceError> {
-        let (node, Request { caller, deadline, .. }) = (&self.context.node, request);
+        let node = &self.context.node;
+        let Request { caller, deadline, .. } = request;
         node.read(Freshness::default().options(deadline)).await?;
         let users = node.applied_users()?;
         users.check_admin(&caller.principal, clock::wall())?;

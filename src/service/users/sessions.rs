@@ -34,7 +34,8 @@ pub(super) struct Sessions(Mutex<HashMap<[u8; 32], (Instant, DerivedSecret)>>);
 
 impl Sessions {
     fn entry(&self, key: [u8; 32]) -> DerivedSecret {
-        let (mut all, now) = (self.0.lock(), clock::now());
+        let mut all = self.0.lock();
+        let now = clock::now();
         if let Some((_, derived)) = all.get(&key).filter(|(until, _)| now < *until) {
             return Arc::clone(derived);
         }
@@ -134,7 +135,8 @@ impl UserService {
         if let Some((_, secret)) = derived.as_ref().filter(|(known, _)| known == id) {
             return Ok(secret.clone());
         }
-        let (salt, password) = (id.to_owned(), password.to_owned());
+        let salt = id.to_owned();
+        let password = password.to_owned();
         let derive = move || {
             let mut secret = [0; 32];
             Argon2::default().hash_password_into(password.as_bytes(), salt.as_bytes(), &mut secret).map(|()| secret)

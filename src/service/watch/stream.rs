@@ -161,7 +161,8 @@ impl WatchService {
             return Err(CreateError::DuplicateId);
         }
         let permit = self.context.client_memory.watch(&selector)?;
-        let (id, mut current) = (id.unwrap_or_else(|| stream.free_id()), self.context.node.revision());
+        let id = id.unwrap_or_else(|| stream.free_id());
+        let mut current = self.context.node.revision();
         let behind = start.map_or(current, |start| Revision::new(start.get().saturating_sub(1)));
         let only = (!puts || !deletes).then_some(!puts);
         let spec = WatchSpec { selector: selector.clone(), behind, previous, deletes: only };
@@ -325,7 +326,10 @@ impl WatchStream {
                 if missing <= oldest { EndReason::Compacted { oldest } } else { EndReason::PreviousTooLarge(missing) };
             return Ok(Some(self.end(id, reason)));
         }
-        self.watches.entry(id).and_modify(|watch| (watch.was_active, watch.is_progress_due) = (true, false));
+        self.watches.entry(id).and_modify(|watch| {
+            watch.was_active = true;
+            watch.is_progress_due = false;
+        });
         Ok(Some(StreamUpdate::Changes { id, batches, revision }))
     }
 

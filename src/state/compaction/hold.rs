@@ -32,7 +32,8 @@ impl CompactionHold {
     }
 
     fn register(store: &Arc<Store>, copied: CopyProgress) -> (Self, [RemovedRecords; 2]) {
-        let (store, copied) = (Arc::clone(store), Arc::new(copied));
+        let store = Arc::clone(store);
+        let copied = Arc::new(copied);
         let mut compaction = store.compaction.lock();
         compaction.copies.push(Arc::clone(&copied));
         let removed = compaction.removals.each_ref().map(SpaceCompaction::removed);

@@ -119,7 +119,9 @@ impl SpaceCompaction {
 fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> {
     use std::ops::Bound::{Excluded, Included};
     let [start, end] = [first, RecordId::first_of(first.revision.next())].map(|id| StorageKey::Record(id).encode());
-    let (start, end, order) = (Included(&start[..]), Excluded(&end[..]), Order::Ascending);
+    let start = Included(&start[..]);
+    let end = Excluded(&end[..]);
+    let order = Order::Ascending;
     Ok(!engine.scan(Scan { start, end, order, limit: 1, bytes_max: RECORD_BYTES_MAX })?.is_empty())
 }
 

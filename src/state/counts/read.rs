@@ -22,7 +22,8 @@ impl Overlay {
         if !self.has_all_after(at) {
             return;
         }
-        let (mut visits, mut versions) = (0, Vec::new());
+        let mut visits = 0;
+        let mut versions = Vec::new();
         for layer in self.oldest_first().filter(|layer| layer.last_revision() > Some(at)) {
             for (key, all) in layer.range(interval, Order::Ascending) {
                 let all = all.as_slice();
@@ -86,7 +87,8 @@ impl RecordSpace {
     }
 
     fn count_by_index(&self, interval: &Interval, at: Revision) -> Result<u64, Error> {
-        let (mut keys, mut buckets) = (0, 0);
+        let mut keys = 0;
+        let mut buckets = 0;
         let mut rest = (!interval.is_empty()).then(|| interval.clone());
         while let Some(remaining) = rest {
             let step = self.layers().counts.step(&remaining, at);
@@ -114,7 +116,9 @@ impl RecordSpace {
             return Ok(0);
         }
         let mut scan = LiveScan::over(self, interval.clone(), at, Order::Ascending, usize::MAX);
-        let (mut count, mut start, mut keys) = (0, interval.start.clone(), Vec::new());
+        let mut count = 0;
+        let mut start = interval.start.clone();
+        let mut keys = Vec::new();
         while let Some((key, _)) = scan.next()? {
             count += 1;
             if !is_indexable {

@@ -106,11 +106,13 @@ mod tests {
 
     #[test]
     fn recent_deletes_are_collected_in_bounded_batches() {
-        let (mut recent, deleted) = (RecentDeletes::default(), Revision::new(2));
+        let mut recent = RecentDeletes::default();
+        let deleted = Revision::new(2);
         for key in 0..=DELETES_PER_STEP as u8 {
             recent.push(deleted, &[key]);
         }
-        let (mut since, all) = (DeletedSince::new(Revision::new(1)), Interval { start: Bytes::new(), end: None });
+        let mut since = DeletedSince::new(Revision::new(1));
+        let all = Interval { start: Bytes::new(), end: None };
         let steps = [(); 2].map(|()| (since.catch_up(&recent, deleted, &all, usize::MAX / 16), since.keys().len()));
         assert_eq!(steps, [(false, DELETES_PER_STEP), (true, DELETES_PER_STEP + 1)]);
     }

@@ -59,7 +59,8 @@ impl<'a> DeletedRun<'a> {
 
     /// The scan has left a gap.
     pub(in crate::state) fn start_at_gap(&mut self, edge: Bytes) {
-        (self.start, self.starts_at_gap) = (Some(edge), true);
+        self.start = Some(edge);
+        self.starts_at_gap = true;
     }
 
     /// Extending a gap takes no more memory, so even a short run is worth it.
@@ -75,6 +76,8 @@ impl<'a> DeletedRun<'a> {
                 self.space.add_gap(start, end, self.at, self.keys);
             }
         }
-        (self.starts_at_gap, self.last, self.keys) = (false, None, 0);
+        self.starts_at_gap = false;
+        self.last = None;
+        self.keys = 0;
     }
 }

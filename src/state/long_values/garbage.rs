@@ -81,7 +81,9 @@ impl Store {
             (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(Cursor::Offset(0), |walk| walk.1))
         };
         let Some(values) = engine.values() else { return Ok(true) };
-        let (mut found, mut moved, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut moved = Vec::new();
+        let mut bytes = 0;
         let limit = STEP_VALUES.min(values_max);
         let Candidates { listed, mut next } = match from {
             Cursor::Offset(offset) => Candidates::in_file(values, file, offset, limit)?,
@@ -156,7 +158,9 @@ impl Candidates {
         limit: usize,
     ) -> Result<Self, Error> {
         let [start, end] = [first, RecordId::first_of(durable.next())].map(|id| StorageKey::Record(id).encode());
-        let (start, end, order) = (Included(&start[..]), Excluded(&end[..]), Order::Ascending);
+        let start = Included(&start[..]);
+        let end = Excluded(&end[..]);
+        let order = Order::Ascending;
         let mut candidates = Self { listed: Vec::new(), next: None };
         for (key, body) in engine.scan(Scan { start, end, order, limit, bytes_max: usize::MAX })? {
             let id = decode_record_key(&key)?;

@@ -153,7 +153,8 @@ impl StateReader {
 
     /// The value of a record, for another member.
     pub(crate) fn copy_value(&self, key: &Key, owner: ValueOwner) -> Result<ValueCopy, Error> {
-        let (space, id) = (&self.store.users, decode_owner(owner));
+        let space = &self.store.users;
+        let id = decode_owner(owner);
         if id.revision > self.applied().revision {
             return Ok(ValueCopy::NotApplied);
         }

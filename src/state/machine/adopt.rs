@@ -64,7 +64,8 @@ impl StateMachine {
     /// Continues after the other store's last revision, and compacts the history before it, which is incomplete.
     pub(crate) fn finish_adoption(&mut self, last: Revision) {
         let revision = last.max(self.applied.revision);
-        (self.applied.revision, self.applied.compacted) = (revision, revision);
+        self.applied.revision = revision;
+        self.applied.compacted = revision;
         self.applied.timeline.forget_before(revision);
         self.store.boundary.lock().clone_from(&self.applied);
     }

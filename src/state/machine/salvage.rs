@@ -13,7 +13,8 @@ use crate::types::{Key, WallTime};
 impl StateMachine {
     /// The keys whose current value is a placeholder. A later write may have kept one as its value.
     pub(crate) fn keys_without_value(&self, lost: &LostValues) -> Result<Vec<Key>, Error> {
-        let (space, mut keys) = (&self.store.users, Vec::new());
+        let space = &self.store.users;
+        let mut keys = Vec::new();
         for (key, _) in lost.versions() {
             let Some(live) = space.find(key.as_ref(), self.applied.revision)? else { continue };
             let value = space.value(key.as_ref(), live)?;

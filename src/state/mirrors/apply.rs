@@ -53,7 +53,8 @@ pub(in crate::state) fn apply(
 }
 
 fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: WallTime) -> Result<(), TxnAbort> {
-    let (level, needed) = (applied.level, change.level());
+    let level = applied.level;
+    let needed = change.level();
     if level < needed {
         return Err(Rejection::LevelTooLow { level, needed }.into());
     }
@@ -239,7 +240,8 @@ impl VersionedRecord {
 /// Records a replica's fault at the current revision.
 pub(in crate::state) fn record_fault(store: &Store, applied: &mut Applied) -> Result<(), Error> {
     let revision = applied.revision;
-    let (registry, mut changes) = (Arc::make_mut(&mut applied.mirrors.0), InternalChanges::default());
+    let registry = Arc::make_mut(&mut applied.mirrors.0);
+    let mut changes = InternalChanges::default();
     registry.fault_revision = revision;
     changes.put(FaultKey, &revision);
     for (name, feed) in &mut registry.by_name {

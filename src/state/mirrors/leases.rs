@@ -114,7 +114,8 @@ impl StateView {
     /// Whether a key of a mirror has a lease that a promotion at format level 9 would shorten. Blocks on the disk.
     pub(crate) fn has_long_source_lease(&self, mirror: &str) -> Result<bool, Error> {
         let range = KeyRange::prefix(lease_prefix(mirror)).map_err(|error| Error::Damaged(error.to_string()))?;
-        let (space, at) = (&self.store.internal, internal_keys::revision_of(self.internal_revision));
+        let space = &self.store.internal;
+        let at = internal_keys::revision_of(self.internal_revision);
         let mut scan = LiveScan::new(space, &range, at, Order::Ascending, KEYS_AT_ONCE);
         while let Some((key, live)) = scan.next()? {
             let (_, lease): (Key, SourceLease) = internal::decode(&space.value(&key, live)?)?;
@@ -183,7 +184,8 @@ pub(super) fn promote(
 fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(TxnEffects, bool), TxnAbort> {
     let records = internal::page(&store.internal, &lease_prefix(name), None, applied.internal.turn, KEYS_AT_ONCE + 1)?;
     let mut context = TxnContext::new(store, applied);
-    let (mut handled, mut bytes) = (Vec::new(), 0);
+    let mut handled = Vec::new();
+    let mut bytes = 0;
     for (_, record) in records.iter().take(KEYS_AT_ONCE) {
         if bytes >= BYTES_AT_ONCE {
             break;

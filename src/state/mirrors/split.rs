@@ -12,7 +12,8 @@ impl Command {
         let (MirrorChange::Take { name, was, .. } | MirrorChange::TakeLeased { name, was, .. }) = change else {
             return None;
         };
-        let (mut progress, mut changes) = (was.clone(), Vec::new());
+        let mut progress = was.clone();
+        let mut changes = Vec::new();
         let mut advance = |now: &MirrorProgress| (name.clone(), std::mem::replace(&mut progress, now.clone()));
         if let MirrorChange::Take { steps, .. } = change {
             for step in steps {

@@ -196,7 +196,8 @@ impl Draft {
         let head = BlockHead::of(self.section, flags, items, block.len(), stored).encode();
         self.put_block(&head, stored)?;
         block.clear();
-        (self.block, self.packed) = (block, packed);
+        self.block = block;
+        self.packed = packed;
         Ok(())
     }
 

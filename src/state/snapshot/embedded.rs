@@ -99,7 +99,8 @@ impl EnclosingFile {
         match self {
             Self::Stream(sha256) => Ok(*sha256),
             Self::File(file, offset) => {
-                let (mut sha256, file) = (Sha256::new(), file.take(offset + snapshot_bytes));
+                let mut sha256 = Sha256::new();
+                let file = file.take(offset + snapshot_bytes);
                 io::copy(&mut io::BufReader::with_capacity(super::BLOCK_TARGET_BYTES, file), &mut sha256)?;
                 Ok(sha256)
             }

@@ -40,7 +40,8 @@ pub(crate) fn export(path: &Path) -> io::Result<Box<dyn Read + Send>> {
 
 /// An upper estimate of the length of [`export`]. Reads only the header.
 pub(crate) fn export_bytes_max(path: &Path) -> io::Result<u64> {
-    let (file_bytes, folder) = (path.metadata()?.len(), open_shared(path)?.and_then(|reader| reader.value_folder()));
+    let file_bytes = path.metadata()?.len();
+    let folder = open_shared(path)?.and_then(|reader| reader.value_folder());
     // Keys compress less between values.
     Ok(folder.map_or(file_bytes, |folder| folder.value_bytes.saturating_add(file_bytes).saturating_mul(2)))
 }
@@ -48,11 +49,14 @@ pub(crate) fn export_bytes_max(path: &Path) -> io::Result<u64> {
 /// Estimates what the referenced values of a shared snapshot take in its export. The samples are evenly spaced over
 /// their bytes, because the oldest values may be unlike the others.
 pub(crate) fn export_bytes_estimate(path: &Path) -> Option<u64> {
-    let (mut reader, mut compressor) = (open_shared(path).ok()??, compressor().ok()?);
+    let mut reader = open_shared(path).ok()??;
+    let mut compressor = compressor().ok()?;
     let folder = reader.value_folder()?;
     let mut values = SharedValues::new(folder.path(path, reader.meta()));
     let step = (folder.value_bytes / SAMPLES).max(1);
-    let (mut offset, mut samples, mut estimates) = (step / 2, 0, 0_u64);
+    let mut offset = step / 2;
+    let mut samples = 0;
+    let mut estimates = 0_u64;
     for _ in 0..SAMPLED_RECORDS_MAX {
         let Some((shallow, _)) = reader.read_shallow().ok()? else { break };
         offset += shallow.file_ref.map_or(0, |file_ref| file_ref.location.stored_bytes());

@@ -135,7 +135,8 @@ pub(super) struct BlockHead {
 impl BlockHead {
     /// The head of a block with this stored form.
     pub(super) fn of(section: u16, flags: u16, items: u32, plain_len: usize, stored: &[u8]) -> Self {
-        let (stored_len, body_crc) = (stored.len() as u32, crc32c::crc32c(stored));
+        let stored_len = stored.len() as u32;
+        let body_crc = crc32c::crc32c(stored);
         Self { section, flags, stored_len, plain_len: plain_len as u32, items, body_crc }
     }
 
@@ -294,7 +295,8 @@ impl Records {
     }
 
     fn file_ref(&mut self) -> Option<FileRef> {
-        let (file, offset) = (self.varint()?, self.varint()?);
+        let file = self.varint()?;
+        let offset = self.varint()?;
         let len = u32::try_from(self.varint()?).ok().filter(|len| *len as usize <= BLOCK_BYTES_MAX)?;
         let hash = u128::from_le_bytes(*self.body.get(self.at..)?.first_chunk()?);
         self.at += size_of::<u128>();

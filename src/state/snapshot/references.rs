@@ -44,7 +44,8 @@ pub(super) fn resolve(values: &mut SharedValues, shallow: ShallowRecord) -> Resu
     let value = values.read(&owner(shallow.id()), file_ref.location)?;
     let record = shallow.with_value(value);
     if record.hash() != file_ref.hash {
-        let (revision, folder) = (record.revision, values.folder().display());
+        let revision = record.revision;
+        let folder = values.folder().display();
         return Err(Error::Damaged(format!("a value of revision {revision} in {folder} does not match its record")));
     }
     Ok(record)

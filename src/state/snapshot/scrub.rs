@@ -41,7 +41,8 @@ impl SnapshotScrub {
     where
         E: From<SnapshotError> + From<storage::Error>,
     {
-        let (before, mut value_bytes) = (self.reader.bytes_read(), 0);
+        let before = self.reader.bytes_read();
+        let mut value_bytes = 0;
         for _ in 0..STEP_RECORDS {
             let Some((shallow, _)) = self.reader.read_shallow()? else { break };
             if let Some((file_ref, values)) = shallow.file_ref.zip(self.values.as_mut()) {

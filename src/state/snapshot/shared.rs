@@ -85,7 +85,8 @@ impl<'a> SharedWriter<'a> {
             }
             folder.number += 1;
         }
-        let (linked_values, files) = (SharedValues::new(folder.path(path, meta)), BTreeMap::new());
+        let linked_values = SharedValues::new(folder.path(path, meta));
+        let files = BTreeMap::new();
         let previous = previous.and_then(PreviousSnapshot::open);
         let mut writer =
             Self { pinned, meta, path, store_values, folder, linked_values, files, previous, is_written: false };

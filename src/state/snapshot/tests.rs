@@ -319,7 +319,8 @@ fn trailing_bytes_are_corruption() {
 #[test]
 fn a_splice_of_two_valid_files_is_rejected() {
     let records = some_records();
-    let (one, other) = (encoded(&records), encoded(&records[..5]));
+    let one = encoded(&records);
+    let other = encoded(&records[..5]);
     let header = header_bytes(&meta_of(&records)).len();
     let mut spliced = one.clone();
     spliced.splice(header.., other[header_bytes(&meta_of(&records[..5])).len()..].iter().copied());
@@ -377,7 +378,9 @@ fn from_level_two_on_the_header_has_the_hash_of_compacted_records() {
     let records = some_records();
     let mut applied = meta_of(&records).applied();
     let removed = RemovedRecords { hash: 5, ..RemovedRecords::default() };
-    (applied.level, applied.removed, applied.hash) = (Level::COMPACTION, removed, applied.hash.wrapping_add(5));
+    applied.level = Level::COMPACTION;
+    applied.removed = removed;
+    applied.hash = applied.hash.wrapping_add(5);
     let meta = SnapshotMeta::of(ClusterId::new(0xC0FFEE), &applied, WallTime::new(1_700_000_000_000));
     let written = write(&path, &meta, live_keys(&records), infallible(&records)).unwrap();
     assert_eq!((&written.meta, verify(&path).unwrap()), (&meta, written.clone()));
@@ -390,7 +393,8 @@ fn from_level_two_on_the_header_has_the_hash_of_compacted_records() {
 #[test]
 fn from_level_three_on_the_header_has_the_internal_revision_and_internal_records_have_a_section() {
     let mut applied = meta_of(&some_records()).applied();
-    (applied.level, applied.internal.turn) = (Level::INTERNAL_RECORDS, InternalRevision::new(2));
+    applied.level = Level::INTERNAL_RECORDS;
+    applied.internal.turn = InternalRevision::new(2);
     let internal = put("\x01n", JSON_INTEGER_MAX + 2, "declared");
     let records = [some_records(), vec![internal.clone()]].concat();
     applied.hash = applied.hash.wrapping_add(internal.hash());

@@ -50,7 +50,9 @@ struct InternalTotals {
 
 impl RecordTotals {
     pub(super) fn new(order: RecordOrder) -> Self {
-        let (last, greatest, internal) = (None, Revision::ZERO, InternalTotals::default());
+        let last = None;
+        let greatest = Revision::ZERO;
+        let internal = InternalTotals::default();
         Self { order, records: 0, hash: 0, last, keys_before: 0, greatest, internal }
     }
 
@@ -111,7 +113,9 @@ impl RecordTotals {
 
     /// Checks that the records so far are exactly those that `meta` describes. The error says what differs.
     pub(super) fn check(&self, meta: &SnapshotMeta) -> Result<(), String> {
-        let (revision, compacted, greatest) = (meta.revision, meta.compacted, self.greatest);
+        let revision = meta.revision;
+        let compacted = meta.compacted;
+        let greatest = self.greatest;
         if compacted > revision {
             return Err(format!("it is compacted up to revision {compacted}, which is above its revision {revision}"));
         }

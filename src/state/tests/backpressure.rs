@@ -73,7 +73,8 @@ fn update_until_checkpoint(harness: &mut Harness) -> usize {
     (0..10).for_each(|_| harness.done(put("a", "1")));
     let newest = harness.machine.applied().revision;
     harness.done(operation(Operation::Compact(newest)));
-    let (checkpointer, mut removed) = (harness.machine.checkpointer(), 0);
+    let checkpointer = harness.machine.checkpointer();
+    let mut removed = 0;
     while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
         removed += checkpointer.compact().unwrap().versions;
     }
@@ -94,7 +95,8 @@ fn compaction_keeps_up_although_a_checkpoint_is_always_due() {
 #[test]
 fn after_a_snapshot_compaction_catches_up_in_bounded_turns_between_checkpoints() {
     let (mut harness, _) = lagging_compaction();
-    let (reader, snapshot) = (harness.machine.reader(), harness.machine.pin());
+    let reader = harness.machine.reader();
+    let snapshot = harness.machine.pin();
     assert_eq!([(); 10].map(|()| update_until_checkpoint(&mut harness)), [0; 10]);
     assert!(!reader.is_compaction_overdue(), "nothing waits for a compaction that can't run");
     drop(snapshot);
@@ -118,7 +120,8 @@ fn compaction_may_lag_less_on_a_disk_with_little_spare_space() {
 #[test]
 fn the_writer_publishes_and_pins_while_the_engine_commits_removals() {
     let (mut harness, engine) = lagging_compaction();
-    let ((begin, begun), (release, released)) = (mpsc::sync_channel(1), mpsc::sync_channel(1));
+    let (begin, begun) = mpsc::sync_channel(1);
+    let (release, released) = mpsc::sync_channel(1);
     *engine.gate.lock() = Some((begin, released));
     let checkpointer = harness.machine.checkpointer();
     let compacting = std::thread::spawn(move || checkpointer.compact().unwrap());
@@ -135,7 +138,8 @@ fn the_writer_publishes_and_pins_while_the_engine_commits_removals() {
 #[test]
 fn only_a_lease_that_is_too_large_for_one_revision_is_revoked_in_small_parts() {
     let parts = |level, keys| {
-        let (mut harness, lease) = (Harness::new(), LeaseId::new(7));
+        let mut harness = Harness::new();
+        let lease = LeaseId::new(7);
         let txn = |operation| command(Txn { success: vec![operation], ..Txn::default() });
         harness.done(operation(Operation::Raise(level)));
         harness.done(txn(TxnOp::Grant { lease, ttl_ms: 1_000 }));

@@ -116,7 +116,8 @@ fn pages(
     limit: usize,
     read_page: impl Fn(&RangeRead) -> BrowsePage,
 ) -> Vec<(Bytes, Option<Bytes>)> {
-    let (mut rest, mut all) = (Some(range.clone()), Vec::new());
+    let mut rest = Some(range.clone());
+    let mut all = Vec::new();
     while let Some(range) = rest {
         let page = read_page(&RangeRead { range: range.clone(), order, limit, bytes_max: 24, keys_only: false });
         let records = page.records.into_iter().map(|record| (record.key.into_bytes(), Some(record.value)));
@@ -135,7 +136,8 @@ fn pages(
 }
 
 fn check_listings(view: &StateView, model: &Model, prefix: &[u8], limit: usize) {
-    let (keys, range) = (model.at(view.revision().get()), KeyRange::prefix(prefix.to_vec()).unwrap());
+    let keys = model.at(view.revision().get());
+    let range = KeyRange::prefix(prefix.to_vec()).unwrap();
     let below = || keys.iter().filter(|(key, _)| key.starts_with(prefix));
     for order in [Order::Ascending, Order::Descending] {
         for delimiter in [&b"/"[..], b"\xFF", b"aa"] {
@@ -159,7 +161,8 @@ fn check_listings(view: &StateView, model: &Model, prefix: &[u8], limit: usize) 
 
 /// Reads all pages of a key's history. Also returns what the last page reports about older versions.
 fn history(harness: &Harness, name: &[u8], at: u64, read: HistoryRead) -> (Vec<KeyVersion>, OlderVersions) {
-    let (mut older, mut versions) = (OlderVersions::Kept(Revision::new(at)), Vec::new());
+    let mut older = OlderVersions::Kept(Revision::new(at));
+    let mut versions = Vec::new();
     while let OlderVersions::Kept(revision) = older {
         let view = harness.machine.reader().view_at(revision).unwrap();
         let page = view.key_history(&key(name), read, SIZE).unwrap();
@@ -189,7 +192,8 @@ fn check_history(replicas: &[Harness; 2], model: &Model, name: &[u8], at: u64, l
     assert_eq!(older, expected);
     let (without_values, _) = history(&replicas[0], name, at, HistoryRead { keys_only: true, ..read });
     for (version, (revision, value)) in without_values.iter().zip(&all) {
-        let (put, time) = (version.put.as_ref(), time_of(*revision));
+        let put = version.put.as_ref();
+        let time = time_of(*revision);
         assert_eq!(
             put.map(|put| (put.value_bytes, &put.value)),
             value.as_ref().map(|value| (value.len() as u64, &None))
@@ -199,8 +203,10 @@ fn check_history(replicas: &[Harness; 2], model: &Model, name: &[u8], at: u64, l
 }
 
 fn check_past_changes(view: &StateView, model: &Model, prefix: &[u8], limit: usize) {
-    let (range, after) = (KeyRange::prefix(prefix.to_vec()).unwrap(), Revision::new(model.compacted));
-    let (mut next, mut found) = (Some(ChangePosition::after(view.revision())), Vec::new());
+    let range = KeyRange::prefix(prefix.to_vec()).unwrap();
+    let after = Revision::new(model.compacted);
+    let mut next = Some(ChangePosition::after(view.revision()));
+    let mut found = Vec::new();
     while let Some(from) = next {
         let full = found.len() + limit;
         let accept = |change: &PastChange| {
@@ -215,7 +221,8 @@ fn check_past_changes(view: &StateView, model: &Model, prefix: &[u8], limit: usi
 }
 
 fn undo_to(target: u64, view: &StateView, range: KeyRange) -> Undo {
-    let (target, preview) = (Revision::new(target), view.revision());
+    let target = Revision::new(target);
+    let preview = view.revision();
     Undo {
         range,
         is_first_page: true,
@@ -244,7 +251,8 @@ fn check_undo(view: &StateView, model: &Model, prefix: &[u8], target: u64, limit
         undo.options.mode = mode;
         preview_undo(view, undo, limit)
     };
-    let (old, new) = (model.at(target), model.at(model.revision));
+    let old = model.at(target);
+    let new = model.at(model.revision);
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| key.starts_with(prefix)).cloned().collect();
     let action = |key: Bytes| match (old.get(&key), new.get(&key)) {
         (None, _) => Some((key, UndoAction::Delete)),
@@ -354,7 +362,8 @@ proptest! {
 /// The result of a read, and the rows that the engine or the scans read for it.
 fn with_rows<T>(harness: &Harness, read: impl FnOnce(&StateView) -> T) -> (T, u64) {
     let view = harness.machine.reader().view();
-    let (engine, scans) = (harness.engine.rows_read(), view.rows_read());
+    let engine = harness.engine.rows_read();
+    let scans = view.rows_read();
     let result = read(&view);
     (result, (harness.engine.rows_read() - engine).max(view.rows_read() - scans))
 }
@@ -393,12 +402,14 @@ fn a_filtered_page_reads_a_bounded_number_of_live_and_deleted_rows() {
     harness.enter(Entry::Commands(names("k", 400).map(|name| put(name, "v")).collect()));
     harness.enter(Entry::Commands(names("k", 200).map(delete).collect()));
     harness.checkpoint().unwrap();
-    let (mut rest, mut examined) = (Some(KeyRange::all()), 0);
+    let mut rest = Some(KeyRange::all());
+    let mut examined = 0;
     while let Some(range) = rest {
         let read = RangeRead::keys(range);
         let (page, rows) = with_rows(&harness, |view| view.filtered(&read, 20, SIZE, |_, _| false).unwrap());
         assert!(rows <= 30, "{rows} rows");
-        (rest, examined) = (page.rest, examined + page.examined);
+        rest = page.rest;
+        examined += page.examined;
     }
     assert_eq!(examined, 200);
 }

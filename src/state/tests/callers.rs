@@ -50,7 +50,9 @@ impl Cluster {
 
     fn submit(&mut self, principal: &Principal, request: Option<RequestId>, operation: Operation) -> Outcome {
         let mut command = Command { proposed_at: self.now, principal: principal.clone(), request, operation };
-        let (level, users, view) = (self.applied().level, self.applied().users.clone(), self.view());
+        let level = self.applied().level;
+        let users = self.applied().users.clone();
+        let view = self.view();
         if level < command.authorized_at() {
             view.authorize(&users, &command, self.now).unwrap()?;
         }
@@ -164,7 +166,9 @@ fn is_forbidden(outcome: &Outcome) -> bool {
 }
 
 fn mirror(prefix: &'static str) -> Operation {
-    let (name, declaration, prefixes) = ("copy".into(), Bytes::new(), vec![prefix.into()]);
+    let name = "copy".into();
+    let declaration = Bytes::new();
+    let prefixes = vec![prefix.into()];
     Operation::Mirror(MirrorChange::Add { name, declaration, prefixes, is_paused: false, overwrites: true })
 }
 
@@ -185,7 +189,8 @@ fn admin_operations() -> Vec<Operation> {
 fn admin_operations_need_a_caller_who_is_an_administrator_now() {
     at_each_level(|mut cluster| {
         let root = cluster.enable();
-        let (demoted, deleted) = (cluster.user("ada", &["admin:"]), cluster.user("bob", &["admin:"]));
+        let demoted = cluster.user("ada", &["admin:"]);
+        let deleted = cluster.user("bob", &["admin:"]);
         cluster.set_role("ada", &["write:", "admin:app/"]);
         cluster.change(UserChange::RemoveUser { name: "bob".into() });
         for operation in admin_operations() {
@@ -281,7 +286,8 @@ fn a_jwt_claim_mapping_grants_the_roles_it_has_when_the_command_is_applied() {
     cluster.enable();
     cluster.user("ada", &["write:ada/"]);
     cluster.set_role("ops", &["write:ops/"]);
-    let (ada, guest) = (by_claims("ada", &["claim:groups=ops"]), by_claims("auth0|1", &["claim:groups=ops"]));
+    let ada = by_claims("ada", &["claim:groups=ops"]);
+    let guest = by_claims("auth0|1", &["claim:groups=ops"]);
     let compact = || Operation::Compact(Revision::new(1));
     assert_eq!(cluster.write(&guest, put_op("ops/1", "v")), NOT_SIGNED_IN, "a role of the same name is not a mapping");
     cluster.change(set_user("claim:groups=ops", &["ops"]));
@@ -310,7 +316,8 @@ fn a_jwt_claim_mapping_grants_the_roles_it_has_when_the_command_is_applied() {
 
 #[test]
 fn a_claim_mapping_cannot_authenticate_and_a_user_cannot_serve_as_a_claim_mapping() {
-    let (mut cluster, name) = (Cluster::new(Level::CHECKED_APPLY), "claim:groups=ops");
+    let mut cluster = Cluster::new(Level::CHECKED_APPLY);
+    let name = "claim:groups=ops";
     cluster.change(set_user(name, &[ADMIN_ROLE]));
     for change in [
         UserChange::SetUser { name: name.into(), roles: None, password: Some("hash".into()) },
@@ -381,7 +388,8 @@ fn after_the_raise_to_format_level_9_only_the_clusters_own_commands_need_no_cred
     assert_eq!(cluster.apply(Principal::Anonymous, Operation::Compact(Revision::ZERO)), NOT_SIGNED_IN);
     cluster.apply(root, txn(put_op("k", "v"))).unwrap();
     for (principal, lease) in [(Principal::System, 1), (Principal::Anonymous, 2)] {
-        let (leases, turn) = (vec![LeaseId::new(lease)], cluster.applied().internal.turn);
+        let leases = vec![LeaseId::new(lease)];
+        let turn = cluster.applied().internal.turn;
         cluster.apply(principal, Operation::Expire { leases, term: Term::new(1), turn }).unwrap();
     }
     assert_eq!((cluster.record("a"), cluster.record("b")), (None, None));
@@ -394,11 +402,13 @@ fn the_lock_permission_allows_only_a_create_if_absent_of_one_lock_key_with_a_sho
         let ada = cluster.user("ada", &["lock:orders/"]);
         cluster.write(&ada, grant(31)).unwrap();
         let claim = |names: &[&str], bytes: usize| {
-            let (target, operator) = (CompareTarget::CreateRevision(Revision::ZERO), CompareOperator::Equal);
+            let target = CompareTarget::CreateRevision(Revision::ZERO);
+            let operator = CompareOperator::Equal;
             let guard = |name: &&str| Compare { key: key(name), target: target.clone(), operator };
             let put =
                 |name: &&str| TxnOp::Put { key: key(name), value: vec![0; bytes].into(), lease: LeaseId::new(31) };
-            let (compares, success) = (names.iter().map(guard).collect(), names.iter().map(put).collect());
+            let compares = names.iter().map(guard).collect();
+            let success = names.iter().map(put).collect();
             Operation::Txn(Txn { compares, success, failure: Vec::new() })
         };
         assert!(is_forbidden(&cluster.write(&ada, leased("orders/1f", 31))), "a plain put");
@@ -440,7 +450,8 @@ fn without_the_read_permission_only_the_callers_own_lock_key_is_readable() {
             cluster.write(&root, op).unwrap();
         }
         for (name, permission, lease) in [("ada", "write:svc/", 3), ("bob", "lock:svc/", 4)] {
-            let (user, own) = (cluster.user(name, &[permission]), format!("svc/db/{lease}"));
+            let user = cluster.user(name, &[permission]);
+            let own = format!("svc/db/{lease}");
             cluster.write(&user, grant(lease)).unwrap();
             cluster.write(&root, leased(&own, lease)).unwrap();
             let only_guard = [false, false, false, false, false, true];
@@ -465,7 +476,8 @@ fn without_the_read_permission_only_the_callers_own_lock_key_is_readable() {
 #[test]
 fn below_format_level_10_apply_still_allows_reading_the_lock_key_of_another_user() {
     let mut cluster = Cluster::new(Level::CHECKED_APPLY);
-    let (root, ada) = (cluster.enable(), cluster.user("ada", &["write:svc/"]));
+    let root = cluster.enable();
+    let ada = cluster.user("ada", &["write:svc/"]);
     for op in [grant(2), leased("svc/db/2", 2)] {
         cluster.write(&root, op).unwrap();
     }
@@ -478,7 +490,8 @@ fn below_format_level_10_apply_still_allows_reading_the_lock_key_of_another_user
 fn a_lease_owner_cannot_revoke_or_renew_it_without_write_permission_on_its_keys() {
     at_each_level(|mut cluster| {
         cluster.enable();
-        let (ada, bob) = (cluster.user("ada", &["write:"]), cluster.user("bob", &["write:secret"]));
+        let ada = cluster.user("ada", &["write:"]);
+        let bob = cluster.user("bob", &["write:secret"]);
         cluster.write(&ada, expiring("secret", 1)).unwrap();
         cluster.write(&ada, grant(3)).unwrap();
         cluster.write(&ada, leased("secret-too", 3)).unwrap();
@@ -502,7 +515,8 @@ fn a_lease_without_an_owner_is_used_only_by_users_who_may_write_its_keys() {
         cluster.write(&Principal::Anonymous, grant(1)).unwrap();
         cluster.write(&Principal::Anonymous, leased("ada/a", 1)).unwrap();
         cluster.enable();
-        let (ada, bob) = (cluster.user("ada", &["write:ada/"]), cluster.user("bob", &["write:bob/"]));
+        let ada = cluster.user("ada", &["write:ada/"]);
+        let bob = cluster.user("bob", &["write:bob/"]);
         assert!(is_forbidden(&cluster.write(&bob, leased("bob/a", 1))) && !cluster.may_keep_alive(&bob, 1));
         cluster.write(&ada, leased("ada/b", 1)).unwrap();
         assert!(cluster.may_keep_alive(&ada, 1));
@@ -535,7 +549,8 @@ fn a_rejection_discloses_nothing_that_the_caller_may_not_read() {
 fn one_user_cannot_fill_the_stored_responses_for_everybody() {
     at_each_level(|mut cluster| {
         cluster.enable();
-        let (eve, bob) = (cluster.user("eve", &["read:"]), cluster.user("bob", &["write:"]));
+        let eve = cluster.user("eve", &["read:"]);
+        let bob = cluster.user("bob", &["write:"]);
         let outcomes: Vec<Outcome> =
             (0..3 * RESPONSES_MAX).map(|number| cluster.write_once(&eve, &format!("e{number}"), get("k"))).collect();
         let stored = outcomes.iter().filter(|outcome| outcome.is_ok()).count() as u64;
@@ -575,7 +590,8 @@ fn no_user_gets_another_users_stored_response_or_one_with_unreadable_keys() {
         cluster.write(&Principal::Anonymous, put_op("secret", "v")).unwrap();
         let anonymous = cluster.write_once(&Principal::Anonymous, "old", get("secret"));
         cluster.enable();
-        let (ada, bob) = (cluster.user("ada", &["read:", "write:"]), cluster.user("bob", &["read:public"]));
+        let ada = cluster.user("ada", &["read:", "write:"]);
+        let bob = cluster.user("bob", &["read:public"]);
         let of_ada = cluster.write_once(&ada, "new", put_op("secret", "w"));
         assert_eq!((cluster.outcome_for(&bob, "old"), cluster.outcome_for(&bob, "new")), (Ok(false), Ok(false)));
         // All requests here have the same fingerprint, as if it had been forged.
@@ -619,7 +635,8 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
 fn the_lock_permission_covers_a_lock_key_with_a_negative_lease_id_from_format_level_10() {
     at_each_level(|mut cluster| {
         cluster.enable();
-        let (ada, bob) = (cluster.user("ada", &["lock:svc/"]), cluster.user("bob", &["lock:svc/"]));
+        let ada = cluster.user("ada", &["lock:svc/"]);
+        let bob = cluster.user("bob", &["lock:svc/"]);
         let lease = LeaseId::from_signed(-31).get();
         cluster.write(&ada, grant(lease)).unwrap();
         let claim = |name| {

@@ -142,7 +142,8 @@ fn compaction_counts_as_running_only_while_it_can_make_progress() {
     let mut harness = history();
     harness.done(compact(9));
     harness.checkpoint().unwrap();
-    let (reader, copy) = (harness.machine.reader(), harness.machine.pin());
+    let reader = harness.machine.reader();
+    let copy = harness.machine.pin();
     assert!(!reader.is_removing_versions());
     drop(copy);
     let scrub_step = crate::state::compaction::CompactionHold::begin_brief(&reader.store);

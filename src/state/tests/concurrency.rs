@@ -72,7 +72,9 @@ fn check_changes(reader: &StateReader, from: u64, to: u64) {
 fn readers_stay_exact(engine: Arc<dyn Engine>, revisions: u64) {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 6_000 };
     let mut machine = StateMachine::open(engine, config).unwrap();
-    let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));
+    let reader = machine.reader();
+    let checkpointer = machine.checkpointer();
+    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut checkpoints = 0;
@@ -138,7 +140,9 @@ fn reads_from_sled_stay_correct_during_writes_and_checkpoints() {
 fn range_reads_stay_correct_during_concurrent_puts_deletes_and_tombstone_sweeps() {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();
-    let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));
+    let reader = machine.reader();
+    let checkpointer = machine.checkpointer();
+    let done = AtomicBool::new(false);
     let of = |revision: u64| name(revision * 37 % 100);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -150,7 +154,8 @@ fn range_reads_stay_correct_during_concurrent_puts_deletes_and_tombstone_sweeps(
             }
         });
         for order in [Order::Ascending, Order::Descending] {
-            let (reader, done) = (&reader, &done);
+            let reader = &reader;
+            let done = &done;
             scope.spawn(move || {
                 let read =
                     RangeRead { range: KeyRange::all(), order, limit: 9, bytes_max: usize::MAX, keys_only: true };
@@ -220,7 +225,8 @@ impl Engine for PausingEngine {
 
 impl PausingEngine {
     fn new() -> Arc<Self> {
-        let (engine, armed) = (MemoryEngine::new(), AtomicBool::new(false));
+        let engine = MemoryEngine::new();
+        let armed = AtomicBool::new(false);
         Arc::new(Self { engine, armed, reached: Barrier::new(2), resume: Barrier::new(2) })
     }
 }
@@ -269,7 +275,8 @@ fn a_read_finds_a_long_value_that_garbage_collection_moves_concurrently() {
     machine.checkpointer().run().unwrap();
     // Reopen, so that the cache is empty.
     let machine = open();
-    let (reader, checkpointer) = (machine.reader(), machine.checkpointer());
+    let reader = machine.reader();
+    let checkpointer = machine.checkpointer();
     let files = || pausing.engine.files().unwrap();
     let first = *files().first_key_value().unwrap().0;
     pausing.armed.store(true, Ordering::SeqCst);
@@ -290,7 +297,9 @@ fn long_values_stay_intact(engine: Arc<dyn Engine>, rounds: u64) {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
     let mut machine = StateMachine::open(Arc::clone(&engine), config).unwrap();
     machine.apply_entry(position(0), &[operation(Operation::Raise(Level::VALUE_FILES))]).unwrap();
-    let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));
+    let reader = machine.reader();
+    let checkpointer = machine.checkpointer();
+    let done = AtomicBool::new(false);
     // Some keys change rarely, so their values are the last live ones in their files.
     let of = |revision: u64| name(if revision.is_multiple_of(7) { revision / 7 % KEYS } else { revision % 5 });
     let value = |revision: u64| Bytes::from(revision.to_string().repeat(60));

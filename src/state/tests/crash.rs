@@ -213,7 +213,8 @@ fn compaction_after_an_interrupted_checkpoint_removes_nothing_that_the_replay_ne
 /// What can be read from a revision on.
 fn recent(machine: &StateMachine, from: Revision) -> (Applied, Vec<Page>, [Option<Bytes>; 3]) {
     let reader = machine.reader();
-    let (range, order) = (KeyRange::all(), Order::Ascending);
+    let range = KeyRange::all();
+    let order = Order::Ascending;
     let read = RangeRead { range, order, limit: usize::MAX, bytes_max: usize::MAX, keys_only: false };
     let revisions = from.get()..=reader.applied().revision.get();
     let pages = revisions.map(|at| reader.view_at(Revision::new(at)).unwrap().range(&read).unwrap());

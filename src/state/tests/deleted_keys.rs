@@ -206,7 +206,8 @@ fn a_transaction_with_1024_range_comparisons_scans_deleted_keys_once() {
 #[test]
 fn revoking_a_lease_reads_a_bounded_number_of_rows_for_each_key() {
     let rows_to_revoke = |keys: u64| {
-        let (mut harness, lease) = (at_level(Level::LINKED_VALUES), LeaseId::new(7));
+        let mut harness = at_level(Level::LINKED_VALUES);
+        let lease = LeaseId::new(7);
         let run = |operation| command(Txn { success: vec![operation], ..Txn::default() });
         harness.done(run(TxnOp::Grant { lease, ttl_ms: 1_000 }));
         let attach = |number| run(TxnOp::Put { key: key(name(number)), value: "v".into(), lease });
@@ -218,7 +219,8 @@ fn revoking_a_lease_reads_a_bounded_number_of_rows_for_each_key() {
         assert_eq!(scan_newest(&harness).0, 0);
         rows
     };
-    let (few, many) = (rows_to_revoke(100), rows_to_revoke(1_000));
+    let few = rows_to_revoke(100);
+    let many = rows_to_revoke(1_000);
     assert!(many <= 12 * few, "{few} rows for 100 keys, {many} for 1,000");
 }
 
@@ -282,7 +284,8 @@ fn repeated_ranges_over_much_history_are_refused_before_they_are_proposed() {
         let inner = Txn { failure: vec![TxnOp::Query(Box::new(query)); times], ..Txn::default() };
         Txn { success: vec![put_op("k", "v"), TxnOp::Txn(Box::new(inner))], ..Txn::default() }
     };
-    let (reader, first) = (harness.machine.reader(), Revision::new(1));
+    let reader = harness.machine.reader();
+    let first = Revision::new(1);
     assert!(!txn(first, 1).repeats_history_reads() && !txn(Revision::ZERO, 9).repeats_history_reads());
     assert!(txn(first, 2).repeats_history_reads());
     let check = |txn: Txn| reader.check_history_reads(&txn, &Principal::Anonymous, WallTime::ZERO).unwrap();

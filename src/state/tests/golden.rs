@@ -130,7 +130,8 @@ impl Script {
         let limit = args.take_key("limit").map_or(Ok(usize::MAX), str::parse)?;
         let bytes_max = args.take_key("bytes").map_or(Ok(usize::MAX), str::parse)?;
         let mut words: Vec<&str> = Vec::new();
-        let (mut order, mut keys_only) = (Order::Ascending, false);
+        let mut order = Order::Ascending;
+        let mut keys_only = false;
         let prefix = args.take_key("prefix");
         while let Some(word) = args.next_pos() {
             match word {
@@ -205,7 +206,10 @@ impl Script {
     /// `named NAME FINGERPRINT MS OPERATION`: a request with the idempotency key `NAME`, proposed at `MS`.
     fn named(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
         let mut next = || args.next_pos().ok_or("a named request has a name, a fingerprint, a time and an operation");
-        let (name, fingerprint, at, text) = (next()?, next()?, next()?, next()?);
+        let name = next()?;
+        let fingerprint = next()?;
+        let at = next()?;
+        let text = next()?;
         let request = RequestId { key: name.to_owned(), fingerprint: fingerprint.parse()? };
         let txn = Txn { success: vec![operation(text)?], ..Txn::default() };
         let command = Command { proposed_at: WallTime::new(at.parse()?), request: Some(request), ..command(txn) };

@@ -73,7 +73,8 @@ fn revision_and_internal_revision_advance_independently() {
 #[test]
 fn old_internal_versions_are_removed_after_a_checkpoint_once_no_view_or_copy_needs_them() {
     let mut harness = source();
-    let (view, copy) = (harness.machine.reader().view(), harness.machine.pin());
+    let view = harness.machine.reader().view();
+    let copy = harness.machine.pin();
     let all = records(&copy);
     harness.done(forget("a"));
     harness.checkpoint().unwrap();
@@ -100,7 +101,8 @@ fn snapshot_round_trip(harness: &Harness, path: &std::path::Path) -> StateMachin
 }
 
 fn loaded(path: &std::path::Path) -> StateMachine {
-    let (engine, reader) = (MemoryEngine::new(), SnapshotReader::open(path).unwrap());
+    let engine = MemoryEngine::new();
+    let reader = SnapshotReader::open(path).unwrap();
     load(&engine, &reader.meta().applied(), reader).unwrap();
     StateMachine::open(Arc::new(engine), StateConfig::default()).unwrap()
 }
@@ -123,7 +125,8 @@ fn user_and_internal_records_round_trip_through_a_snapshot() {
 #[test]
 fn an_incrementally_built_snapshot_has_the_current_internal_records() {
     let folder = crate::test_support::files::store_dir().unwrap();
-    let (old, new) = (folder.path().join("old"), folder.path().join("new"));
+    let old = folder.path().join("old");
+    let new = folder.path().join("new");
     let mut harness = source();
     snapshot_round_trip(&harness, &old);
     for command in [put("l", "1"), forget("a"), declare("d", "4")] {
@@ -132,7 +135,8 @@ fn an_incrementally_built_snapshot_has_the_current_internal_records() {
     let mut reader = SnapshotReader::open(&old).unwrap();
     reader.copy_to(Draft::create(&folder.path().join("draft")).unwrap());
     reader.by_ref().for_each(|record| drop(record.unwrap()));
-    let (mut draft, pinned) = (reader.into_draft().unwrap(), harness.machine.pin());
+    let mut draft = reader.into_draft().unwrap();
+    let pinned = harness.machine.pin();
     for record in pinned.records_from(draft.next_revision()) {
         draft.push::<crate::storage::Error>(&record.unwrap()).unwrap();
     }
@@ -144,7 +148,8 @@ fn an_incrementally_built_snapshot_has_the_current_internal_records() {
 #[test]
 fn load_rejects_user_records_after_internal_ones_and_a_future_internal_revision() {
     let pinned = source().machine.pin();
-    let (applied, good) = (pinned.applied().clone(), records(&pinned));
+    let applied = pinned.applied().clone();
+    let good = records(&pinned);
     let refused = |applied: &Applied, records: Vec<VersionedRecord>| {
         let engine = MemoryEngine::new();
         let records = records.into_iter().map(Ok::<_, !>);
@@ -187,7 +192,8 @@ fn the_rows_and_the_hash_of_internal_records_are_stable() {
     raise(&mut harness, Level::INTERNAL_RECORDS);
     harness.done(declare("n", "d"));
     harness.checkpoint().unwrap();
-    let (start, end) = (std::ops::Bound::Included(&b"\0\0"[..]), std::ops::Bound::Excluded(&b"\0\x01"[..]));
+    let start = std::ops::Bound::Included(&b"\0\0"[..]);
+    let end = std::ops::Bound::Excluded(&b"\0\x01"[..]);
     let scan = Scan { start, end, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX };
     let rows: Vec<_> = harness.engine.scan(scan).unwrap();
     // Internal revision 1 is stored as the highest possible user revision plus one.

@@ -32,7 +32,9 @@ fn try_load(applied: &Applied, records: Vec<VersionedRecord>) -> Result<MemoryEn
 }
 
 fn everything(engine: &MemoryEngine) -> Vec<(Bytes, Bytes)> {
-    let (start, end, order) = (Bound::Unbounded, Bound::Unbounded, Order::Ascending);
+    let start = Bound::Unbounded;
+    let end = Bound::Unbounded;
+    let order = Order::Ascending;
     engine.scan(Scan { start, end, order, limit: usize::MAX, bytes_max: usize::MAX }).unwrap()
 }
 
@@ -65,7 +67,8 @@ fn a_pinned_state_is_unchanged_by_later_writes() {
 #[test]
 fn records_that_do_not_match_the_marker_are_rejected() {
     let pinned = source().machine.pin();
-    let (applied, good) = (pinned.applied().clone(), records(&pinned));
+    let applied = pinned.applied().clone();
+    let good = records(&pinned);
     let mismatch = |result| assert!(matches!(result, Err(LoadError::Mismatch { .. })));
     for at in 0..good.len() {
         let mut missing = good.clone();
@@ -176,7 +179,8 @@ fn later_record(number: u64) -> VersionedRecord {
         lease: crate::types::LeaseId::ZERO,
         value: Bytes::from(vec![0; 100]),
     };
-    let (key, revision) = (super::harness::key(format!("later-{number}")), Revision::new(1_000 + number));
+    let key = super::harness::key(format!("later-{number}"));
+    let revision = Revision::new(1_000 + number);
     VersionedRecord { key, revision, sub: 0, change }
 }
 

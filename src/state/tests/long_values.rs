@@ -26,15 +26,19 @@ fn compact(to: u64) -> Command {
 }
 
 fn scan(engine: &dyn Engine, from: StorageKey<'_>, to: StorageKey<'_>) -> Vec<(Bytes, Bytes)> {
-    let (start, end, order) = (from.encode(), to.encode(), Order::Ascending);
-    let (start, end) = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
+    let start = from.encode();
+    let end = to.encode();
+    let order = Order::Ascending;
+    let start = Bound::Included(&start[..]);
+    let end = Bound::Excluded(&end[..]);
     engine.scan(Scan { start, end, order, limit: usize::MAX, bytes_max: usize::MAX }).unwrap()
 }
 
 /// The live bytes of each value file, computed from the records up to the marker.
 fn referenced_bytes(engine: &dyn Engine) -> BTreeMap<u64, u64> {
     let newest = Applied::of(engine).unwrap().map_or(Revision::ZERO, |applied| applied.revision);
-    let (first, end) = (version_chain::RecordId::default(), version_chain::RecordId::first_of(newest.next()));
+    let first = version_chain::RecordId::default();
+    let end = version_chain::RecordId::first_of(newest.next());
     let mut files = BTreeMap::new();
     for (key, body) in scan(engine, StorageKey::Record(first), StorageKey::Record(end)) {
         decode_record_key(&key).unwrap();
@@ -76,7 +80,8 @@ fn entries() -> Vec<Entry> {
 
 /// The marker and all current keys.
 fn newest(machine: &StateMachine) -> (Applied, Page) {
-    let (range, order) = (crate::types::KeyRange::all(), Order::Ascending);
+    let range = crate::types::KeyRange::all();
+    let order = Order::Ascending;
     let read = RangeRead { range, order, limit: usize::MAX, bytes_max: usize::MAX, keys_only: false };
     (machine.applied().clone(), machine.reader().view().range(&read).unwrap())
 }
@@ -90,7 +95,8 @@ fn value_files_and_their_usage_counts_survive_a_crash_at_any_step_of_checkpoint_
         newest(&uninterrupted.machine)
     };
     let work = |harness: &Harness| harness.checkpoint().and_then(|_| harness.compact());
-    let (mut cuts, mut emptied) = (0, 0);
+    let mut cuts = 0;
+    let mut emptied = 0;
     for point in [FaultPoint::Commit, FaultPoint::Flush] {
         for keep in [0, 1, 2, usize::MAX] {
             for nth in 1.. {
@@ -275,7 +281,8 @@ fn a_listing_reads_ahead_only_the_long_values_that_it_needs() {
     ["a", "b/1", "b/2", "b/3", "c"].into_iter().for_each(|name| harness.done(put(name, long(name, 0))));
     harness.done(put("b/2", "short"));
     harness.checkpoint().unwrap();
-    let (view, keys) = (harness.machine.reader().view(), RangeRead::keys(KeyRange::prefix("b/").unwrap()));
+    let view = harness.machine.reader().view();
+    let keys = RangeRead::keys(KeyRange::prefix("b/").unwrap());
     view.range(&keys).unwrap();
     assert_eq!(harness.engine.values_read_ahead(), 0);
     view.range(&RangeRead { keys_only: false, ..keys }).unwrap();

@@ -17,7 +17,8 @@ fn prefixes(all: &[&'static str]) -> Vec<Bytes> {
 }
 
 fn add(name: &str, all: &[&'static str]) -> MirrorChange {
-    let (declaration, prefixes) = (Bytes::from_static(b"d"), prefixes(all));
+    let declaration = Bytes::from_static(b"d");
+    let prefixes = prefixes(all);
     MirrorChange::Add { name: name.to_owned(), declaration, prefixes, is_paused: false, overwrites: false }
 }
 
@@ -193,7 +194,8 @@ fn invalid_mirror_commands_are_rejected_and_change_nothing() {
     assert_eq!(harness.machine.applied().mirrors, before);
     for number in 1..MIRRORS_MAX {
         let prefixes = vec![format!("{number:02}/").into()];
-        let (declaration, name) = (Bytes::new(), format!("m{number}"));
+        let declaration = Bytes::new();
+        let name = format!("m{number}");
         harness.done(change(MirrorChange::Add { name, declaration, prefixes, is_paused: true, overwrites: false }));
     }
     let too_many = MirrorRejection::TooMany { limit: MIRRORS_MAX as u64 };
@@ -255,7 +257,8 @@ fn digests_are_equal_exactly_for_equal_keys_and_values() {
         let range = KeyRange::prefix(prefix).unwrap();
         harness.machine.reader().view().digest(&range, prefix.len(), keys, usize::MAX).unwrap()
     };
-    let (first, second) = (digest(one, "a/", 10), digest(other, "long/", 10));
+    let first = digest(one, "a/", 10);
+    let second = digest(other, "long/", 10);
     assert_eq!((first.keys, first.last.clone()), (3, None));
     assert_eq!(first, second);
     let part = digest(one, "a/", 2);

@@ -49,7 +49,10 @@ impl Model {
         }
         let mut naive = Naive::new(&self.states, self.compacted, self.leases.clone());
         let (succeeded, responses) = naive.run(txn)?;
-        let (next, leases, work, touched) = (naive.next(), naive.leases(), naive.work, naive.touched);
+        let next = naive.next();
+        let leases = naive.leases();
+        let work = naive.work;
+        let touched = naive.touched;
         let revision = self.commit_effects(next, leases, work, touched);
         Ok(Reply::Txn(TxnReply { succeeded, revision, responses }))
     }
@@ -75,7 +78,10 @@ impl Model {
                 naive.end(*lease);
             }
         }
-        let (next, leases, work, touched) = (naive.next(), naive.leases(), naive.work, naive.touched);
+        let next = naive.next();
+        let leases = naive.leases();
+        let work = naive.work;
+        let touched = naive.touched;
         self.commit_effects(next, leases, work, touched);
     }
 
@@ -387,7 +393,8 @@ fn check(
     prop_assert_eq!(reader.view().revision(), newest);
     prop_assert_eq!(harness.machine.applied(), &*reader.applied());
     for revision in past.iter().map(|index| index.index(model.states.len())).chain([model.states.len() - 1]) {
-        let (requested, oldest) = (Revision::new(revision as u64), model.compacted);
+        let requested = Revision::new(revision as u64);
+        let oldest = model.compacted;
         if requested < oldest {
             prop_assert_eq!(reader.view_at(requested).unwrap_err(), ViewError::Compacted { requested, oldest });
         } else {
@@ -473,7 +480,8 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
         }
         Step::Expire(leases) => {
             model.expire(&leases);
-            let (term, turn) = (super::harness::position(0).term, harness.machine.applied().internal.turn);
+            let term = super::harness::position(0).term;
+            let turn = harness.machine.applied().internal.turn;
             prop_assert_eq!(harness.run(operation(Operation::Expire { leases, term, turn })), Ok(Reply::Target));
         }
         Step::Checkpoint => {

@@ -163,7 +163,8 @@ impl<'a> Naive<'a> {
         let found = if query.revision == Revision::ZERO {
             self.select(&query.selector)?
         } else {
-            let (requested, newest) = (query.revision, Revision::new(self.states.len() as u64 - 1));
+            let requested = query.revision;
+            let newest = Revision::new(self.states.len() as u64 - 1);
             if requested > newest {
                 return Err(Rejection::NotWritten { requested, newest });
             }
@@ -187,7 +188,8 @@ impl<'a> Naive<'a> {
             .filter(|record| is_within(record.meta.create_revision, query.created))
             .collect();
         // Selection sort. Ties stay in key order.
-        let (mut sorted, number) = (Vec::new(), |number: u64| number.to_be_bytes().to_vec());
+        let mut sorted = Vec::new();
+        let number = |number: u64| number.to_be_bytes().to_vec();
         let rank = |record: &Record| match query.sort {
             SortBy::Key => record.key.as_bytes().to_vec(),
             SortBy::Value => record.value.to_vec(),
@@ -198,7 +200,8 @@ impl<'a> Naive<'a> {
         while !records.is_empty() {
             let mut best = 0;
             for (at, record) in records.iter().enumerate() {
-                let (this, best_yet) = (rank(record), rank(&records[best]));
+                let this = rank(record);
+                let best_yet = rank(&records[best]);
                 if if query.descending { this > best_yet } else { this < best_yet } {
                     best = at;
                 }

@@ -41,7 +41,8 @@ fn choose(succeeds: bool, used: Vec<TxnOp>, unused: Vec<TxnOp>) -> Txn {
 
 /// Runs a write as the service does. Also returns the rows that `apply` has read.
 fn run_with_past_reads(harness: &mut Harness, mut txn: Txn, request: Option<RequestId>) -> (Outcome, u64) {
-    let (reader, caller) = (harness.machine.reader(), (&Principal::Anonymous, WallTime::ZERO));
+    let reader = harness.machine.reader();
+    let caller = (&Principal::Anonymous, WallTime::ZERO);
     let reads = reader.read_past_ranges(&mut txn, request.is_some(), caller, &mut || true).unwrap().unwrap();
     let request = request.map(|request| reads.attach(request));
     let reads = if request.is_some() { PastReads::default() } else { reads };
@@ -69,7 +70,8 @@ fn historical_ranges_read_before_apply_store_the_same_response_for_an_idempotenc
 }
 
 fn past_ranges_are_read_before_apply(request: fn(usize) -> Option<RequestId>) {
-    let ((mut plain, past), (mut split, _)) = (churned(), churned());
+    let (mut plain, past) = churned();
+    let (mut split, _) = churned();
     let counts: Vec<_> = (1..=3).map(|at| read(query(Revision::new(at), 0))).collect();
     let sorted = read(Query { sort: SortBy::Value, descending: true, ..query(past, 2) });
     let filtered = read(Query { modified: Span { min: past, max: Revision::ZERO }, keys_only: true, ..query(past, 9) });
@@ -110,7 +112,8 @@ fn a_past_range_that_is_too_large_to_store_rejects_the_write_only_if_its_branch_
     let (mut harness, past) = churned();
     harness.done(put("q/large", vec![0; RESPONSE_BYTES_MAX]));
     let large = || vec![read(query(harness.machine.reader().applied().revision, 9))];
-    let (runs, does_not_run) = (choose(true, large(), Vec::new()), choose(true, vec![read(query(past, 1))], large()));
+    let runs = choose(true, large(), Vec::new());
+    let does_not_run = choose(true, vec![read(query(past, 1))], large());
     let too_large = Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 };
     assert_eq!(run_with_past_reads(&mut harness, runs, request(1)).0, Err(too_large));
     assert!(run_with_past_reads(&mut harness, does_not_run, request(2)).0.is_ok());
@@ -223,7 +226,8 @@ fn apply_reads_a_repeated_past_range_once() {
         harness.done(command(Txn { success, ..Txn::default() }));
         harness.engine.rows_read() - before
     };
-    let (once, ten_times) = (rows(1), rows(10));
+    let once = rows(1);
+    let ten_times = rows(10);
     assert!(once >= DELETED && ten_times < 2 * once, "{once} rows, then {ten_times}");
 }
 

@@ -51,14 +51,17 @@ impl QuotaModel {
     }
 
     fn write(&mut self, txn: &Txn) -> Outcome {
-        let (states, records) = (self.model.states.len(), self.model.records.len());
+        let states = self.model.states.len();
+        let records = self.model.records.len();
         let leases = self.model.leases.clone();
         let outcome = self.model.apply(txn);
         let before = &self.model.states[states - 1];
         for (prefix, rule) in self.quotas.iter().filter(|(_, rule)| rule.counting.is_none()) {
-            let (used_bytes, wanted_bytes) = (bytes_of(before, prefix), self.used(prefix));
+            let used_bytes = bytes_of(before, prefix);
+            let wanted_bytes = self.used(prefix);
             if wanted_bytes > used_bytes && wanted_bytes > rule.limit_bytes {
-                let (prefix, limit_bytes) = (prefix.clone(), rule.limit_bytes);
+                let prefix = prefix.clone();
+                let limit_bytes = rule.limit_bytes;
                 self.model.states.truncate(states);
                 self.model.records.truncate(records);
                 self.model.leases = leases;
@@ -69,7 +72,9 @@ impl QuotaModel {
     }
 
     fn set(&mut self, prefix: &Bytes, limit_bytes: u64, force: bool) -> Outcome {
-        let (used_bytes, revision, count) = (self.used(prefix), self.model.revision(), self.quotas.len());
+        let used_bytes = self.used(prefix);
+        let revision = self.model.revision();
+        let count = self.quotas.len();
         let prefix = prefix.clone();
         match self.quotas.get_mut(&prefix) {
             None if count == QUOTAS_MAX => {
@@ -92,7 +97,8 @@ impl QuotaModel {
     }
 
     fn count(&mut self) -> Vec<Outcome> {
-        let (oldest, newest) = (self.model.compacted, self.model.revision());
+        let oldest = self.model.compacted;
+        let newest = self.model.revision();
         let uncounted: Vec<_> =
             self.quotas.iter().filter_map(|(prefix, rule)| Some((prefix.clone(), rule.counting?))).collect();
         let count = |(prefix, (since, force)): (Bytes, (Revision, bool))| {

@@ -31,7 +31,8 @@ fn only_the_system_principal_can_skip_revisions_and_only_forward_by_a_bounded_am
 #[test]
 fn a_revision_skip_survives_a_state_copy_a_compaction_at_a_skipped_revision_and_a_restart() {
     let mut harness = after_skip(Level::NEWEST, Principal::System, 6);
-    let (pinned, engine) = (harness.machine.pin(), Arc::new(MemoryEngine::new()));
+    let pinned = harness.machine.pin();
+    let engine = Arc::new(MemoryEngine::new());
     load(&*engine, pinned.applied(), pinned.records()).unwrap();
     assert_eq!(StateMachine::open(engine, StateConfig::default()).unwrap().applied().revision.get(), 7);
     drop(pinned);

@@ -47,7 +47,8 @@ fn progress_grows_while_records_from_before_the_compaction_revision_are_read() {
     (0..12).for_each(|key| harness.done(put(format!("key/{key}"), "value")));
     compact(&mut harness, 12);
     assert_eq!(harness.machine.pin().keys().unwrap(), 12);
-    let (mut scrub, mut progress) = (harness.machine.reader().scrub(false), Vec::new());
+    let mut scrub = harness.machine.reader().scrub(false);
+    let mut progress = Vec::new();
     while !scrub.step(&mut Default::default()).unwrap().is_last {
         progress.push(scrub.progress());
     }
@@ -150,7 +151,8 @@ fn a_missing_or_outdated_pointer_fails_a_scrub_that_checks_the_index() {
 
 #[test]
 fn key_hashes_compared_between_replicas_do_not_depend_on_compaction_progress() {
-    let (fresh, mut compacted) = (replica(), replica());
+    let fresh = replica();
+    let mut compacted = replica();
     compact(&mut compacted, 20);
     for slice in [keys_at(20), keys_at(30), changes_after(20)] {
         assert!(entries(&fresh, slice.clone()).len() > 3);
@@ -163,7 +165,8 @@ fn key_hashes_compared_between_replicas_do_not_depend_on_compaction_progress() {
 
 #[test]
 fn comparing_two_replicas_identifies_the_key_of_a_corrupt_record() {
-    let (healthy, changed) = (replica(), replica());
+    let healthy = replica();
+    let changed = replica();
     changed.checkpoint().unwrap();
     change_row(&changed, "value-4-2");
     for slice in [keys_at(30), changes_after(0)] {
@@ -178,7 +181,8 @@ fn comparing_two_replicas_identifies_the_key_of_a_corrupt_record() {
 fn compaction_finishes_between_any_two_steps_of_a_scrub_without_changing_its_result() {
     for is_corrupt in [false, true] {
         for compacts_after in 1.. {
-            let (mut harness, mut steps) = (replica(), 0);
+            let mut harness = replica();
+            let mut steps = 0;
             // Revision 6 is a delete, which stays until the next compaction.
             compact(&mut harness, 6);
             if is_corrupt {

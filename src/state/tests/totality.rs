@@ -51,7 +51,8 @@ fn assert_survives_snapshot(harness: &Harness, path: &Path) {
     let pinned = harness.machine.pin();
     let meta = SnapshotMeta::of(ClusterId::new(1), pinned.applied(), WallTime::ZERO);
     snapshot::write(path, &meta, pinned.keys().unwrap(), pinned.records()).unwrap();
-    let (reader, engine) = (SnapshotReader::open(path).unwrap(), MemoryEngine::new());
+    let reader = SnapshotReader::open(path).unwrap();
+    let engine = MemoryEngine::new();
     let applied = reader.meta().applied();
     load(&engine, &applied, reader).unwrap();
     let copy = StateMachine::open(Arc::new(engine), StateConfig::default()).unwrap();
@@ -61,7 +62,8 @@ fn assert_survives_snapshot(harness: &Harness, path: &Path) {
 /// Returns how many commands were applied and how many were rejected.
 fn run(level: u8, seed: u64, snapshot: &Path) -> (usize, usize) {
     let mut generator = Generator::new(seed << 8 | u64::from(level), Level::new(level));
-    let (mut harness, mut outcomes) = (at_level(level), Vec::new());
+    let mut harness = at_level(level);
+    let mut outcomes = Vec::new();
     for entry in 1..=ENTRIES {
         let commands = generator.commands(harness.machine.applied());
         let decoded = Batch::new(&commands).commands().unwrap();
@@ -86,13 +88,16 @@ fn run(level: u8, seed: u64, snapshot: &Path) -> (usize, usize) {
 #[test]
 fn any_decodable_command_is_applied_or_rejected_at_every_level() {
     let directory = store_dir().unwrap();
-    let (snapshot, first) = (directory.path().join("snapshot"), setting("QUORATE_TEST_APPLY_FIRST_SEED", 0));
-    let (mut applied, mut rejected) = (0, 0);
+    let snapshot = directory.path().join("snapshot");
+    let first = setting("QUORATE_TEST_APPLY_FIRST_SEED", 0);
+    let mut applied = 0;
+    let mut rejected = 0;
     for seed in first..first + setting("QUORATE_TEST_APPLY_SEEDS", SEEDS_DEFAULT) {
         for level in 1..=Level::NEWEST.get() {
             let counts = catch_unwind(AssertUnwindSafe(|| run(level, seed, &snapshot)));
             let counts = counts.unwrap_or_else(|_| panic!("level {level}, QUORATE_TEST_APPLY_FIRST_SEED={seed}"));
-            (applied, rejected) = (applied + counts.0, rejected + counts.1);
+            applied += counts.0;
+            rejected += counts.1;
         }
     }
     assert!(applied * 10 > rejected && rejected * 10 > applied, "{applied} applied, {rejected} rejected");
@@ -100,16 +105,19 @@ fn any_decodable_command_is_applied_or_rejected_at_every_level() {
 
 #[test]
 fn the_plain_and_encrypted_disk_engines_can_store_every_applied_command() {
-    let (first, config) = (setting("QUORATE_TEST_APPLY_FIRST_SEED", 0), SledConfig::default());
+    let first = setting("QUORATE_TEST_APPLY_FIRST_SEED", 0);
+    let config = SledConfig::default();
     for seed in first..first + setting("QUORATE_TEST_APPLY_SEEDS", 2).min(DISK_SEEDS_MAX) {
-        let (directory, keyring) = (store_dir().unwrap(), Arc::new(Keyring::ephemeral()));
+        let directory = store_dir().unwrap();
+        let keyring = Arc::new(Keyring::ephemeral());
         let open = || {
             let path = directory.path().join("state");
             let keyring = (seed % 2 == 1).then(|| Arc::clone(&keyring));
             let engine = Arc::new(PagedEngine::open(&path, &config, SharedCache::new(&config), keyring).unwrap());
             StateMachine::open(engine, StateConfig::default()).unwrap()
         };
-        let (mut machine, mut generator) = (open(), Generator::new(seed, Level::NEWEST));
+        let mut machine = open();
+        let mut generator = Generator::new(seed, Level::NEWEST);
         // The longest keys of both key spaces, whatever the seed.
         let request = Some(RequestId { key: "k".repeat(KEY_BYTES_MAX - 1), fingerprint: 1 });
         let longest = [put([0xFF; KEY_BYTES_MAX], "v"), Command { request, ..put("k", "v") }];
@@ -141,7 +149,8 @@ fn an_idempotency_key_too_long_for_a_record_is_rejected() {
 
 #[test]
 fn the_longest_value_that_is_applied_fits_into_a_snapshot() {
-    let (mut harness, directory) = (at_level(1), store_dir().unwrap());
+    let mut harness = at_level(1);
+    let directory = store_dir().unwrap();
     let put = |bytes| command(Txn { success: vec![put_op([0xFF; KEY_BYTES_MAX], vec![0; bytes])], ..Txn::default() });
     assert!(matches!(harness.run(put(STORABLE_BYTES_MAX + 1)), Err(Rejection::Malformed(_))));
     harness.done(put(STORABLE_BYTES_MAX));

@@ -47,7 +47,8 @@ impl Cluster {
     }
 
     fn add_mirror(&mut self, name: &str, source: ClusterId) {
-        let (name, prefixes) = (name.to_owned(), vec![Bytes::from(format!("{name}/"))]);
+        let name = name.to_owned();
+        let prefixes = vec![Bytes::from(format!("{name}/"))];
         let add = MirrorChange::Add {
             name: name.clone(),
             declaration: Bytes::new(),
@@ -72,7 +73,8 @@ impl Cluster {
     }
 
     fn plan(&self, source: &Self) -> CopyPlan {
-        let (users, beyond_source) = (self.users(), source.users().copied_from().to_vec());
+        let users = self.users();
+        let beyond_source = source.users().copied_from().to_vec();
         let sync = users.copying_sync().unwrap().to_owned();
         let context = CopyContext { sync, own: self.id, source: source.id, beyond_source, now: WallTime::ZERO };
         users.plan_copy(&UserExport::of(&source.users()), &context).unwrap()
@@ -124,7 +126,8 @@ const NONE: [&str; 0] = [];
 
 /// A source with the user `app`, and a standby that has copied it.
 fn pair() -> (Cluster, Cluster) {
-    let (mut source, mut standby) = (Cluster::new(1), Cluster::new(2));
+    let mut source = Cluster::new(1);
+    let mut standby = Cluster::new(2);
     source.apply([role("app", "write:app/"), user("app", &["app"], Some("old")), add_token("t1", "app")]);
     standby.follow("dr", &source);
     assert_eq!(standby.copy(&source), NONE);
@@ -159,7 +162,8 @@ fn copies_are_read_only_until_the_mirror_stops_copying_or_is_promoted() {
 
 #[test]
 fn own_entries_that_differ_stay_and_lend_their_permissions_to_no_copy() {
-    let (mut source, mut standby) = (Cluster::new(1), Cluster::new(2));
+    let mut source = Cluster::new(1);
+    let mut standby = Cluster::new(2);
     source.apply([
         role("app", "read:app/"),
         user("app", &["app"], None),
@@ -219,7 +223,8 @@ fn the_old_source_is_fenced_and_then_takes_the_revocations_of_the_new_one_except
 
 #[test]
 fn a_mirror_of_an_unrelated_cluster_does_not_remove_the_copies_of_an_earlier_one() {
-    let ((_, mut standby), other) = (pair(), Cluster::new(3));
+    let (_, mut standby) = pair();
+    let other = Cluster::new(3);
     standby.promote();
     standby.follow("other", &other);
     assert_eq!(standby.copy(&other), NONE);
@@ -254,7 +259,8 @@ fn copying_needs_level_twelve_authentication_and_a_mirror_and_only_one_mirror_co
 
 #[test]
 fn an_export_is_transferred_in_parts_and_one_change_costs_one_part() {
-    let ((mut source, _), mut known) = (pair(), UserExport::default());
+    let (mut source, _) = pair();
+    let mut known = UserExport::default();
     let mut transfer = |export: UserExport| {
         let mut parts = 0;
         while known.version() != export.version() {
@@ -271,7 +277,8 @@ fn an_export_is_transferred_in_parts_and_one_change_costs_one_part() {
 
 fn random_change(random: &mut SmallRng) -> UserChange {
     let mut pick = |choices: &[&'static str]| choices[random.random_range(0..choices.len())];
-    let (name, id) = (pick(&["a", "b", "c"]), pick(&["t1", "t2", "session-1"]));
+    let name = pick(&["a", "b", "c"]);
+    let id = pick(&["t1", "t2", "session-1"]);
     match pick(&["role", "role", "user", "user", "password", "token", "token", "-role", "-user", "-token"]) {
         "role" => role(name, pick(&["read:a", "write:b", "lock:"])),
         "user" => user(name, &[pick(&["a", "b", "c"])], None),
@@ -291,7 +298,8 @@ fn after_any_changes_crashes_and_switchovers_the_standby_has_the_users_of_its_so
         format!("{:?} {:?} {tokens:?}", Vec::from_iter(users.roles()), Vec::from_iter(users.users()))
     };
     for seed in 0..10 {
-        let (mut random, (mut source, mut standby)) = (SmallRng::seed_from_u64(seed), pair());
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (mut source, mut standby) = pair();
         source.apply([remove_user("app")]);
         for round in 0..30 {
             for _ in 0..random.random_range(0..8) {

@@ -36,7 +36,8 @@ pub(in crate::state) fn apply(
     {
         return Ok(Err(rejection.into()));
     }
-    let (mut changes, level) = (InternalChanges::default(), applied.level);
+    let mut changes = InternalChanges::default();
+    let level = applied.level;
     if let Err(denial) = applied.users.apply(change, caller, level, at, &mut changes) {
         return Ok(Err(denial.into()));
     }

@@ -120,7 +120,8 @@ impl UserTables {
     /// The entries that a mirror never changes: the cluster's own administrators, their own tokens, and the roles that
     /// make them administrators.
     pub(super) fn protected_entries(&self) -> BTreeSet<EntryId> {
-        let (mut protected, mut admins) = (BTreeSet::new(), BTreeSet::new());
+        let mut protected = BTreeSet::new();
+        let mut admins = BTreeSet::new();
         for (name, user) in self.users.iter().filter(|(name, _)| !self.copies.is_marked(EntryKind::User, name)) {
             if !user.roles.iter().any(|role| role == ADMIN_ROLE) {
                 let (roles, coverages): (Vec<&String>, Vec<&Coverage>) = user

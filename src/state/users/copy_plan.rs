@@ -68,7 +68,9 @@ impl CopyPlan {
     pub(crate) fn into_commands(self) -> Vec<UserChange> {
         let Self { mut changes, sync, sequence, upstream, .. } = self;
         changes.sort_by_key(|change| change.value.is_some());
-        let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for change in changes {
             if batch.len() == BATCH_CHANGES_MAX || bytes >= BATCH_BYTES_MAX {
                 batches.push(std::mem::take(&mut batch));
@@ -94,7 +96,8 @@ impl Users {
     /// # Errors
     /// The export can't be decoded.
     pub(crate) fn plan_copy(&self, export: &UserExport, context: &CopyContext) -> postcard::Result<CopyPlan> {
-        let (theirs, mut tables) = (export.entries()?, Arc::clone(&self.0));
+        let theirs = export.entries()?;
+        let mut tables = Arc::clone(&self.0);
         let origin = CopyOrigin { sync: context.sync.clone(), cluster: context.source };
         if tables.copies.has_other_origin(&origin) {
             Arc::make_mut(&mut tables).copies.unmark_all(&mut InternalChanges::default());
@@ -162,7 +165,8 @@ impl<'a> Planner<'a> {
         let exported: Option<&'a ExportedEntry> = self.theirs.get(&id);
         let theirs = exported.and_then(|entry| entry.value.as_ref());
         let copied_from = exported.and_then(|entry| entry.copied_from);
-        let (ours, is_copy) = (self.ours.entry(&id), self.ours.copies.is_marked(id.kind, &id.name));
+        let ours = self.ours.entry(&id);
+        let is_copy = self.ours.copies.is_marked(id.kind, &id.name);
         let wanted = theirs.and_then(|theirs| self.local_form(&id.name, theirs, ours.as_ref()));
         if let Some(own) = &ours {
             let has_own_tokens = id.kind == EntryKind::User && self.with_own_tokens.contains(id.name.as_str());

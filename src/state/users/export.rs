@@ -76,7 +76,8 @@ impl UserExport {
 
     /// The first parts whose digests are not the `known` ones, with their indexes. The last may exceed `bytes_max`.
     pub(crate) fn changed_parts(&self, known: &[String], bytes_max: usize) -> Vec<(usize, Bytes)> {
-        let (mut changed, mut bytes) = (Vec::new(), 0);
+        let mut changed = Vec::new();
+        let mut bytes = 0;
         for (index, part) in self.parts.iter().enumerate() {
             if bytes < bytes_max && known.get(index) != Some(&self.digests[index]) {
                 bytes += part.len();

@@ -67,7 +67,8 @@ impl Machine {
         let grant =
             |(right, prefix): &(Permission, &str)| Grant { right: *right, prefix: prefix.as_bytes().to_vec().into() };
         self.change(UserChange::SetRole { name: name.into(), grants: grants.iter().map(grant).collect() }).unwrap();
-        let (name, roles) = (name.to_owned(), Some(vec![name.to_owned()]));
+        let roles = Some(vec![name.to_owned()]);
+        let name = name.to_owned();
         self.change(UserChange::SetUser { name, roles, password: None }).unwrap();
     }
 }
@@ -128,7 +129,8 @@ fn authentication_is_enabled_only_once_and_the_last_administrator_cannot_be_remo
 #[test]
 fn enabling_authentication_drops_earlier_credentials_of_the_first_administrator() {
     let mut machine = Machine::new();
-    let (name, password) = ("root".to_owned(), Some("known to somebody".to_owned()));
+    let name = "root".to_owned();
+    let password = Some("known to somebody".to_owned());
     machine.change(UserChange::SetUser { name, roles: None, password }).unwrap();
     machine.change(UserChange::AddToken { id: "planted".into(), token: token("root") }).unwrap();
     machine.enable_auth();
@@ -218,7 +220,8 @@ fn users_survive_checkpoints_and_copies() {
     machine.enable_auth();
     machine.user("ada", &[(Permission::Read, "a"), (Permission::Write, "b")]);
     let after = machine.machine.applied().clone();
-    let (pinned, copy) = (machine.machine.pin(), Arc::new(MemoryEngine::new()));
+    let pinned = machine.machine.pin();
+    let copy = Arc::new(MemoryEngine::new());
     load(&*copy, pinned.applied(), pinned.records()).unwrap();
     assert_eq!(StateMachine::open(copy, StateConfig::default()).unwrap().applied(), &after);
     machine.machine.publish();
@@ -295,7 +298,8 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
     let mut tables = UserTables { is_on: true, ..UserTables::default() };
     for user in 0..USERS {
         let grants = (0..random.random_range(0..6)).map(|_| {
-            let (one, other) = (text(&mut random, 1).into(), text(&mut random, 1).into());
+            let one = text(&mut random, 1).into();
+            let other = text(&mut random, 1).into();
             let scope = match random.random_range(0..6) {
                 0 => KeyScope::Key(one),
                 1 | 2 => KeyScope::Range { end: Some(other).filter(|end| *end > one), start: one },
@@ -336,12 +340,14 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
                 }
         })
     };
-    let (mut allowed, mut refused) = (0, 0);
+    let mut allowed = 0;
+    let mut refused = 0;
     while allowed + refused < requests {
         // Indexes from `USERS` on stand for users and claim mappings that do not exist.
         let (principal, subjects) = random_caller(&mut random, USERS + 5);
         let granted: Vec<_> = subjects.iter().filter_map(|number| granted.get(*number)).flatten().collect();
-        let (one, other) = (text(&mut random, 1), text(&mut random, 1));
+        let one = text(&mut random, 1);
+        let other = text(&mut random, 1);
         // The range of the request, and sample keys in it: the first, its successor, and keys near the end.
         let (rest, last) = other.split_at(other.len() - 1);
         let last = format!("{rest}{}~", char::from(last.as_bytes()[0] - 1));
@@ -349,10 +355,13 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
         let Ok(range) = crate::types::KeyRange::new(one.clone(), end.clone()) else { continue };
         let mut keys = vec![one.clone(), format!("{one}\0"), last, "~".into()];
         keys.retain(|key| *key >= one && (end.is_none() || *key < other));
-        let (kind, key) = (random.random_range(0..7), Key::new(one.clone()).unwrap());
-        let (mut selected, mut target) = (Selector::Range(range), CompareTarget::Version(0));
+        let kind = random.random_range(0..7);
+        let key = Key::new(one.clone()).unwrap();
+        let mut selected = Selector::Range(range);
+        let mut target = CompareTarget::Version(0);
         if kind < 2 || random.random() {
-            (selected, keys) = (selector(&one), vec![one.clone()]);
+            selected = selector(&one);
+            keys = vec![one.clone()];
         } else {
             target = CompareTarget::Every { end, target: Box::new(target) };
         }
@@ -364,8 +373,9 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
             );
         }
         let of = |op| Txn { success: vec![op], ..Txn::default() };
-        let (read, write, both) =
-            (&[Permission::Read][..], &[Permission::Write][..], &[Permission::Read, Permission::Write][..]);
+        let read = &[Permission::Read][..];
+        let write = &[Permission::Write][..];
+        let both = &[Permission::Read, Permission::Write][..];
         let (mut txn, rights) = match kind {
             0 => (of(put(&one, 0)), write),
             1 => (of(TxnOp::Update { key, value: Some("v".into()), lease: None, previous: true }), both),
@@ -379,7 +389,8 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
         };
         // Nest the request in a random branch, to a random depth.
         for _ in 0..random.random_range(0..3) {
-            let (inner, in_failure) = (TxnOp::Txn(Box::new(txn)), random.random());
+            let inner = TxnOp::Txn(Box::new(txn));
+            let in_failure = random.random();
             txn = if in_failure {
                 Txn { failure: vec![inner], ..Txn::default() }
             } else {

@@ -75,7 +75,8 @@ pub fn files_of_values_are_listed_and_removed<M: Medium>(medium: &M) {
     let mut written = append(values, 0..50, 100);
     let file = written[0].2.file;
     written.retain(|(.., at)| at.file == file);
-    let (mut listed, mut from) = (Vec::new(), 0);
+    let mut listed = Vec::new();
+    let mut from = 0;
     loop {
         let page = values.list(file, from, 3).expect("list");
         assert!(page.len() <= 3);

@@ -135,7 +135,8 @@ impl EncryptedRowEngine {
         let rows = |start: &[u8], end, limit| {
             self.sled.scan(Scan { start: Excluded(start), end, order: Order::Ascending, limit, bytes_max: usize::MAX })
         };
-        let (mut pages, mut after) = (BTreeMap::new(), Bytes::from_static(&[FENCE]));
+        let mut pages = BTreeMap::new();
+        let mut after = Bytes::from_static(&[FENCE]);
         loop {
             let found = rows(&after, Excluded(&[FENCE + 1][..]), BATCH_OPERATIONS_MAX)?;
             let Some((last, _)) = found.last() else { break };
@@ -193,7 +194,8 @@ impl EncryptedRowEngine {
         let mut writes: Vec<_> = last.collect();
         // The sort is stable, so the last write of a key wins.
         writes.sort_by(|one, other| one.0.cmp(&other.0));
-        let (mut writes, mut changed) = (writes.into_iter().peekable(), Vec::new());
+        let mut writes = writes.into_iter().peekable();
+        let mut changed = Vec::new();
         while let Some((first, _)) = writes.peek() {
             let (found, mut rows) = self.find(Included(first))?.with_rows();
             while let Some((key, value)) = writes.next_if(|(key, _)| found.end.as_ref().is_none_or(|end| key < end)) {
@@ -208,7 +210,8 @@ impl EncryptedRowEngine {
     }
 
     fn plan(&self, batch: Batch, next: &mut u64) -> Result<CommitPlan, Error> {
-        let (mut changed, mut plan) = (self.changed(batch)?, CommitPlan::default());
+        let mut changed = self.changed(batch)?;
+        let mut plan = CommitPlan::default();
         while let Some((found, mut rows)) = changed.pop() {
             let is_small = !found.fence.is_empty() && page::bytes_of(&rows) < PAGE_BYTES_MIN;
             let Some(number) = found.number.filter(|_| is_small) else {
@@ -230,7 +233,8 @@ impl EncryptedRowEngine {
 
     /// Replaces a page with as many pages as `rows` need.
     fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut CommitPlan) {
-        let (mut pages, mut own) = (page::split(found.fence.clone(), rows).into_iter().peekable(), found.number);
+        let mut pages = page::split(found.fence.clone(), rows).into_iter().peekable();
+        let mut own = found.number;
         while let Some((fence, page)) = pages.next() {
             let number = if let Some(number) = own.take() {
                 plan.delete(PAGE, number, pieces_of(&page)..pieces_of(&found.page));
@@ -269,9 +273,11 @@ impl Engine for EncryptedRowEngine {
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let (mut pairs, mut bytes) = (Vec::new(), 0_usize);
+        let mut pairs = Vec::new();
+        let mut bytes = 0_usize;
         // The remaining key range. Pages may be split or merged between two reads, so the position is kept as a key.
-        let (mut start, mut end) = (scan.start.map(Bytes::copy_from_slice), scan.end.map(Bytes::copy_from_slice));
+        let mut start = scan.start.map(Bytes::copy_from_slice);
+        let mut end = scan.end.map(Bytes::copy_from_slice);
         loop {
             let left = (start.as_ref().map(|key| &key[..]), end.as_ref().map(|key| &key[..]));
             if scan.limit == 0 || engine::is_empty_range(left.0, left.1) {

@@ -44,7 +44,8 @@ pub(super) fn bytes_of(rows: &Rows) -> usize {
 pub(super) fn split(mut fence: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
     let total = bytes_of(rows);
     let even = total.div_ceil(total.div_ceil(PAGE_BYTES_MAX).max(1));
-    let (mut pages, mut page) = (Vec::new(), Vec::with_capacity(PAGE_BYTES_MAX));
+    let mut pages = Vec::new();
+    let mut page = Vec::with_capacity(PAGE_BYTES_MAX);
     for (key, value) in rows {
         let is_full = page.len() >= even || page.len() + LENGTHS_BYTES + key.len() + value.len() > PAGE_BYTES_MAX;
         if is_full && !page.is_empty() {

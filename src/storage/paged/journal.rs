@@ -155,7 +155,8 @@ fn read(store: &PieceStore, mut visit: impl FnMut(&[u8])) -> Result<Option<Journ
 fn replay(pages: &mut HashMap<u64, (Bytes, IndexEntry)>, record: &JournalRecord<'_>) {
     match *record {
         JournalRecord::Page { meta, fence } => {
-            let (page, pending) = (PageRef { meta, version: 0, pinned: None }, PendingWrites::default());
+            let page = PageRef { meta, version: 0, pinned: None };
+            let pending = PendingWrites::default();
             pages.insert(meta.number, (Bytes::copy_from_slice(fence), IndexEntry { page, pending }));
         }
         JournalRecord::Writes { number, count, encoded } => {
@@ -170,7 +171,8 @@ fn replay(pages: &mut HashMap<u64, (Bytes, IndexEntry)>, record: &JournalRecord<
 impl Journal {
     /// Reads the journal. The index of a new store has no page.
     pub(super) fn open(store: &PieceStore) -> Result<(Self, PageIndex), Error> {
-        let (mut pages, mut unread) = (HashMap::new(), Vec::new());
+        let mut pages = HashMap::new();
+        let mut unread = Vec::new();
         let head = read(store, |piece| {
             unread.extend_from_slice(piece);
             let mut rest = &unread[..];

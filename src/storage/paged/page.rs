@@ -48,7 +48,8 @@ impl Page {
 
     /// The number of leading rows whose keys satisfy `is_before`.
     fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.row_count());
+        let mut low = 0;
+        let mut high = self.row_count();
         let offsets = self.0.len() - 2 * (high + 1);
         while low < high {
             let middle = low.midpoint(high);
@@ -88,12 +89,15 @@ pub(super) fn bytes_of(rows: &[Row<'_>]) -> usize {
 pub(super) fn split<'r, 'a>(rows: &'r [Row<'a>]) -> Vec<&'r [Row<'a>]> {
     let total = bytes_of(rows);
     let target = total.div_ceil(total.div_ceil(PAGE_BYTES_MAX).max(1));
-    let (mut pages, mut first, mut bytes) = (Vec::new(), 0, 0);
+    let mut pages = Vec::new();
+    let mut first = 0;
+    let mut bytes = 0;
     for (index, row) in rows.iter().enumerate() {
         let row_bytes = bytes_of(&[*row]);
         if index > first && (bytes >= target || bytes + row_bytes > PAGE_BYTES_MAX) {
             pages.push(&rows[first..index]);
-            (first, bytes) = (index, 0);
+            first = index;
+            bytes = 0;
         }
         bytes += row_bytes;
     }

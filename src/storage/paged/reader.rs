@@ -71,7 +71,8 @@ impl PageReader {
     }
 
     pub(super) fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let (mut pairs, mut bytes) = (Vec::new(), 0_usize);
+        let mut pairs = Vec::new();
+        let mut bytes = 0_usize;
         // Pages may be split or merged between two reads, so the position is kept as a key.
         let mut edge: Option<Bytes> = None;
         loop {
@@ -90,7 +91,9 @@ impl PageReader {
                 _ => end,
             });
             let next = if scan.order == Order::Ascending { index.fence_after(fence) } else { Some(fence) };
-            let (fence, entry, next) = (fence.clone(), entry.clone(), next.cloned());
+            let fence = fence.clone();
+            let entry = entry.clone();
+            let next = next.cloned();
             drop(index);
             let Some(page) = self.try_load(&fence, &entry.page)? else { continue };
             let mut rows = entry.pending.apply(&page, (start, end));

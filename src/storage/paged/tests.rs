@@ -99,13 +99,14 @@ fn a_read_that_must_not_wait_does_not_wait_for_the_writer_of_the_index() {
 #[test]
 fn random_writes_flushes_and_restarts_match_a_sorted_map() {
     for (seed, directory) in (0..).zip([Directory::new(), Directory::new().encrypted(), Directory::new().starved()]) {
-        let (mut random, mut model) = (StdRng::seed_from_u64(seed), BTreeMap::new());
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut model = BTreeMap::new();
         let mut engine = directory.open().unwrap();
         for step in 0..short_or_long(300, 600) {
             // The store grows and shrinks in turn. Writes are scattered or dense.
             let put_share = if step / 100 % 2 == 0 { 0.9 } else { 0.05 };
-            let (first, (span, count)) =
-                (random.random_range(0..2_000), [(2_000, 8), (2_000, 8), (100, 200)][step % 3]);
+            let first = random.random_range(0..2_000);
+            let (span, count) = [(2_000, 8), (2_000, 8), (100, 200)][step % 3];
             let batch = (0..count).map(|_| {
                 let key = key((first + random.random_range(0..span)) % 2_000);
                 if !random.random_bool(put_share) {
@@ -118,7 +119,8 @@ fn random_writes_flushes_and_restarts_match_a_sorted_map() {
                 Write::Put(key, value)
             });
             engine.commit(batch.collect()).unwrap();
-            let (start, end) = (key(first), key(first + 150));
+            let start = key(first);
+            let end = key(first + 150);
             assert_eq!(engine.get(&start).unwrap().as_ref(), model.get(&start));
             let found =
                 engine.scan(Scan { start: Excluded(&start), end: Included(&end), order: Order::Descending, ..ALL });
@@ -156,7 +158,8 @@ fn the_journal_stays_short_and_describes_every_page_after_each_flush() {
 #[test]
 fn a_scattered_write_costs_the_same_in_a_store_of_ten_times_the_size() {
     let bytes_per_write = |keys: u32| {
-        let (directory, mut random) = (Directory::new(), StdRng::seed_from_u64(1));
+        let directory = Directory::new();
+        let mut random = StdRng::seed_from_u64(1);
         let engine = directory.open().unwrap();
         fill(&engine, 0..keys, "old");
         engine.flush().unwrap();
@@ -202,7 +205,8 @@ fn deleting_rows_merges_and_removes_their_pages() {
 #[test]
 fn dropping_the_caches_twice_frees_the_disk_space_of_rows_that_were_deleted_before_a_restart() {
     for directory in [Directory::new(), Directory::new().encrypted()] {
-        let (engine, mut random) = (directory.open().unwrap(), StdRng::seed_from_u64(1));
+        let engine = directory.open().unwrap();
+        let mut random = StdRng::seed_from_u64(1);
         let mut value = || (0..200).map(|_| random.random::<u8>()).collect::<Bytes>();
         commit_all(&engine, (0..5_000).map(|number| Write::Put(key(number), value())));
         engine.flush().unwrap();
@@ -222,7 +226,8 @@ fn dropping_the_caches_twice_frees_the_disk_space_of_rows_that_were_deleted_befo
 #[test]
 fn readers_see_each_stable_row_once_while_its_page_is_split_merged_and_reloaded() {
     let directory = Directory::new().starved();
-    let (engine, is_done) = (directory.open().unwrap(), AtomicBool::new(false));
+    let engine = directory.open().unwrap();
+    let is_done = AtomicBool::new(false);
     fill(&engine, (0..1_000).step_by(20), "stable");
     let read = |order| {
         while !is_done.load(Ordering::Relaxed) {
@@ -344,7 +349,8 @@ fn direct_reads_need_no_call_to_sled() {
         let engine = directory.open().unwrap();
         fill(&engine, 0..2_000, "value");
         engine.commit(vec![Write::Put(key(1), vec![7; 10_000].into())]).unwrap();
-        let (rows, store) = (engine.scan(ALL).unwrap(), &engine.pages.store);
+        let rows = engine.scan(ALL).unwrap();
+        let store = &engine.pages.store;
         engine.drop_caches().unwrap();
         store.sled().unwrap().mark_broken(Error::Damaged("for the test".into()));
         assert_eq!(store.with_direct_reads(|| engine.pages.scan(ALL)).unwrap(), rows);
@@ -355,8 +361,10 @@ fn direct_reads_need_no_call_to_sled() {
 
 #[test]
 fn direct_reads_agree_with_sled_after_each_flush() {
-    let (directory, mut random) = (Directory::new(), StdRng::seed_from_u64(1));
-    let (engine, mut keys) = (directory.open().unwrap(), std::collections::BTreeSet::new());
+    let directory = Directory::new();
+    let mut random = StdRng::seed_from_u64(1);
+    let engine = directory.open().unwrap();
+    let mut keys = std::collections::BTreeSet::new();
     for round in 0..30 {
         let first = random.random_range(0..3_000);
         let rows = (first..first + 2_000).map(key);
@@ -366,7 +374,8 @@ fn direct_reads_agree_with_sled_after_each_flush() {
             rows.map(|key| if round % 3 == 2 { Write::Delete(key) } else { Write::Put(key, value.clone()) }),
         );
         if round % 7 == 6 { engine.drop_caches() } else { engine.flush() }.unwrap();
-        let (direct, entries) = (DirectReader::open(directory.0.path()).unwrap(), sled_entries(&engine));
+        let direct = DirectReader::open(directory.0.path()).unwrap();
+        let entries = sled_entries(&engine);
         keys.extend(entries.keys().cloned());
         for key in &keys {
             assert_eq!(direct.get(key).as_ref(), entries.get(key), "round {round}, {key:?}");

@@ -45,7 +45,8 @@ impl PageWriter {
     /// Gives a new store its first page.
     pub(super) fn open(pages: &PageReader, journal: Journal, pending_bytes_max: usize) -> Result<Self, Error> {
         let last = pages.index.read().starting_at(Unbounded).map(|(_, entry)| entry.page.meta.number).max();
-        let (next_number, drained) = (last.map_or(0, |last| last + 1), Bytes::new());
+        let next_number = last.map_or(0, |last| last + 1);
+        let drained = Bytes::new();
         let mut writer = Self {
             journal,
             next_number,
@@ -72,10 +73,13 @@ impl PageWriter {
         let mut rest = &changes[..];
         while let Some((first, _)) = rest.first() {
             let index = pages.index.read();
-            let ((fence, entry), end) = (index.last_within(Included(first)), index.fence_after(first));
+            let (fence, entry) = index.last_within(Included(first));
+            let end = index.fence_after(first);
             let count = rest.iter().take_while(|(key, _)| end.is_none_or(|end| *key < &end[..])).count();
             let writes = PendingWrites::of(&rest[..count]);
-            let (fence, number, is_due) = (fence.clone(), entry.page.meta.number, is_due(entry, &writes));
+            let fence = fence.clone();
+            let number = entry.page.meta.number;
+            let is_due = is_due(entry, &writes);
             drop(index);
             if is_due {
                 self.rewrite(pages, fence, &writes)?;
@@ -119,7 +123,8 @@ impl PageWriter {
         if !rows.is_empty() {
             let index = pages.index.read();
             let (previous_fence, previous) = index.last_within(Excluded(&fence));
-            let (previous_fence, previous) = (previous_fence.clone(), previous.clone());
+            let previous_fence = previous_fence.clone();
+            let previous = previous.clone();
             drop(index);
             let previous_page = pages.load(&previous.page)?;
             let merged = [&previous.pending.apply(&previous_page, ALL_KEYS)[..], &rows].concat();
@@ -141,7 +146,8 @@ impl PageWriter {
         replaced: Option<&PageRef>,
         rows: &[Row<'_>],
     ) -> Result<(), Error> {
-        let (mut written, mut previous_key) = (Vec::new(), None);
+        let mut written = Vec::new();
+        let mut previous_key = None;
         for rows in page::split(rows) {
             let fence = previous_key.map_or_else(|| fence.clone(), |key| page::fence_between(key, rows[0].0));
             previous_key = rows.last().map(|row| row.0);

@@ -114,7 +114,8 @@ pub(super) fn rank_and_slot(location: u64) -> Option<(usize, u64)> {
 fn read_metadata(store: &Path) -> io::Result<Vec<Vec<u8>>> {
     let newest = |prefix| stamps::numbers(store, prefix)?.pop_last().ok_or(io::Error::from(io::ErrorKind::NotFound));
     let read = |prefix, number: u64| fs::read(store.join(format!("metadata/{prefix}{number:016x}")));
-    let (snapshot, log) = (newest("snapshot_")?, newest("log_")?);
+    let snapshot = newest("snapshot_")?;
+    let log = newest("log_")?;
     let logs = (snapshot..=log).skip(1).map(|number| read("log_", number));
     std::iter::once(read("snapshot_", snapshot)).chain(logs).collect()
 }

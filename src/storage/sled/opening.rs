@@ -45,7 +45,8 @@ pub(super) fn run<T: Send + 'static>(
     cpu_max: Duration,
     work: impl FnOnce(&dyn Fn()) -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    let ((result_in, result_out), progress) = (sync_channel(1), Arc::new(Progress::default()));
+    let (result_in, result_out) = sync_channel(1);
+    let progress = Arc::new(Progress::default());
     let own = Arc::clone(&progress);
     let open = move || {
         own.thread.store(clock::own_thread().unwrap_or_default(), Ordering::Relaxed);
@@ -54,7 +55,8 @@ pub(super) fn run<T: Send + 'static>(
         let _ = result_in.send(result.map_err(|panic| Failure::Panicked(panic_text(&*panic))));
     };
     std::thread::Builder::new().name("sled-open".to_owned()).spawn(open).map_err(Failure::NoThread)?;
-    let (mut since, mut checks) = (Duration::ZERO, 0_u64);
+    let mut since = Duration::ZERO;
+    let mut checks = 0_u64;
     loop {
         match result_out.recv_timeout(CHECK_INTERVAL) {
             Ok(result) => return result,
@@ -93,7 +95,8 @@ pub(super) fn without_programs<T>(work: impl FnOnce() -> T) -> T {
 fn deny_execve() -> Result<(), Box<dyn std::error::Error>> {
     use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
-    let (calls, denied) = ([(libc::SYS_execve, Vec::new())], SeccompAction::Errno(libc::EPERM.cast_unsigned()));
+    let calls = [(libc::SYS_execve, Vec::new())];
+    let denied = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     let filter = SeccompFilter::new(calls.into(), SeccompAction::Allow, denied, std::env::consts::ARCH.try_into()?)?;
     Ok(seccompiler::apply_filter(&BpfProgram::try_from(filter)?)?)
 }

@@ -98,7 +98,8 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
 
 /// The batch for sled, if it has only puts of distinct keys in order, as checkpoints nearly always write.
 fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
-    let (mut puts, mut last) = (::sled::Batch::default(), None);
+    let mut puts = ::sled::Batch::default();
+    let mut last = None;
     // In reverse, because the batch is a B-tree whose nodes are searched from the left. A new smallest key is found
     // fastest.
     for write in batch.iter().rev() {

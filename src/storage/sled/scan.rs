@@ -44,7 +44,8 @@ fn take(
     mut pairs: impl Iterator<Item = io::Result<(InlineArray, InlineArray)>>,
     scan: &Scan<'_>,
 ) -> io::Result<Vec<(Bytes, Bytes)>> {
-    let (mut page, mut bytes) = (Vec::new(), 0_usize);
+    let mut page = Vec::new();
+    let mut bytes = 0_usize;
     let mut scanned = ScannedKeys { db, before: cache_counters(db), keys: Vec::with_capacity(REPORT_EVERY_PAIRS + 1) };
     scanned.add_bound(if scan.order == Order::Ascending { scan.start } else { scan.end });
     while page.len() < scan.limit && bytes <= scan.bytes_max {
@@ -125,7 +126,8 @@ mod tests {
     /// Reads the whole store in short scans, and returns the number of leaves loaded.
     fn loads(engine: &RowEngine, order: Order, limit: usize) -> u64 {
         let loaded = || engine.store.call("count in", |db| Ok(cache_counters(db).0)).unwrap();
-        let (before, mut last) = (loaded(), None::<Bytes>);
+        let before = loaded();
+        let mut last = None::<Bytes>;
         loop {
             let after = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let (start, end) =
@@ -139,8 +141,8 @@ mod tests {
 
     #[test]
     fn leaves_loaded_by_short_scans_are_evicted() {
-        let (folder, config) =
-            (crate::test_support::files::store_dir().unwrap(), SledConfig { cache_bytes: 1, ..SledConfig::default() });
+        let folder = crate::test_support::files::store_dir().unwrap();
+        let config = SledConfig { cache_bytes: 1, ..SledConfig::default() };
         let open = || RowEngine::open(folder.path(), &config).unwrap();
         let put = |key: u32| Write::Put(Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
         let engine = open();
@@ -150,7 +152,8 @@ mod tests {
         drop(engine);
         for (order, limit) in [(Order::Ascending, 512), (Order::Descending, 50)] {
             let engine = open();
-            let (cold, again) = (loads(&engine, order, limit), loads(&engine, order, limit));
+            let cold = loads(&engine, order, limit);
+            let again = loads(&engine, order, limit);
             // However small it is, the cache keeps two leaves in each of its 256 shards.
             assert!(cold > 3_000 && again + 600 > cold, "{order:?}: {cold} leaves, then {again}");
         }

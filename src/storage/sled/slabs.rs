@@ -24,7 +24,8 @@ pub(super) fn truncate_unused(store: &Path) -> io::Result<()> {
         *used = (slot + 1).max(*used);
     }
     for (size, slots) in sizes.into_iter().zip(used_slots) {
-        let (path, bytes) = (slabs.join(size.to_string()), size.saturating_mul(slots));
+        let path = slabs.join(size.to_string());
+        let bytes = size.saturating_mul(slots);
         if path.metadata()?.len() > bytes {
             File::options().write(true).open(path)?.set_len(bytes)?;
         }

@@ -64,7 +64,8 @@ pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Resu
     let value = |slot: &[u8]| {
         let (head, offset): (&ValueHead, _) = slot.split_first_chunk()?;
         let offset = Some(u64::from_le_bytes(offset.try_into().ok()?)).filter(|offset| *offset >= from)?;
-        let (offset, (owner, len)) = (offset.checked_sub(HEAD_BYTES)?, decode_head(head)?);
+        let offset = offset.checked_sub(HEAD_BYTES)?;
+        let (owner, len) = decode_head(head)?;
         Some((owner, Location { file, offset, len }))
     };
     Ok(slots.chunks(SLOT_BYTES).filter_map(value).take(limit).collect())
@@ -108,20 +109,23 @@ impl ValueFiles {
     pub(super) fn link_chunk(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, Error> {
         let mut writing = self.writing.lock();
         let known = writing.link.take_if(|link| link.chunk == chunk.path);
-        let (mut end, synced) = (known.as_ref().map_or(HEAD_BYTES, |link| link.end), chunk.synced_bytes());
+        let mut end = known.as_ref().map_or(HEAD_BYTES, |link| link.end);
+        let synced = chunk.synced_bytes();
         let mut taken = 0;
         for logged in values {
             // A follower may apply entries that it has not synced yet.
             if logged.offset < end || logged.end() > synced || logged.value.len() < LINKED_BYTES_MIN {
                 break;
             }
-            (end, taken) = (logged.end(), taken + 1);
+            end = logged.end();
+            taken += 1;
         }
         let values = &values[..taken];
         let number = if let Some(link) = known {
             link.number
         } else {
-            let (number, bytes) = (writing.next, values.iter().map(|logged| logged.value.len() as u64).sum::<u64>());
+            let number = writing.next;
+            let bytes = values.iter().map(|logged| logged.value.len() as u64).sum::<u64>();
             let is_worth_it = bytes >= LINK_BYTES_MIN && end - bytes <= end / GARBAGE_DIVISOR;
             if !is_worth_it {
                 return Ok(Vec::new());
@@ -162,7 +166,8 @@ impl ValueFiles {
 /// Writes and syncs the slots of `values`, which must be sorted by offset.
 fn write_heads(path: &Path, file: u64, values: &[LoggedValue<'_>]) -> io::Result<Vec<Location>> {
     let Some(first) = values.first().map(|first| slot(first.offset)) else { return Ok(Vec::new()) };
-    let (mut slots, mut locations) = (Vec::new(), Vec::with_capacity(values.len()));
+    let mut slots = Vec::new();
+    let mut locations = Vec::with_capacity(values.len());
     for LoggedValue { owner, value, offset } in values {
         let len = u32::try_from(value.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
         slots.resize((slot(*offset) - first) as usize, 0);

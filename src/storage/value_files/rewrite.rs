@@ -38,7 +38,9 @@ pub(super) fn rewrite(path: &Path, owner: &ValueOwner, at: Location, value: &[u8
     if value.len() != at.len as usize {
         return Err(io::Error::other("the value does not have the length that its record gives"));
     }
-    let (heads, head, offset) = (linked::heads_of(path), head(owner, at.len, value), at.offset + HEAD_BYTES);
+    let heads = linked::heads_of(path);
+    let head = head(owner, at.len, value);
+    let offset = at.offset + HEAD_BYTES;
     if heads.try_exists()? {
         overwrite(&heads, linked::slot(offset), &[&head[..], &offset.to_le_bytes()].concat())?;
         overwrite(path, offset, value)
@@ -86,7 +88,8 @@ fn overwrite(path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn replace_by_copy(path: &Path) -> io::Result<()> {
-    let (source, mut step) = (File::open(path)?, Vec::new());
+    let source = File::open(path)?;
+    let mut step = Vec::new();
     let len = source.metadata()?.len();
     if disk_space(path).is_some_and(|disk| disk.size > 0 && disk.free < len * COPY_SPACE_FACTOR) {
         return Err(io::ErrorKind::StorageFull.into());

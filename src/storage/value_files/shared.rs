@@ -85,7 +85,8 @@ impl SharedValues {
         previous: Option<&Path>,
         before_write: &mut impl FnMut(usize) -> Result<(), Error>,
     ) -> Result<bool, Error> {
-        let (path, old) = (self.folder.join(file.to_string()), previous.map(|folder| folder.join(file.to_string())));
+        let path = self.folder.join(file.to_string());
+        let old = previous.map(|folder| folder.join(file.to_string()));
         let is_reused = detach(&path, old.as_deref(), before_write)?;
         if !heads_of(&path).exists() {
             return Ok(is_reused);
@@ -116,7 +117,8 @@ impl SharedValues {
             let OpenFile { file, heads } = OpenFile::open(&path())
                 .map_err(|source| Error::Io { action: format!("open {}", path().display()), source })?
                 .ok_or_else(|| Error::Damaged(format!("the value file {} is missing", path().display())))?;
-            let (file, heads) = (CachedFile::new(file), heads.map(CachedFile::new));
+            let file = CachedFile::new(file);
+            let heads = heads.map(CachedFile::new);
             self.open.push_front(BufferedFile { number: at.file, file, heads });
         }
         let BufferedFile { file, heads, .. } = &mut self.open[index.unwrap_or(0)];
@@ -141,7 +143,8 @@ fn detach(
     let is_reused =
         old.is_some_and(|old| begins_with(&source, old).unwrap_or(false) && fs::hard_link(old, path).is_ok());
     let copy = File::options().write(true).create_new(!is_reused).open(path).map_err(error)?;
-    let (start, end) = (copy.metadata().map_err(error)?.len(), source.metadata().map_err(error)?.len());
+    let start = copy.metadata().map_err(error)?.len();
+    let end = source.metadata().map_err(error)?.len();
     // Not `io::copy`, with which a file system may share the blocks.
     let mut step = Vec::new();
     for offset in (start..end).step_by(COPY_STEP_BYTES as usize) {
@@ -192,18 +195,21 @@ impl CachedFile {
                 break;
             }
             into[..len].copy_from_slice(&cached[..len]);
-            (into, offset) = (&mut into[len..], offset + len as u64);
+            into = &mut into[len..];
+            offset += len as u64;
         }
         io_fault::with_retry(|| io_fault::read_exact_at(&self.file, into, offset))
     }
 
     /// The rest of the block that contains `offset`; empty if it is not cached and can't be loaded.
     fn cached_from(&mut self, offset: u64) -> &[u8] {
-        let (start, within) = (offset - offset % BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
+        let start = offset - offset % BLOCK_BYTES;
+        let within = (offset % BLOCK_BYTES) as usize;
         let (cached_start, block) = &mut self.blocks[(offset / BLOCK_BYTES) as usize % BLOCKS];
         if *cached_start != start || block.len() <= within {
             let Some(credit) = self.credit.checked_sub(BLOCK_BYTES) else { return &[] };
-            (self.credit, *cached_start) = (credit, start);
+            self.credit = credit;
+            *cached_start = start;
             block.resize(BLOCK_BYTES as usize, 0);
             // After an error, the caller's uncached read reports it.
             let readable = io_fault::check_sectors(&self.file, start, block.len());
@@ -220,8 +226,11 @@ mod tests {
 
     #[test]
     fn a_copy_is_complete_although_the_store_removes_the_file_meanwhile() {
-        let (store, folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (original, copy, bytes) = (store.path().join("1"), folder.path().join("1"), vec![7; 10_000]);
+        let store = tempfile::tempdir().unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let original = store.path().join("1");
+        let copy = folder.path().join("1");
+        let bytes = vec![7; 10_000];
         fs::write(&original, &bytes).unwrap();
         link(&original, &copy).unwrap();
         let mut remove = |_| {

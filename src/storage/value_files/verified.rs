@@ -34,7 +34,8 @@ impl VerifiedValues {
 
     /// Continues with the value files in this folder.
     pub(crate) fn enter_folder(&mut self, folder: &Path) {
-        (self.folder, self.identities) = (Some(folder.to_owned()), BTreeMap::new());
+        self.folder = Some(folder.to_owned());
+        self.identities = BTreeMap::new();
     }
 
     /// The first lookup of an inode evicts it from the page cache, so that its values are then read from the disk.

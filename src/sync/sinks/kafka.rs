@@ -146,7 +146,8 @@ impl Partition {
     /// Appends events in order, in as few batches as possible. Leaves those that may not have been appended in `queue`.
     async fn append(&mut self, queue: &mut Vec<(usize, Event)>, tombstones: bool) -> Result<(), String> {
         while !queue.is_empty() {
-            let (mut records, mut bytes) = (Vec::new(), 0);
+            let mut records = Vec::new();
+            let mut bytes = 0;
             for (_, event) in queue.iter() {
                 let record = record(event, tombstones, self.needs_keys);
                 let size = record.approximate_size() + RECORD_OVERHEAD_BYTES;
@@ -156,7 +157,8 @@ impl Partition {
                 bytes += size;
                 records.push(record);
             }
-            let (count, lacks_key) = (records.len(), records.iter().any(|record| record.key.is_none()));
+            let count = records.len();
+            let lacks_key = records.iter().any(|record| record.key.is_none());
             // A rejected batch is not appended in part, so sending it in another form creates no duplicates.
             match with_timeout(self.produce(records)).await? {
                 None => drop(queue.drain(..count)),

@@ -150,7 +150,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_tls_failure_is_reported_with_its_cause_and_the_option_that_fixes_it() {
-        let (server, other) = (MtlsServer::start().await, MtlsServer::start().await);
+        let server = MtlsServer::start().await;
+        let other = MtlsServer::start().await;
         let declaration = SyncDeclaration { cacert_file: Some("ca.crt".to_owned()), ..SyncDeclaration::default() };
         for (trusted, expected) in [
             (&server, "requires a client certificate (--remote-cert and --remote-cert-key)"),

@@ -97,7 +97,8 @@ pub(super) async fn check(
     if urls.is_empty() {
         return Err("no member advertises a client URL; set --advertise-client-url".to_owned());
     }
-    let (candidates, unverified) = (files.tls_per_ca(declaration)?, files.tls_without_verification(declaration)?);
+    let candidates = files.tls_per_ca(declaration)?;
+    let unverified = files.tls_without_verification(declaration)?;
     let trusting = verifying(candidates, &source).await?;
     let checks: Vec<_> = urls.iter().map(|url| check_member(&trusting, &unverified, url)).collect();
     let results = join_all(checks).await;
@@ -118,10 +119,12 @@ mod tests {
         let response = "HTTP/1.1 200 OK\r\nquorate-revision: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
         let (source, source_ca) = self_signed_server(response.to_owned()).await;
         let (other, other_ca) = self_signed_server(response.to_owned()).await;
-        let (folder, with_mtls) = (tempfile::tempdir().unwrap(), MtlsServer::start().await);
+        let folder = tempfile::tempdir().unwrap();
+        let with_mtls = MtlsServer::start().await;
         let both = [source_ca, other_ca].map(|file| std::fs::read_to_string(file.path()).unwrap());
         std::fs::write(folder.path().join("ca.crt"), both.concat()).unwrap();
-        let (files, cacert_file) = (SyncFiles(folder.path().to_owned()), Some("ca.crt".to_owned()));
+        let files = SyncFiles(folder.path().to_owned());
+        let cacert_file = Some("ca.crt".to_owned());
         let declaration = SyncDeclaration { source: vec![source.clone()], cacert_file, ..SyncDeclaration::default() };
         assert_eq!(check(vec![source.clone()], &files, &declaration).await, Ok(None));
         for (url, expected) in [

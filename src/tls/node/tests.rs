@@ -70,14 +70,17 @@ async fn handshake(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>,
 #[tokio::test]
 async fn members_authenticate_each_other_by_name() {
     let ca = new_ca("prod");
-    let ((one, _one), (two, _two)) = (member(&[&ca], "n1"), member(&[&ca], "n2"));
+    let (one, _one) = member(&[&ca], "n1");
+    let (two, _two) = member(&[&ca], "n2");
     let (called, caller) = handshake(&one, &two).await;
     assert_eq!((called.unwrap().as_str(), caller.unwrap().as_deref()), ("n2", Some("n1")));
 }
 
 #[tokio::test]
 async fn a_peer_of_another_cluster_or_ca_is_refused_both_ways() {
-    let (ours, others, another) = (new_ca("prod"), new_ca("test"), new_ca("prod"));
+    let ours = new_ca("prod");
+    let others = new_ca("test");
+    let another = new_ca("prod");
     // Trusting the CA of another cluster does not admit that cluster's members.
     let (us, _us) = member(&[&ours, &others], "n1");
     for stranger in [member(&[&others, &ours], "n2"), member(&[&another, &ours], "n2")] {
@@ -93,7 +96,8 @@ fn an_expired_certificate_is_refused_both_ways() {
     let ours = new_ca("prod");
     let dir = tempfile::tempdir().unwrap();
     let files = files(dir.path(), &[&ours], &issue(&ours, "n1", 10));
-    let (chain, cas) = (pem::certificates(&files.certificate).unwrap(), pem::trusted_cas(&files.authority).unwrap());
+    let chain = pem::certificates(&files.certificate).unwrap();
+    let cas = pem::trusted_cas(&files.authority).unwrap();
     let uri = UriRule::MemberOf("prod".parse().unwrap());
     let verifier = Verifier { uri, ..Verifier::new(Some(TrustStore::new(cas))) };
     let any_name = ServerName::try_from("member").unwrap();
@@ -106,12 +110,14 @@ fn an_expired_certificate_is_refused_both_ways() {
 
 #[test]
 fn mismatched_files_are_rejected_with_the_reason() {
-    let (ours, other) = (new_ca("prod"), new_ca("prod"));
+    let ours = new_ca("prod");
+    let other = new_ca("prod");
     let dir = tempfile::tempdir().unwrap();
     let refusal = |trusted: &CertificateAuthority, issued: &IssuedCertificate| {
         NodeTls::open(files(dir.path(), &[trusted], issued), "n1", false).unwrap_err().to_string()
     };
-    let (n1, n2) = (issue(&ours, "n1", 10), issue(&ours, "n2", 10));
+    let n1 = issue(&ours, "n1", 10);
+    let n2 = issue(&ours, "n2", 10);
     assert!(refusal(&ours, &n2).ends_with("issued to quorate://prod/n2, but this node is named n1"));
     assert!(refusal(&other, &n1).contains("is not signed by a CA in"));
     let mixed = IssuedCertificate { certificate: n1.certificate.clone(), key: n2.key };
@@ -123,7 +129,8 @@ fn mismatched_files_are_rejected_with_the_reason() {
 #[tokio::test]
 async fn a_new_certificate_and_key_are_reloaded_once_they_match() {
     let ca = new_ca("prod");
-    let ((one, dir), (two, _two)) = (member(&[&ca], "n1"), member(&[&ca], "n2"));
+    let (one, dir) = member(&[&ca], "n1");
+    let (two, _two) = member(&[&ca], "n2");
     let expires = one.0.expires.get();
     assert!(!one.reload().unwrap(), "nothing has changed");
     let new = issue(&ca, "n1", 50);

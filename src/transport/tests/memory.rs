@@ -14,7 +14,8 @@ struct MemoryRig {
 
 impl MemoryRig {
     fn new() -> Self {
-        let (network, handler) = (Network::new(), Arc::new(ScriptedHandler::default()));
+        let network = Network::new();
+        let handler = Arc::new(ScriptedHandler::default());
         network.serve(CALLED, Arc::clone(&handler) as Arc<dyn PeerHandler>);
         Self { transport: network.endpoint(CALLER), network, handler }
     }
@@ -102,7 +103,8 @@ async fn a_delay_counts_against_the_deadline_each_way() {
 async fn a_partition_cuts_both_ways_between_groups_only() {
     let network = Network::new();
     let reaches = |from: &str, to: &str| {
-        let (transport, to) = (network.endpoint(from), to.to_owned());
+        let transport = network.endpoint(from);
+        let to = to.to_owned();
         async move { transport.call(&to, Channel::Control, Bytes::new(), clock::now() + AMPLE).await.is_ok() }
     };
     for member in ["a", "b", "c"] {

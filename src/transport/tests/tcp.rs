@@ -57,7 +57,8 @@ impl TcpRig {
     async fn start(&mut self) {
         let listener = TcpListener::bind(self.address).await.unwrap();
         self.address = listener.local_addr().unwrap();
-        (self.shutdown, self.tracker) = (CancellationToken::new(), TaskTracker::new());
+        self.shutdown = CancellationToken::new();
+        self.tracker = TaskTracker::new();
         let handler = Arc::clone(&self.handler) as Arc<dyn PeerHandler>;
         serve(listener, handler, self.limits, self.metrics.clone(), self.shutdown.clone(), &self.tracker);
     }
@@ -309,7 +310,8 @@ async fn an_abandoned_call_reports_whether_it_was_sent() {
         })
         .await;
         let transport = TcpTransport::new(TransportMetrics::default());
-        let (request, abandoned) = (Bytes::from_static(b"x"), Box::pin(stalled.cancelled()));
+        let request = Bytes::from_static(b"x");
+        let abandoned = Box::pin(stalled.cancelled());
         let result = transport.call_until(&address, Channel::Append, request, clock::now() + AMPLE, abandoned).await;
         match (result, is_accepted) {
             (Err(CallError::NoAnswer { reason, .. }), true) | (Err(CallError::Unreachable { reason, .. }), false) => {
@@ -456,7 +458,8 @@ async fn a_stopping_listener_waits_only_for_running_requests_within_the_grace_pe
 #[tokio::test]
 async fn heartbeats_update_the_round_trip_time_and_any_response_the_last_contact() {
     let rig = TcpRig::new().await;
-    let (transport, address) = (&rig.transport, rig.address());
+    let transport = &rig.transport;
+    let address = rig.address();
     assert_eq!((transport.rtt(&address), transport.last_ok(&address)), (None, None));
     let before = clock::now();
     assert_answers(&rig).await;
@@ -507,7 +510,8 @@ async fn calls_with_short_deadlines_continue_one_connection_attempt() {
     .await;
     // Without a configured round-trip time, the transport would treat such a slow handshake as lost, and repeat it.
     let transport = TcpTransport::new(TransportMetrics::default()).with_rtt(BRIEF);
-    let (mut failed, mut late) = (0, 0);
+    let mut failed = 0;
+    let mut late = 0;
     let started = clock::now();
     while let Err(error) = transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + BRIEF).await {
         // On a busy machine, a call may also time out after connecting, which closes the connection.
@@ -524,10 +528,13 @@ async fn calls_with_short_deadlines_continue_one_connection_attempt() {
 /// At the configured round-trip time, connecting plus one request takes slightly longer than the heartbeat timeout.
 #[tokio::test]
 async fn a_new_connection_is_reused_after_its_first_call_is_cancelled_just_before_the_response() {
-    let (accepted, arrived, release) = (AtomicUsize::new(0), Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+    let accepted = AtomicUsize::new(0);
+    let arrived = Arc::new(Semaphore::new(0));
+    let release = Arc::new(Semaphore::new(0));
     let signals = (arrived.clone(), release.clone());
     let address = fake_member(move |mut stream| {
-        let (is_first, (arrived, release)) = (accepted.fetch_add(1, Ordering::SeqCst) == 0, signals.clone());
+        let is_first = accepted.fetch_add(1, Ordering::SeqCst) == 0;
+        let (arrived, release) = signals.clone();
         async move {
             // No other connection ever opens.
             if !is_first {
@@ -560,7 +567,8 @@ async fn a_connection_that_stalls_in_its_hello_or_before_its_first_response_is_r
     let arrived = Arc::new(Semaphore::new(0));
     let signal = arrived.clone();
     let address = fake_member(move |mut stream| {
-        let (number, arrived) = (accepted.fetch_add(1, Ordering::SeqCst), signal.clone());
+        let number = accepted.fetch_add(1, Ordering::SeqCst);
+        let arrived = signal.clone();
         async move {
             if number == 0 {
                 return std::future::pending().await;
@@ -651,7 +659,8 @@ async fn behind_a_firewall(idle: usize, resets: bool) -> (TcpTransport, String) 
     let epoch = Arc::new(AtomicUsize::new(0));
     let current = Arc::clone(&epoch);
     let address = fake_member(move |mut stream| {
-        let (opened_in, current) = (current.load(Ordering::SeqCst), Arc::clone(&current));
+        let opened_in = current.load(Ordering::SeqCst);
+        let current = Arc::clone(&current);
         async move {
             stream.read_exact(&mut [0; 8]).await.unwrap();
             stream.write_all(ACCEPTED).await.unwrap();

@@ -244,7 +244,8 @@ fn head_of(line: &[u8]) -> Result<Header, FileError> {
 /// Parses one line of JSON. An error names the column.
 fn parse<'a, T: Deserialize<'a>>(line: &'a [u8]) -> Result<T, String> {
     serde_json::from_slice(line).map_err(|error| {
-        let (column, message) = (error.column(), error.to_string());
+        let column = error.column();
+        let message = error.to_string();
         let message = message.split(" at line ").next().unwrap_or_default();
         format!("column {column}: {message}")
     })

@@ -144,7 +144,8 @@ impl Client {
     ) -> Option<FinishedOperation> {
         let shared = self.shared.clone();
         let id = shared.ids.fetch_add(1, Ordering::Relaxed);
-        let (sent, called) = (clock::now(), shared.elapsed());
+        let sent = clock::now();
+        let called = shared.elapsed();
         let (outcome, cursor) = self.exchange(&mut action, cursor, node).await;
         let returned = shared.elapsed();
         match &outcome {
@@ -307,7 +308,8 @@ impl RecordingContext {
         self.last_acknowledged.send_modify(|known| {
             known.acknowledged += 1;
             if last_acknowledged.sent > known.sent {
-                (known.sent, known.answered) = (last_acknowledged.sent, last_acknowledged.answered);
+                known.sent = last_acknowledged.sent;
+                known.answered = last_acknowledged.answered;
             }
         });
     }

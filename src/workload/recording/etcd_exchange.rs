@@ -32,7 +32,8 @@ pub(super) fn restrict(action: &mut Action) {
     if let Action::Get(Get { consistency, max_staleness_ms, min_revision, .. })
     | Action::List(List { consistency, max_staleness_ms, min_revision, .. }) = action
     {
-        (*max_staleness_ms, *min_revision) = (None, None);
+        *max_staleness_ms = None;
+        *min_revision = None;
         if *consistency == Consistency::Bounded {
             *consistency = Consistency::Stale;
         }
@@ -108,7 +109,8 @@ pub(super) async fn send(
 
 /// A transaction that writes if the key has this mod revision, and reads the key otherwise, as Kubernetes does.
 async fn conditional(client: &Client, write: TxnOp, mod_revision: u64) -> Result<Option<Response>, Status> {
-    let (key, value) = (write.key().to_owned(), Operand::Number(mod_revision));
+    let key = write.key().to_owned();
+    let value = Operand::Number(mod_revision);
     let compare = vec![Compare { key: key.clone(), target: Target::ModRevision, op: Comparison::Equal, value }];
     let txn = Txn { compare, success: vec![write], failure: vec![TxnOp::Get { key }] };
     let Some(TxnResult { revision, responses, .. }) = transaction(client, &txn).await? else { return Ok(None) };
@@ -177,7 +179,8 @@ fn compare(compare: &Compare) -> Result<pb::Compare, Status> {
         }
         (_, Operand::Number(at)) => (CompareTarget::Mod, TargetUnion::ModRevision(signed(*at))),
     };
-    let (key, target_union) = (bytes(&compare.key), Some(operand));
+    let key = bytes(&compare.key);
+    let target_union = Some(operand);
     Ok(pb::Compare { result: result.into(), target: target.into(), key, range_end: Bytes::new(), target_union })
 }
 

@@ -128,7 +128,8 @@ impl ActionGenerator {
         let keys = key_group.several(3, random);
         let put = |key: &String, value| TxnOp::Put { key: key.clone(), value };
         let gets: Vec<TxnOp> = keys.iter().map(|key| TxnOp::Get { key: key.clone() }).collect();
-        let (first, last) = (&keys[0], &keys[keys.len() - 1]);
+        let first = &keys[0];
+        let last = &keys[keys.len() - 1];
         let compare = |key: &String, target, value| {
             vec![Compare { key: key.clone(), target, op: Comparison::Equal, value: Operand::Number(value) }]
         };

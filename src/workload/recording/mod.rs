@@ -229,7 +229,8 @@ impl Recording {
         let since_epoch = Duration::from_millis(clock::wall().get());
         let started = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_epoch).to_string();
         let (stop, _) = watch::channel(false);
-        let (clients, watchers) = (JoinSet::new(), Watchers::new());
+        let clients = JoinSet::new();
+        let watchers = Watchers::new();
         let mut new = Self { shared, started, stop, last_acknowledged, clients, watchers, next_client: 0 };
         for endpoint in &config.endpoints {
             new.add_endpoint(endpoint)?;

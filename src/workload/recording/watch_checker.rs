@@ -155,7 +155,8 @@ impl WatchChecker {
     /// Continues from a linearizable listing of all keys at this revision.
     pub(super) fn reset(&mut self, revision: i64, records: &[KeyValue]) {
         self.listed.push(self.position + 1..=revision);
-        (self.position, self.recent_after) = (revision, revision);
+        self.position = revision;
+        self.recent_after = revision;
         self.recent.clear();
         self.replica = records.iter().map(|record| (Bytes::copy_from_slice(&record.key), record.into())).collect();
     }

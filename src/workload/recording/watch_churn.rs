@@ -124,9 +124,11 @@ impl ShortWatches {
 
     /// A watch of keys that have just changed; `None` while there are none.
     fn draw(&mut self, checker: &WatchChecker) -> Option<WatchCreateRequest> {
-        let (random, (known_after, changes)) = (&mut self.random, checker.recent());
+        let random = &mut self.random;
+        let (known_after, changes) = checker.recent();
         let newest = &changes[changes.len().saturating_sub(NEWEST_CHANGES)..];
-        let (one, other) = (&newest.choose(random)?.key, &newest.choose(random)?.key);
+        let one = &newest.choose(random)?.key;
+        let other = &newest.choose(random)?.key;
         let (key, range_end) = match random.random_range(0..3) {
             0 => (one.clone(), Bytes::new()),
             1 => {
@@ -159,7 +161,8 @@ impl ShortWatches {
         let id = response.watch_id;
         for (_, watch) in self.watches.range_mut(if id == ALL_WATCHES { 0..=i64::MAX } else { id..=id }) {
             if response.canceled {
-                (watch.is_canceling, watch.has_ended) = (true, true);
+                watch.is_canceling = true;
+                watch.has_ended = true;
             } else if response.created {
                 let start = watch.request.start_revision;
                 watch.after = Some(if start == 0 { revision } else { start - 1 });
@@ -175,7 +178,8 @@ impl ShortWatches {
 
     /// Checks the responses of the short watches up to the watcher's position. Returns the number of events.
     pub(super) fn check(&mut self, checker: &WatchChecker) -> Result<u64, String> {
-        let ((known_after, changes), mut events) = (checker.recent(), 0);
+        let (known_after, changes) = checker.recent();
+        let mut events = 0;
         for (id, watch) in &mut self.watches {
             match watch.after {
                 None if watch.unchecked.is_empty() => {}

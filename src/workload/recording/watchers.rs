@@ -210,7 +210,8 @@ impl Watcher {
         self.report.streams += 1;
         self.checker.trim_recent(RECENT_CHANGES);
         let seed = self.shared.config.seed ^ ((self.number as u64) << 32) ^ self.report.streams;
-        let (mut short, mut ticks) = (ShortWatches::new(SmallRng::seed_from_u64(seed)), interval(CHURN_INTERVAL));
+        let mut short = ShortWatches::new(SmallRng::seed_from_u64(seed));
+        let mut ticks = interval(CHURN_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.violation.is_none() && !self.has_arrived(stop) && clock::now() < end {
             let response = tokio::select! {
@@ -323,7 +324,8 @@ impl Watcher {
         let outcome = match event.kv.as_ref().and_then(etcd_exchange::record) {
             Some(listed) => {
                 let record = (event.r#type() == EventType::Put).then(|| listed.record());
-                (get.key, get.at_revision) = (listed.key, Some(listed.mod_revision));
+                get.key = listed.key;
+                get.at_revision = Some(listed.mod_revision);
                 Outcome::Done(Response::Get(GetResponse { revision: get.at_revision, staleness_ms: None, record }))
             }
             None => unknown(MALFORMED_ANSWER),

@@ -8,7 +8,8 @@ use crate::backup::transfer::store_entries;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_archive_is_started_again() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -35,7 +36,8 @@ async fn empty(repository: &Repository) {
 
 #[tokio::test]
 async fn entries_after_an_emptied_archive_do_not_count_as_archived_and_the_loss_stays_reported() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -58,7 +60,8 @@ async fn entries_after_an_emptied_archive_do_not_count_as_archived_and_the_loss_
 
 #[tokio::test]
 async fn an_archive_emptied_while_idle_is_reported() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -73,7 +76,8 @@ async fn an_archive_emptied_while_idle_is_reported() {
 
 #[tokio::test]
 async fn a_missing_snapshot_is_detected_before_later_entries_count_as_archived() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -87,7 +91,8 @@ async fn a_missing_snapshot_is_detected_before_later_entries_count_as_archived()
 
 #[tokio::test]
 async fn a_standby_detects_an_emptied_archive() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -113,7 +118,8 @@ async fn remove_full(repository: &Repository) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn log_uploads_pause_until_a_missing_snapshot_is_replaced() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -147,7 +153,8 @@ async fn log_uploads_pause_until_a_missing_snapshot_is_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_lost_while_idle_or_stopped_is_replaced_at_the_same_position() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -168,7 +175,8 @@ async fn a_snapshot_lost_while_idle_or_stopped_is_replaced_at_the_same_position(
 
 #[tokio::test(start_paused = true)]
 async fn after_a_segment_is_lost_nothing_counts_as_archived_until_the_next_snapshot() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -201,7 +209,9 @@ async fn after_a_segment_is_lost_nothing_counts_as_archived_until_the_next_snaps
 
 #[tokio::test(start_paused = true)]
 async fn a_lagging_node_does_not_replace_a_missing_snapshot_with_an_older_one() {
-    let (node, lagging, repository) = (Node::new(), Node::new(), memory());
+    let node = Node::new();
+    let lagging = Node::new();
+    let repository = memory();
     node.write(20);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(19).await;
@@ -219,7 +229,8 @@ async fn a_lagging_node_does_not_replace_a_missing_snapshot_with_an_older_one() 
 
 #[tokio::test(start_paused = true)]
 async fn a_standby_detects_that_the_newest_snapshot_is_missing() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -235,7 +246,8 @@ async fn a_standby_detects_that_the_newest_snapshot_is_missing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_broken_chain_is_reported_and_pauses_archiving_until_repaired() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     for last in [9, 19, 29] {
@@ -285,7 +297,8 @@ async fn assert_restorable(repository: &Repository, node: &Node) {
 async fn a_target_emptied_after_any_request_gets_a_new_restorable_archive() {
     for in_use in [false, true] {
         for requests in 0..40 {
-            let (node, (repository, faults)) = (Node::new(), Faults::repository());
+            let node = Node::new();
+            let (repository, faults) = Faults::repository();
             node.write(10);
             if !in_use {
                 faults.set(Fault::EmptiedAfter(requests));
@@ -311,7 +324,8 @@ async fn a_target_emptied_after_any_request_gets_a_new_restorable_archive() {
 async fn an_append_fails_if_the_target_is_emptied_during_it() {
     let append_emptied_after = async |requests| {
         let (repository, faults) = Faults::repository();
-        let (node, handle) = (Node::new(), ArchiverHandle::default());
+        let node = Node::new();
+        let handle = ArchiverHandle::default();
         let mut worker = outcomes::worker(&node, &repository, &handle).await;
         let after = worker.shipped;
         let entries = node.inner.lock().log[10..].to_vec();
@@ -339,7 +353,8 @@ async fn a_target_emptied_slowly_during_uploads_gets_a_new_archive() {
         ["full", REPOSITORY, "chain", "log"],
     ] {
         for backwards in [false, true] {
-            let (node, repository) = (Node::new(), memory());
+            let node = Node::new();
+            let repository = memory();
             node.write(10);
             let running = Running::start(&node, &repository, settings(), "n1");
             for _ in 0..5 {
@@ -371,7 +386,8 @@ async fn a_target_emptied_slowly_during_uploads_gets_a_new_archive() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deleted_marker_is_recreated_by_the_next_append_or_periodic_check() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -388,7 +404,8 @@ async fn a_deleted_marker_is_recreated_by_the_next_append_or_periodic_check() {
 
 #[tokio::test(start_paused = true)]
 async fn a_manifest_missing_mid_chain_is_reported_by_the_periodic_check() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     for _ in 0..4 {

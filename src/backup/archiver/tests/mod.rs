@@ -60,8 +60,9 @@ impl Node {
     fn new() -> Arc<Self> {
         let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let inner = Inner { machine, log: Vec::new(), purged: None, marks: BTreeMap::new(), bytes: 0, stuck: false };
-        let (dir, inner, snapshots) =
-            (tempfile::tempdir().unwrap(), Mutex::new(inner), latest_value::Sender::new(true));
+        let dir = tempfile::tempdir().unwrap();
+        let inner = Mutex::new(inner);
+        let snapshots = latest_value::Sender::new(true);
         Arc::new(Self { dir, inner, snapshots })
     }
 
@@ -177,7 +178,8 @@ struct Running {
 
 impl Running {
     fn start(node: &Arc<Node>, repository: &Repository, settings: TargetSettings, name: &str) -> Self {
-        let (handle, active) = (Arc::new(ArchiverHandle::default()), latest_value::Sender::new(true));
+        let handle = Arc::new(ArchiverHandle::default());
+        let active = latest_value::Sender::new(true);
         let archiver =
             Archiver::new(CLUSTER, name.into(), settings, repository.clone(), Arc::clone(node), Arc::clone(&handle));
         let mut task = tokio::task::JoinSet::new();
@@ -243,7 +245,8 @@ async fn check(repository: &Repository, node: &Node, keys: &Identities) -> Catal
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_snapshot_comes_first_and_then_every_entry_without_a_gap() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     let (private, public) = Identities::generate();
     node.write(25);
     let settings = TargetSettings { recipients: Recipients::parse(&[public]).unwrap(), ..settings() };
@@ -268,11 +271,13 @@ async fn a_full_snapshot_comes_first_and_then_every_entry_without_a_gap() {
 
 #[tokio::test(start_paused = true)]
 async fn an_archiver_cancelled_at_any_point_leaves_an_archive_that_the_next_one_continues() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     for polls in 1..60_usize {
         node.write(30);
-        let (handle, active) = (Arc::new(ArchiverHandle::default()), latest_value::Sender::new(true));
+        let handle = Arc::new(ArchiverHandle::default());
+        let active = latest_value::Sender::new(true);
         if polls % 7 == 0 {
             handle.request_snapshot();
         }
@@ -295,7 +300,8 @@ async fn an_archiver_cancelled_at_any_point_leaves_an_archive_that_the_next_one_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_archivers_leave_a_complete_archive() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let one = Running::start(&node, &repository, settings(), "n1");
     let two = Running::start(&node, &repository, settings(), "n2");
@@ -303,7 +309,8 @@ async fn concurrent_archivers_leave_a_complete_archive() {
     for _ in 0..40 {
         node.write(50);
         one.archived(node.last()).await;
-        let (of_one, of_two) = (one.handle.status().borrow().overtaken, two.handle.status().borrow().overtaken);
+        let of_one = one.handle.status().borrow().overtaken;
+        let of_two = two.handle.status().borrow().overtaken;
         overtaken = of_one + of_two;
     }
     let status = two.archived(node.last()).await;
@@ -314,7 +321,8 @@ async fn concurrent_archivers_leave_a_complete_archive() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_node_continues_where_the_previous_archiver_stopped() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let one = Running::start(&node, &repository, settings(), "n1");
     let two = Running::start(&node, &repository, settings(), "n2");

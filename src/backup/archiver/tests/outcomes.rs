@@ -16,7 +16,8 @@ pub(super) async fn worker<'a>(
     drop(running);
     node.write(20);
     let chain = Catalogue::read(repository, CLUSTER).await.unwrap();
-    let (repository, source) = (repository.clone(), Arc::clone(node));
+    let repository = repository.clone();
+    let source = Arc::clone(node);
     let bandwidth = ByteRateLimiter::new(None);
     let context =
         JobContext { cluster: CLUSTER, author: "n2".into(), settings: settings(), repository, source, bandwidth };
@@ -29,7 +30,9 @@ fn position(node: &Node, index: usize) -> LogPosition {
 
 #[tokio::test]
 async fn purged_entries_are_no_gap_if_another_node_archived_them() {
-    let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+    let node = Node::new();
+    let repository = memory();
+    let handle = ArchiverHandle::default();
     let mut worker = worker(&node, &repository, &handle).await;
     let purged = position(&node, 7);
     // This job asked for the entries after 5, when the archive still ended there.
@@ -47,9 +50,12 @@ async fn purged_entries_are_no_gap_if_another_node_archived_them() {
 
 #[tokio::test]
 async fn an_object_uploaded_too_long_ago_is_not_added_to_a_manifest() {
-    let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+    let node = Node::new();
+    let repository = memory();
+    let handle = ArchiverHandle::default();
     let mut worker = worker(&node, &repository, &handle).await;
-    let (after, entries) = (worker.shipped, node.inner.lock().log[10..].to_vec());
+    let after = worker.shipped;
+    let entries = node.inner.lock().log[10..].to_vec();
     let keys = Recipients::default();
     let object = store_entries(&repository, CLUSTER, after, entries, None, &keys).await.unwrap();
     let shipment = LogUpload { is_confirmed: None, after, upto: node.reached().unwrap(), at: clock::now() };
@@ -64,7 +70,9 @@ async fn an_object_uploaded_too_long_ago_is_not_added_to_a_manifest() {
 
 #[tokio::test]
 async fn a_snapshot_uploaded_after_a_newer_one_is_not_added_to_a_manifest() {
-    let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+    let node = Node::new();
+    let repository = memory();
+    let handle = ArchiverHandle::default();
     node.write(10);
     let snapshot = node.snapshot().await.unwrap();
     // Meanwhile another node, which has applied more, has begun the archive.
@@ -72,7 +80,8 @@ async fn a_snapshot_uploaded_after_a_newer_one_is_not_added_to_a_manifest() {
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(29).await;
     drop(running);
-    let (no_recipients, pace) = (Recipients::default(), |_| std::future::ready(()));
+    let no_recipients = Recipients::default();
+    let pace = |_| std::future::ready(());
     let stored = store_snapshot(&repository, &snapshot.path, &snapshot.meta, &no_recipients, pace);
     let stored = UploadedObject { object: stored.await.unwrap(), at: clock::wall() };
     let source = Arc::clone(&node);
@@ -95,7 +104,9 @@ async fn a_snapshot_uploaded_after_a_newer_one_is_not_added_to_a_manifest() {
 #[tokio::test]
 async fn only_one_of_two_concurrent_first_snapshots_is_added_to_a_manifest() {
     for entries_between in [0, 5] {
-        let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
+        let node = Node::new();
+        let repository = memory();
+        let handle = ArchiverHandle::default();
         node.write(10);
         let running = Running::start(&node, &repository, settings(), "n1");
         running.archived(9).await;

@@ -4,7 +4,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gap_is_bridged_by_a_full_snapshot_and_reported() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(30);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(29).await;
@@ -28,7 +29,8 @@ async fn a_gap_is_bridged_by_a_full_snapshot_and_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn purging_already_archived_entries_causes_no_gap_and_no_extra_snapshot() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(30);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(29).await;
@@ -41,7 +43,8 @@ async fn purging_already_archived_entries_causes_no_gap_and_no_extra_snapshot() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn merging_small_objects_preserves_the_archived_entries() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let merging = TargetSettings { merge_interval: Duration::from_millis(300), ..settings() };
     let running = Running::start(&node, &repository, merging, "n1");
@@ -62,7 +65,8 @@ async fn merging_small_objects_preserves_the_archived_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_is_uploaded_on_request_but_not_on_schedule_for_an_unchanged_state() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
@@ -84,7 +88,8 @@ async fn a_snapshot_is_uploaded_on_request_but_not_on_schedule_for_an_unchanged_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_full_snapshots_are_archived_if_log_archiving_is_disabled() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, TargetSettings { log: false, ..settings() }, "n1");
     running.archived(9).await;
@@ -97,7 +102,8 @@ async fn only_full_snapshots_are_archived_if_log_archiving_is_disabled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_before_a_newer_snapshot_are_still_archived() {
-    let (node, repository) = (Node::new(), memory());
+    let node = Node::new();
+    let repository = memory();
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;

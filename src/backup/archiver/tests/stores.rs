@@ -4,8 +4,10 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_outage_is_reported_and_the_archiver_catches_up_afterwards() {
-    let (node, dir) = (Node::new(), tempfile::tempdir().unwrap());
-    let (folder, aside) = (dir.path().join("backup"), dir.path().join("aside"));
+    let node = Node::new();
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path().join("backup");
+    let aside = dir.path().join("aside");
     let repository = target::open(&format!("file://{}", folder.display()), &BTreeMap::new()).unwrap();
     node.write(30);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -27,7 +29,8 @@ async fn a_store_outage_is_reported_and_the_archiver_catches_up_afterwards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_ignores_create_only_is_rejected_and_reported() {
-    let (node, (repository, faults)) = (Node::new(), Faults::repository());
+    let node = Node::new();
+    let (repository, faults) = Faults::repository();
     node.write(10);
     faults.set(Fault::IgnoreCreate);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -42,7 +45,8 @@ async fn a_store_that_ignores_create_only_is_rejected_and_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outages_denied_requests_and_lost_responses_only_delay_archiving() {
-    let (node, (repository, faults)) = (Node::new(), Faults::repository());
+    let node = Node::new();
+    let (repository, faults) = Faults::repository();
     node.write(10);
     let merging = TargetSettings { merge_interval: Duration::from_millis(200), ..settings() };
     let running = Running::start(&node, &repository, merging, "n1");
@@ -76,7 +80,8 @@ async fn outages_denied_requests_and_lost_responses_only_delay_archiving() {
 #[tokio::test(start_paused = true)]
 async fn a_hanging_store_is_reported_and_another_node_continues() {
     for hangs in ["put", "get"] {
-        let (node, (repository, faults)) = (Node::new(), Faults::repository());
+        let node = Node::new();
+        let (repository, faults) = Faults::repository();
         node.write(10);
         let one = Running::start(&node, &repository, settings(), "n1");
         one.archived(9).await;

@@ -112,7 +112,8 @@ impl Budget {
     }
 
     async fn probe(&self, url: &str, client: Client) -> Result<Node, Failure> {
-        let (sent, sent_wall) = (clock::now(), clock::wall());
+        let sent = clock::now();
+        let sent_wall = clock::wall();
         let timed = async { (self.fetch(&client, &MEMBER_DOCUMENTS[0]).await, sent.elapsed()) };
         let ((text, took), cluster) = join(timed, self.fetch(&client, &MEMBER_DOCUMENTS[1])).await;
         let text = text?;
@@ -178,7 +179,8 @@ impl Collection {
 pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
     // Building a client validates the endpoints and the timeout.
     global.client()?;
-    let (budget, mut collection) = (Budget(Cell::new(TOTAL_BYTES_MAX)), Collection::default());
+    let budget = Budget(Cell::new(TOTAL_BYTES_MAX));
+    let mut collection = Collection::default();
     let mut nodes = discover(global, &budget, &mut collection).await?;
     nodes.sort_by(|one, other| one.report.status.name.cmp(&other.report.status.name));
     nodes.iter().for_each(|node| collection.add_member(&node.report.status.name));
@@ -202,7 +204,8 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
         collection.add(&names[*at], folder, document, result);
     }
 
-    let (view, mut reports) = (nodes[best].view.take(), BTreeMap::new());
+    let view = nodes[best].view.take();
+    let mut reports = BTreeMap::new();
     for (at, node) in nodes.into_iter().enumerate() {
         collection.add(&names[at], &folder(at), &MEMBER_DOCUMENTS[0], Ok(node.status));
         collection.add(&names[at], &folder(at), &MEMBER_DOCUMENTS[1], node.cluster);
@@ -241,7 +244,8 @@ async fn discover(global: &Global, budget: &Budget, collection: &mut Collection)
     urls.extend(untried.take(DISCOVERED_MAX).cloned());
     results.extend(join_all(urls[endpoints.len()..].iter().map(|url| probe(url))).await);
 
-    let (mut nodes, mut first_failure) = (Vec::<Node>::new(), None);
+    let mut nodes = Vec::<Node>::new();
+    let mut first_failure = None;
     for (url, result) in urls.iter().zip(results) {
         match result {
             Ok(node) if nodes.iter().any(|other| other.identity() == node.identity()) => {}

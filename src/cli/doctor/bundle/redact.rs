@@ -87,7 +87,9 @@ mod tests {
 
     #[test]
     fn equal_hashes_get_the_same_label_in_all_documents() {
-        let (one, other, mut redactor) = ("0a".repeat(16), "b1".repeat(16), Redactor::default());
+        let one = "0a".repeat(16);
+        let other = "b1".repeat(16);
+        let mut redactor = Redactor::default();
         let mut redacted =
             |value: Value| serde_json::from_str::<Value>(&redactor.document(&value.to_string())).unwrap();
         assert_eq!(redacted(json!({ "hash": one, "id": u64::MAX })), json!({ "hash": "hash-1", "id": u64::MAX }));

@@ -20,7 +20,8 @@ pub(super) fn readers<'a>(
 
 /// The first requirement of local reads that is not met.
 pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
-    let (reader, voters) = (readers(cluster, reports).next()?, voters(cluster));
+    let reader = readers(cluster, reports).next()?;
+    let voters = voters(cluster);
     let lacking = voters.iter().filter(|voter| flag(reports, voter, "read_leases") == Some(false));
     let names = lacking.map(|voter| voter.name.as_str()).collect::<Vec<_>>().join(", ");
     let level = reports.values().filter_map(|report| Some(report.status.format.as_ref()?.level)).max();

@@ -27,7 +27,8 @@ fn cluster_of(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply,
             "timers": {"heartbeat_ms": 240, "election_min_ms": 800, "election_max_ms": 1600, "rtt_ms": 80},
             "peers": peers.collect::<Vec<_>>(), "fsync_ms": row.3, "time_unix_ms": 1_000_000 + row.4});
         let status = serde_json::from_value(status).unwrap();
-        let (local_time, clock_error) = (Duration::from_millis(1_000_000), Duration::from_millis(2));
+        let local_time = Duration::from_millis(1_000_000);
+        let clock_error = Duration::from_millis(2);
         (
             at as u64 + 1,
             MemberReport { status, settings: None, expiry: CertificateExpiry::default(), local_time, clock_error },
@@ -190,7 +191,9 @@ fn upgrade_warning(programs: [(&str, Option<u8>); 3], third_answers: bool) -> Op
 
 #[test]
 fn the_upgrade_warning_names_the_version_of_each_member() {
-    let (first, second, current) = (("0.1.0", None), ("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
+    let first = ("0.1.0", None);
+    let second = ("0.1.0", Some(8));
+    let current = ("0.2.0+abc1234", Some(9));
     assert_eq!(
         upgrade_warning([current, second, current], true).unwrap(),
         "the members run different versions: 0.1.0 (format level 8) on n2; 0.2.0 (commit abc1234, format level 9) on \
@@ -205,7 +208,8 @@ fn the_upgrade_warning_names_the_version_of_each_member() {
 
 #[test]
 fn the_upgrade_warning_includes_a_member_that_only_its_peers_can_reach() {
-    let (old, current) = (("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
+    let old = ("0.1.0", Some(8));
+    let current = ("0.2.0+abc1234", Some(9));
     assert!(upgrade_warning([current, current, old], false).unwrap().contains(": 0.1.0 on n3; "));
     assert_eq!(upgrade_warning([current; 3], false), None);
 }

@@ -152,11 +152,14 @@ async fn an_incomplete_preface_gets_the_header_timeout() {
 
 #[tokio::test]
 async fn shutdown_drains_requests_in_flight_and_aborts_those_that_hang() {
-    let (begun, release) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+    let begun = Arc::new(Semaphore::new(0));
+    let release = Arc::new(Semaphore::new(0));
     let handler = {
-        let (begun, release) = (Arc::clone(&begun), Arc::clone(&release));
+        let begun = Arc::clone(&begun);
+        let release = Arc::clone(&release);
         move |request: Request| {
-            let (begun, release) = (Arc::clone(&begun), Arc::clone(&release));
+            let begun = Arc::clone(&begun);
+            let release = Arc::clone(&release);
             async move {
                 begun.add_permits(1);
                 if request.uri().path() == "/hang" {

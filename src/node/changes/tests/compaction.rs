@@ -31,7 +31,8 @@ async fn open_watchers_miss_nothing_when_changes_and_their_compaction_are_applie
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);
     let changes = source.start();
-    let (mut busy, mut idle) = (changes.watch(one_key(0, 1)), changes.watch(one_key(1, 1)));
+    let mut busy = changes.watch(one_key(0, 1));
+    let mut idle = changes.watch(one_key(1, 1));
     (2..=4).for_each(|bytes| source.write(vec![put(0, bytes)]));
     source.write(vec![put(2, 1)]);
     source.apply(Operation::Compact(Revision::new(5)));
@@ -51,7 +52,8 @@ async fn a_lagging_watcher_delays_the_removal_of_compacted_history_only_briefly(
     let mut source = Source::new();
     (1..=3).for_each(|bytes| source.write(vec![put(0, bytes), put(1, bytes)]));
     let changes = source.start();
-    let (mut slow, mut stuck) = (changes.watch(one_key(0, 1)), changes.watch(one_key(1, 0)));
+    let mut slow = changes.watch(one_key(0, 1));
+    let mut stuck = changes.watch(one_key(1, 0));
     source.apply(Operation::Compact(Revision::new(3)));
     sleep(LAG_MAX / 2).await;
     assert_eq!(source.remove_compacted(), 0);
@@ -83,7 +85,8 @@ async fn a_new_watch_gets_no_previous_values_at_the_compaction_revision_even_if_
 
 #[tokio::test]
 async fn a_watcher_learns_that_a_snapshot_has_skipped_its_history() {
-    let (mut old, mut new) = (Source::new(), Source::new());
+    let mut old = Source::new();
+    let mut new = Source::new();
     old.write(vec![put(0, 1)]);
     (1..=4).for_each(|bytes| new.write(vec![put(0, bytes)]));
     new.apply(Operation::Compact(Revision::new(4)));
@@ -102,7 +105,8 @@ async fn a_watcher_learns_that_a_snapshot_has_skipped_its_history() {
 async fn a_watch_from_the_current_revision_survives_a_compaction_during_its_creation() {
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);
-    let (mut set, spec) = (WatchSet::new(source.start()), everything(source.revision().get(), true));
+    let mut set = WatchSet::new(source.start());
+    let spec = everything(source.revision().get(), true);
     (2..=3).for_each(|bytes| source.write(vec![put(0, bytes)]));
     source.apply(Operation::Compact(Revision::new(3)));
     assert_eq!(set.insert_current(0, spec), Revision::new(3));
@@ -113,7 +117,8 @@ async fn a_watch_from_the_current_revision_survives_a_compaction_during_its_crea
 
 #[tokio::test(start_paused = true)]
 async fn a_watcher_that_steadily_lags_by_one_segment_does_not_exceed_the_lag_limit() {
-    let (cursor, step) = (Cursor::new(Revision::ZERO, Revision::new(1), None), LAG_MAX / 10);
+    let cursor = Cursor::new(Revision::ZERO, Revision::new(1), None);
+    let step = LAG_MAX / 10;
     for revision in (1..100).map(Revision::new) {
         sleep(step).await;
         cursor.offer(revision, revision.next(), clock::now());

@@ -30,7 +30,8 @@ fn reads(watcher: &mut Watcher, limit: u64, steps_max: usize) -> Vec<(usize, u64
 async fn a_watcher_skips_the_segments_between_its_changes_up_to_its_limit() {
     let (changes, _live) = small_segments().await;
     let spec = WatchSpec { selector: Selector::Key(key(0)), ..everything(0, false) };
-    let (mut first, mut second) = (changes.watch(spec.clone()), changes.watch(spec));
+    let mut first = changes.watch(spec.clone());
+    let mut second = changes.watch(spec);
     assert_eq!(reads(&mut first, 25, 64), [(1, 1), (0, 10), (1, 11), (0, 20), (1, 21), (0, 25)]);
     assert_eq!(reads(&mut second, 15, 64), [(1, 1), (0, 10), (1, 11), (0, 15)]);
 }
@@ -48,7 +49,8 @@ async fn a_watcher_whose_steps_are_used_up_skips_only_what_the_state_shows() {
 async fn watchers_with_the_same_range_and_filter_share_what_one_has_skipped() {
     let (changes, _live) = small_segments().await;
     let deletes_after = |after| changes.watch(WatchSpec { deletes: Some(true), ..everything(after, false) });
-    let (mut first, mut second) = (deletes_after(0), deletes_after(7));
+    let mut first = deletes_after(0);
+    let mut second = deletes_after(7);
     assert_eq!(reads(&mut first, 30, 64), [(0, 30)]);
     assert_eq!(reads(&mut changes.watch(everything(7, false)), 9, 64), [(1, 8), (1, 9)], "without the filter");
     // Only the segment in which the second watcher starts is left.

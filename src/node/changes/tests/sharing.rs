@@ -49,7 +49,8 @@ async fn watchers_of_the_same_range_share_an_event_batch_that_is_encoded_once_on
     let changes = source.changes();
     tokio::spawn(changes.clone().dispatch());
     let mut watchers: Vec<_> = (0..1_000).map(|_| changes.watch(prefix("p/"))).collect();
-    let (mut late, mut few) = (changes.watch(prefix("p/")), changes.watch(prefix("p/001")));
+    let mut late = changes.watch(prefix("p/"));
+    let mut few = changes.watch(prefix("p/001"));
     write_many_keys(&mut source);
     let receive = async |watcher: &mut Watcher| {
         let batch = watcher.next().await.unwrap();
@@ -70,7 +71,8 @@ async fn an_event_batch_returned_to_its_watcher_is_freed_and_delivered_again() {
     write_many_keys(&mut source);
     let changes = source.changes();
     tokio::spawn(changes.clone().dispatch());
-    let (mut waiting, mut other) = (changes.watch(prefix("p/")), changes.watch(prefix("p/")));
+    let mut waiting = changes.watch(prefix("p/"));
+    let mut other = changes.watch(prefix("p/"));
     write_many_keys(&mut source);
     let batch = waiting.next().await.unwrap();
     let selection = Arc::downgrade(&batch.selection);

@@ -15,7 +15,8 @@ impl LeaseManager {
             return None;
         }
         self.reduce_backlog().await;
-        let (mut table, now) = (self.table.lock(), clock::now());
+        let mut table = self.table.lock();
+        let now = clock::now();
         if !self.raft.leads() || table.term != Some(self.raft.term()) {
             return None;
         }

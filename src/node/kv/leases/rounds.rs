@@ -107,7 +107,8 @@ impl LeaseManager {
     }
 
     pub(super) async fn run_rounds(self, mut callers: mpsc::Receiver<PendingQueries>) {
-        let (mut rounds, mut term_of_old_leader) = (FuturesUnordered::new(), None);
+        let mut rounds = FuturesUnordered::new();
+        let mut term_of_old_leader = None;
         loop {
             // Try merged requests again in each new term, because the leader may have been upgraded.
             let mode = if term_of_old_leader == Some(self.raft.term()) { Mode::Single } else { Mode::Merged };
@@ -125,7 +126,8 @@ impl LeaseManager {
 
     /// Sends one round to the leader. Returns the term if the leader left queries unanswered, as old releases do.
     async fn round(&self, callers: Vec<PendingQueries>, mode: Mode) -> Option<Term> {
-        let (deadline, term) = (callers.iter().map(|caller| caller.deadline).max()?, self.raft.term());
+        let deadline = callers.iter().map(|caller| caller.deadline).max()?;
+        let term = self.raft.term();
         let queries: Vec<_> = callers.iter().flat_map(|caller| caller.queries.iter().copied()).collect();
         let results = self.send_to_leader(&queries, mode, deadline).await;
         let is_partial = results.as_ref().is_ok_and(|times| times.len() < queries.len());
@@ -142,9 +144,10 @@ impl LeaseManager {
         match self.raft.leader() {
             Leader::Me => self.as_leader(queries, deadline).await,
             Leader::Other(id, leader) if !self.raft.is_cut_off() => {
-                let (transport, address) = (&*self.transport, leader.peer_addr.as_str());
-                let (recipient, resend_after) =
-                    (Recipient { cluster: self.cluster, to: id }, self.raft.failover_silence());
+                let transport = &*self.transport;
+                let address = leader.peer_addr.as_str();
+                let recipient = Recipient { cluster: self.cluster, to: id };
+                let resend_after = self.raft.failover_silence();
                 let leader = RemoteLeader { transport, address, recipient, resend_after, deadline };
                 tokio::select! {
                     biased;
@@ -174,7 +177,9 @@ impl LeaseManager {
 
 /// The callers of the next round. Those that have stopped waiting are dropped, so that they renew no lease.
 fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>, mode: Mode) -> Vec<PendingQueries> {
-    let (mut callers, mut queries, mut next) = (Vec::new(), 0, Some(first));
+    let mut callers = Vec::new();
+    let mut queries = 0;
+    let mut next = Some(first);
     while let Some(caller) = next {
         if !caller.reply.is_closed() {
             queries += caller.queries.len();
@@ -266,8 +271,8 @@ mod tests {
     }
 
     fn remote(transport: &dyn Transport) -> RemoteLeader<'_> {
-        let (recipient, resend_after) =
-            (Recipient { cluster: ClusterId::new(1), to: NodeId::new(1) }, Duration::from_secs(1));
+        let recipient = Recipient { cluster: ClusterId::new(1), to: NodeId::new(1) };
+        let resend_after = Duration::from_secs(1);
         RemoteLeader { transport, address: "n1", recipient, resend_after, deadline: clock::now() + 10 * resend_after }
     }
 
@@ -293,7 +298,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lease_queries_are_resent_on_a_new_connection_if_a_firewall_drops_the_old_one() {
         let transport = Firewall(FakeLeader { answers_max: usize::MAX, calls: AtomicUsize::new(0) });
-        let (leader, queries) = (remote(&transport), queries(3));
+        let leader = remote(&transport);
+        let queries = queries(3);
         let results = tokio::time::timeout(2 * leader.resend_after, leader.ask(&queries, Mode::Merged)).await;
         assert_eq!(results, Ok(Ok(queries.iter().map(time_of).collect())));
     }
@@ -303,7 +309,8 @@ mod tests {
         let cases = [(usize::MAX, Mode::Merged, 100, 1), (1, Mode::Merged, 1, 1), (1, Mode::Single, 8, 8)];
         for (answers_max, mode, answered, calls) in cases {
             let transport = FakeLeader { answers_max, calls: AtomicUsize::new(0) };
-            let (leader, queries) = (remote(&transport), queries(100));
+            let leader = remote(&transport);
+            let queries = queries(100);
             assert_eq!(leader.ask(&queries, mode).await, Ok(queries[..answered].iter().map(time_of).collect()));
             assert_eq!(transport.calls.load(Ordering::Relaxed), calls);
         }

@@ -28,7 +28,8 @@ fn id(id: u64) -> LeaseId {
 
 #[test]
 fn each_part_of_a_revocation_postpones_the_next_by_a_pause() {
-    let (mut table, start) = (LeaseTable { part_pause: 2 * SECOND, ..LeaseTable::default() }, clock::now());
+    let mut table = LeaseTable { part_pause: 2 * SECOND, ..LeaseTable::default() };
+    let start = clock::now();
     table.set(id(1), &lease(0), start);
     table.set(id(1), &lease(0), start + SECOND);
     assert_eq!(table.ask(id(1), true, start + SECOND), None, "the lease has ended");
@@ -38,7 +39,8 @@ fn each_part_of_a_revocation_postpones_the_next_by_a_pause() {
 
 #[test]
 fn a_lease_expires_one_ttl_after_its_last_keepalive() {
-    let (mut table, start) = (LeaseTable::default(), clock::now());
+    let mut table = LeaseTable::default();
+    let start = clock::now();
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
     assert_eq!(table.take_due(start + 9 * SECOND), []);
     assert!(table.ask(id(1), true, start + 9 * SECOND).is_some());
@@ -56,7 +58,8 @@ fn a_lease_expires_one_ttl_after_its_last_keepalive() {
 
 #[test]
 fn slow_revocations_extend_the_other_leases_but_not_for_ever() {
-    let (slow, start) = (5 * SECOND, clock::now());
+    let slow = 5 * SECOND;
+    let start = clock::now();
     for (revocations, extension) in [(1, slow), (100, EXTENSION_MAX)] {
         let mut table = LeaseTable::default();
         table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
@@ -68,7 +71,8 @@ fn slow_revocations_extend_the_other_leases_but_not_for_ever() {
 
 #[test]
 fn a_lease_renewed_while_its_revocation_is_proposed_gets_its_full_ttl() {
-    let (mut table, start) = (LeaseTable::default(), clock::now());
+    let mut table = LeaseTable::default();
+    let start = clock::now();
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
     assert_eq!(table.take_due(start + 10 * SECOND), [id(1)]);
     table.set(id(1), &lease(10), start + 10 * SECOND);
@@ -79,7 +83,8 @@ fn a_lease_renewed_while_its_revocation_is_proposed_gets_its_full_ttl() {
 
 #[test]
 fn time_in_which_the_leader_was_paused_does_not_count_against_a_ttl() {
-    let (mut table, start) = (LeaseTable::default(), clock::now());
+    let mut table = LeaseTable::default();
+    let start = clock::now();
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
     table.delay(5 * SECOND);
     assert_eq!(table.take_due(start + 14 * SECOND), []);
@@ -88,7 +93,8 @@ fn time_in_which_the_leader_was_paused_does_not_count_against_a_ttl() {
 
 #[test]
 fn an_abandoned_lease_expires_although_apply_never_catches_up() {
-    let (mut table, start) = (LeaseTable::default(), clock::now());
+    let mut table = LeaseTable::default();
+    let start = clock::now();
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(3)), (id(2), lease(3))], start);
     let mut expired = Vec::new();
     for second in (5..200).step_by(5) {
@@ -101,7 +107,8 @@ fn an_abandoned_lease_expires_although_apply_never_catches_up() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_their_ttl() {
-    let (host, dir) = (SimulatedHost::new(1), crate::test_support::files::store_dir().unwrap());
+    let host = SimulatedHost::new(1);
+    let dir = crate::test_support::files::store_dir().unwrap();
     let _host = host.enter();
     let log = LogConfig { medium: LogMedium::Memory(MemoryLog::new()), ..LogConfig::default() };
     let config = NodeConfig {

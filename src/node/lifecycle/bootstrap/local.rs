@@ -176,7 +176,8 @@ impl LocalIdentity {
     /// As [`Self::adopt`], with the [`initial_level`]. A repeated bootstrap can lower that level, because a member may
     /// have been replaced by an older version.
     pub(super) fn adopt_at(&self, offered: Identity, level: Level) -> Result<(), String> {
-        let (level, name) = (level.clamp(Level::FIRST, Level::NEWEST), &self.member.name);
+        let level = level.clamp(Level::FIRST, Level::NEWEST);
+        let name = &self.member.name;
         if offered.name != *name {
             return Err(format!("this is {name}, not {}", offered.name));
         }
@@ -204,7 +205,8 @@ impl LocalIdentity {
     /// Moves any old data away, and writes the identity. The node reports its status meanwhile, because data on another
     /// disk is copied.
     fn store_new_identity(&self, identity: Identity, level: Level) -> Result<(), DirectoryError> {
-        let (dir, is_rejoining) = (self.directory.path(), self.is_rejoining());
+        let dir = self.directory.path();
+        let is_rejoining = self.is_rejoining();
         let request = self.join_request.lock().clone();
         if let Some(JoinRequest { cluster, addresses }) = request {
             if let Some(folder) = quarantine::preserve_data(dir)? {

@@ -123,7 +123,8 @@ async fn every_start_order_bootstraps_one_cluster() {
         let nodes = NAMES.map(TestMember::new);
         let mut starts = Vec::new();
         for (turn, at) in order.into_iter().enumerate() {
-            let (node, network) = (&nodes[at], &network);
+            let node = &nodes[at];
+            let network = &network;
             starts.push(async move {
                 tokio::time::sleep(RETRY_PAUSE * 2 * u32::try_from(turn).unwrap()).await;
                 let local = node.start(network);
@@ -191,7 +192,8 @@ async fn a_coordinator_that_crashes_before_the_first_membership_resumes() {
     std::fs::write(nodes[1].dir.path().join("log/chunk.wal"), "header").unwrap();
     let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
     let again = tokio::spawn({
-        let (local, network) = (locals[0].clone(), network.clone());
+        let local = locals[0].clone();
+        let network = network.clone();
         async move { run(&local, &network).await }
     });
     // Bootstrap waits for as long as "b" does not know whether it has ever voted.
@@ -260,9 +262,12 @@ async fn bootstrap_errors_name_differing_initial_member_lists_and_wrong_addresse
 
 #[tokio::test(start_paused = true)]
 async fn both_nodes_report_differing_initial_member_lists_whichever_probes_first() {
-    let (network, nodes, mut other) = (Network::new(), NAMES.map(TestMember::new), first_members());
+    let network = Network::new();
+    let nodes = NAMES.map(TestMember::new);
+    let mut other = first_members();
     other.insert("d".into(), "d:1".into());
-    let (early, late) = (nodes[0].start(&network), nodes[1].start_with(&network, &other));
+    let early = nodes[0].start(&network);
+    let late = nodes[1].start_with(&network, &other);
     let exits = async {
         assert!(run(&early, &network).await.is_err());
         network.stop(&address("a"));

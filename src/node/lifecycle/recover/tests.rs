@@ -149,7 +149,8 @@ async fn a_crash_while_the_new_data_is_built_leaves_the_old_member_unchanged() {
     drop(survivor_of.prepare(&options()).await.unwrap());
     drop(survivor_of);
     // Make the new folder incomplete: undo its final rename, and remove a part.
-    let (complete, made) = (dir.path().join("recovery-1"), dir.path().join("recovery-1.tmp"));
+    let complete = dir.path().join("recovery-1");
+    let made = dir.path().join("recovery-1.tmp");
     fs::rename(&complete, &made).unwrap();
     fs::remove_file(made.join("identity")).unwrap();
     let node = open_node(dir.path(), "n3").unwrap();
@@ -229,7 +230,8 @@ async fn a_log_that_is_corrupt_in_the_middle_is_refused_even_if_its_end_is_lost(
 
 #[tokio::test]
 async fn a_salvage_that_was_killed_during_its_swap_still_knows_the_deleted_keys() {
-    let (files, dir) = (store_dir().unwrap(), store_dir().unwrap());
+    let files = store_dir().unwrap();
+    let dir = store_dir().unwrap();
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
     let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..options() };
     let open = async || Survivor::open_file(&file, dir.path(), LogConfig::default()).await.unwrap();
@@ -249,7 +251,8 @@ async fn a_salvage_that_was_killed_during_its_swap_still_knows_the_deleted_keys(
 
 #[tokio::test]
 async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
-    let (files, parent) = (store_dir().unwrap(), store_dir().unwrap());
+    let files = store_dir().unwrap();
+    let parent = store_dir().unwrap();
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
     let dir = parent.path().join("new");
     let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..options() };

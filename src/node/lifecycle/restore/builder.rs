@@ -64,7 +64,8 @@ impl ClusterBuilder {
 
     fn open(directory: RestoreDirectory, snapshot: Option<&Path>) -> Result<Self, RestoreError> {
         let preparation = swap::begin(directory.0.path())?;
-        let (folder, draft) = (raft::first_engine(&preparation.path())?, raft::begin_snapshot(&preparation.path())?);
+        let folder = raft::first_engine(&preparation.path())?;
+        let draft = raft::begin_snapshot(&preparation.path())?;
         let config =
             SledConfig { cache_bytes: PAGE_CACHE_BYTES, pinned_bytes: WRITTEN_PAGES_BYTES, ..SledConfig::default() };
         let engine = Arc::from(storage::open(&folder, &config)?);
@@ -153,7 +154,8 @@ impl ClusterBuilder {
 
     async fn create(self, raise: RevisionBump, member: Member) -> Result<NewCluster, RestoreError> {
         let Self { machine, draft, preparation, directory, id, members, lineage } = self;
-        let (member_dir, name) = (preparation.path(), member.name.clone());
+        let member_dir = preparation.path();
+        let name = member.name.clone();
         let founder = InitialMember { cluster: another_cluster(lineage.parent.unwrap_or_default()), id, member };
         let made = raft::create_cluster_of(machine, draft, &founder, &members, raise, &member_dir).await?;
         let identity = Identity { cluster: founder.cluster, id, name, has_log: true };

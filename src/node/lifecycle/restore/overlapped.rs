@@ -40,7 +40,8 @@ impl OverlappedRestore {
         let stage = directory.stage();
         fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
         let preparation = swap::begin(directory.0.path())?;
-        let (member_dir, (snapshot, mut stream)) = (preparation.path(), GrowingFile::pair());
+        let member_dir = preparation.path();
+        let (snapshot, mut stream) = GrowingFile::pair();
         let may_link = swap::keeps_links(directory.0.path());
         let loading = tokio::task::spawn_blocking(move || {
             // The stream is empty if an earlier attempt has already downloaded the snapshot.
@@ -114,7 +115,8 @@ fn load(
     let unreadable =
         |error| RebuildError::Snapshot { path: stage.to_owned(), source: Box::new(LoadError::Records(error)) };
     let reader = SnapshotReader::from_stream(stream).map_err(unreadable)?;
-    let (folder, draft) = (raft::first_engine(member_dir)?, raft::begin_snapshot(member_dir)?);
+    let folder = raft::first_engine(member_dir)?;
+    let draft = raft::begin_snapshot(member_dir)?;
     let (engine, config) = BuildMemory::AMPLE.open_engine(&folder)?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
     let (machine, draft) =

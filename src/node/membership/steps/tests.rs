@@ -198,7 +198,8 @@ fn the_new_id_of_a_rejoining_node_is_removed_if_its_old_id_responds() {
     let away = with(4, silent(5));
     assert_eq!(next_step(&roster, &away, &never()), None, "a replacement that is away is waited for");
     let new = roster.members.get_mut(&id(4)).unwrap();
-    (new.name, new.peer_addr) = (old.name, old.peer_addr);
+    new.name = old.name;
+    new.peer_addr = old.peer_addr;
     let step = next_step(&roster, &away, &never()).unwrap();
     assert_eq!((step.members.contains_key(&id(4)), step.voters), (false, ids(&[1, 2, 3])));
     let mut neither = away;

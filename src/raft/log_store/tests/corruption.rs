@@ -311,12 +311,14 @@ async fn a_log_that_lost_its_end_opens_only_for_recovery() {
     ];
     for (what, cut) in cuts {
         let dir = written(60).await;
-        let (path, end) = (newest(&dir), EndMark::read(dir.path()));
+        let path = newest(&dir);
+        let end = EndMark::read(dir.path());
         let bytes = std::fs::read(&path).unwrap();
         let last = record_of(&bytes, 59);
         assert_eq!(end, start_of(&path) + bytes.len() as u64);
         cut(&dir, last);
-        let (left, before) = (newest(&dir), contents(&dir));
+        let left = newest(&dir);
+        let before = contents(&dir);
         for attempt in 1..=2 {
             let (mut rest, lost) = LogStore::open_for_recovery(dir.path(), small()).unwrap();
             let lost = lost.unwrap();

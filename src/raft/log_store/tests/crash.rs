@@ -70,7 +70,9 @@ fn child(dir: &Path, wrapper: &str) -> Child {
 
 /// Reads the child's output until it exits, and kills it after `promises` durable writes.
 fn read_output(child: &mut Child, promises: usize) -> (DurableWrites, Vec<String>) {
-    let (mut promised, mut heard, mut others) = (DurableWrites::default(), 0, Vec::new());
+    let mut promised = DurableWrites::default();
+    let mut heard = 0;
+    let mut others = Vec::new();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     while let Some(Ok(line)) = lines.next() {
         let number = |text: &str| text.parse().unwrap();

@@ -61,7 +61,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, (): ()) -> io::Result<()> {
-        let (applied, membership) = (meta.last_log_id, meta.last_membership.clone());
+        let applied = meta.last_log_id;
+        let membership = meta.last_membership.clone();
         *self.0.lock() = State { applied, membership, snapshot: Some(meta.clone()) };
         Ok(())
     }

@@ -62,7 +62,9 @@ impl Transport for HoldingTransport {
         let (answered, answers) = mpsc::channel(1_024);
         // Only appends are held and counted.
         let label = if channel == Channel::Append { peer } else { "" }.to_owned();
-        let (held, to, counted_as) = (self.clone(), peer.to_owned(), label.clone());
+        let held = self.clone();
+        let to = peer.to_owned();
+        let counted_as = label.clone();
         tokio::spawn(async move {
             while let Some(request) = asked.recv().await {
                 // On a cut link, this request and all later ones are lost silently.
@@ -139,7 +141,8 @@ async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
     cluster.write(new, "after").await;
 
     // One read index as a follower requests it from the leader, and one read of a local client.
-    let (source, limit) = (&old.0.server.read_index, 2_000);
+    let source = &old.0.server.read_index;
+    let limit = 2_000;
     let mut reads =
         pin!(futures::future::join(source.as_leader(Duration::from_millis(limit)), old.read_barrier(soon(limit))));
     assert!(futures::poll!(&mut reads).is_pending());
@@ -191,7 +194,8 @@ async fn a_leader_needs_no_binary_search_for_a_member_with_an_empty_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_finds_the_end_of_a_short_log_without_a_binary_search() {
     let mut cluster = Cluster::start(3).await;
-    let (old, lagging) = (cluster.leader().await, cluster.follower().await);
+    let old = cluster.leader().await;
+    let lagging = cluster.follower().await;
     let next = 6 - old - lagging;
     // The hint names an applied entry.
     cluster.write(old, "first").await;

@@ -56,13 +56,16 @@ impl PeerHandler for WithheldResponses {
 }
 
 fn withhold(cluster: &Cluster, id: u64, channels: &[Channel], released: &CancellationToken) {
-    let (inner, channels, released) = (cluster.node(id).handler(), channels.to_vec(), released.clone());
+    let inner = cluster.node(id).handler();
+    let channels = channels.to_vec();
+    let released = released.clone();
     cluster.network.serve(&address(id), Arc::new(WithheldResponses { inner, channels, released }));
 }
 
 /// Writes at `follower` while the leader can commit nothing, and checks that a read at the leader waits for the write.
 async fn check_early_commit(zones: &[&str], follower: u64) {
-    let (cluster, released) = (start(zones, far()).await, CancellationToken::new());
+    let cluster = start(zones, far()).await;
+    let released = CancellationToken::new();
     // Without pipelining, an unanswered append of the commit index would hold up the next one.
     let committed = cluster.node(1).status().metrics.last_applied;
     until("all have applied the log", || {
@@ -144,7 +147,8 @@ async fn a_restarted_voter_grants_no_vote_until_any_read_lease_has_expired() {
     let started = clock::now();
     cluster.open(3).await;
     let request = Request::Vote(VoteRequest::new(Vote::new(Term::new(9), NodeId::new(2)), last_log_id));
-    let (peers, voter) = (cluster.peers(2), member(3));
+    let peers = cluster.peers(2);
+    let voter = member(3);
     loop {
         let response = peers.call(NodeId::new(3), &voter, Channel::Control, &request, TIMEOUT).await.unwrap();
         if matches!(response, Response::Vote(response) if response.vote_granted) {
@@ -168,7 +172,8 @@ async fn a_dead_leader_is_replaced_without_an_election_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_follower_that_cannot_reach_the_leader_does_not_depose_it() {
     let cluster = start(&["a", "b", "c"], far()).await;
-    let (term, asked) = (cluster.node(1).term(), cluster.gate(3).calls(Channel::Control));
+    let term = cluster.node(1).term();
+    let asked = cluster.gate(3).calls(Channel::Control);
     cluster.network.partition(&[&address(1)], &[&address(2)]);
     // Breaks the open calls of both followers. Member 3 can connect again.
     cluster.network.serve(&address(1), cluster.node(1).handler());
@@ -181,7 +186,8 @@ async fn one_follower_that_cannot_reach_the_leader_does_not_depose_it() {
 async fn a_write_with_an_idempotency_key_is_applied_once_when_its_leader_dies() {
     let mut cluster = start(&["a", "b", "c"], Timers { rtt: Duration::ZERO, ..far() }).await;
     withhold(&cluster, 1, &[Channel::Forward], &CancellationToken::new());
-    let (follower, revision) = (cluster.node(2), cluster.node(2).applied().borrow().revision);
+    let follower = cluster.node(2);
+    let revision = cluster.node(2).applied().borrow().revision;
     let command = Command { request: Some(RequestId { key: "once".into(), fingerprint: 1 }), ..put("k", "v") };
     let (outcome, ()) = tokio::join!(follower.submit(command, soon(30_000)), async {
         until("the write is applied", || cluster.value(2, "k").is_some()).await;

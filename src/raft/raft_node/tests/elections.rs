@@ -10,7 +10,8 @@ use crate::raft::types::{Entry, LogId, Payload, Vote};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_cut_off_comes_back_without_an_election() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let term = cluster.node(leader).status().term();
     cluster.isolate(follower);
     let others: Vec<&RaftNode> =
@@ -73,10 +74,12 @@ async fn a_leader_that_can_send_but_not_receive_is_replaced() {
 async fn a_follower_is_notified_of_an_election_but_not_of_appends() {
     use futures::FutureExt as _;
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.write(leader, "first").await;
     cluster.barrier(follower).await;
-    let (node, mut notices) = (cluster.node(follower), 0);
+    let node = cluster.node(follower);
+    let mut notices = 0;
     let mut changes = node.changes();
     for number in 0..20 {
         cluster.write(leader, &format!("k{number}")).await;
@@ -101,7 +104,8 @@ async fn a_follower_ignores_a_commit_of_another_history_that_a_new_leader_repeat
     cluster.stop(1).await;
     cluster.stop(2).await;
     cluster.network.heal_all();
-    let (follower, peers) = (cluster.node(3), cluster.peers(1));
+    let follower = cluster.node(3);
+    let peers = cluster.peers(1);
     let committed = async || follower.0.raft.with_raft_state(|state| state.local_committed().copied()).await.unwrap();
     let shared = committed().await.unwrap();
     let rejected = Vote::new_committed(follower.term().next(), NodeId::new(2)).leader_id;

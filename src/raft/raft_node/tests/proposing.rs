@@ -34,7 +34,8 @@ async fn fill_rounds(
     for round in 1..=OWN_ROUNDS_MAX {
         // The first round starts at once. A further round needs a minimum number of commands.
         for at in 0..if round == 1 { 1 } else { OWN_FURTHER_MIN } {
-            let (node, name) = (node.clone(), format!("in-log-{round}-{at}"));
+            let node = node.clone();
+            let name = format!("in-log-{round}-{at}");
             proposed.push(tokio::spawn(async move { node.submit(put(&name, "v"), deadline).await }));
         }
         while proposed_entries(&node).await < before + round {
@@ -91,7 +92,8 @@ async fn entries_are_not_filled_beyond_their_limits_but_a_large_command_gets_its
     }
     let last = node.status().last_log_index().unwrap();
     let entries = node.0.log.read(LogIndex::ZERO, LogIndex::new(last + 1), u64::MAX).await.unwrap();
-    let (mut largest, mut most) = (0, 0);
+    let mut largest = 0;
+    let mut most = 0;
     for entry in entries {
         let openraft::EntryPayload::Normal(batch) = entry.payload else { continue };
         let commands = batch.commands().unwrap().len();
@@ -143,7 +145,8 @@ async fn a_write_rejected_for_lack_of_a_quorum_is_never_applied() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_reports_that_the_leader_did_not_propose_a_forwarded_write() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     // Replication to both followers is held, so the leader can't commit, but forwarded writes still reach it.
     let in_log = fill_rounds(&cluster, leader, soon(12_000)).await;
     // The leader gets seven eighths of this timeout. The rest is reserved for its response.
@@ -162,7 +165,8 @@ async fn a_follower_reports_that_the_leader_did_not_propose_a_forwarded_write() 
 async fn a_write_is_compressed_between_zones_and_arrives_intact() {
     const BYTES: usize = 1024 * 1024;
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let value = vec![b'='; BYTES];
     cluster.node(follower).submit(put("large", value.clone()), soon(20_000)).await.unwrap().unwrap();
     for id in cluster.members.keys() {
@@ -199,7 +203,8 @@ async fn a_forwarded_command_is_not_forwarded_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_round_stuck_at_an_old_leader_does_not_block_later_writes() {
     let cluster = Cluster::start(3).await;
-    let (old, follower) = (cluster.leader().await, cluster.follower().await);
+    let old = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.gate(old).hold(Channel::Forward);
     let stuck = tokio::spawn({
         let node = cluster.node(follower);
@@ -275,7 +280,8 @@ async fn cancelled_callers_do_not_break_the_proposer() {
         for round in 0..50 {
             let tasks: Vec<_> = (0..10)
                 .map(|at| {
-                    let (node, name) = (node.clone(), format!("{id}-{round}-{at}"));
+                    let node = node.clone();
+                    let name = format!("{id}-{round}-{at}");
                     tokio::spawn(async move { node.submit(put(&name, "v"), soon(20_000)).await })
                 })
                 .collect();
@@ -290,7 +296,8 @@ async fn cancelled_callers_do_not_break_the_proposer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_response_is_an_unknown_outcome() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.gate(leader).hold(Channel::Forward);
     let lost = tokio::spawn({
         let node = cluster.node(follower);
@@ -319,7 +326,8 @@ async fn a_deposed_leader_forwards_writes_while_its_own_rounds_are_stuck() {
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
     let vote = cluster.node(cluster.leader_among(&others).await).status().metrics.vote;
     // Raft learns of the successor before the peer RPC handler records the contact.
-    let (node, entries) = (cluster.node(old), Vec::new());
+    let node = cluster.node(old);
+    let entries = Vec::new();
     let heartbeat = openraft::raft::AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
     node.0.raft.append_entries(heartbeat).await.unwrap().unwrap();
     let outages = node.0.leadership.outages();

@@ -158,7 +158,8 @@ fn files_of(dir: &std::path::Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
 #[tokio::test]
 async fn a_member_that_lost_acknowledged_entries_catches_up_and_is_reported() {
     let mut cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let log = cluster.config(follower).data_dir.join("log");
     cluster.write(leader, "before").await;
     cluster.stop(follower).await;

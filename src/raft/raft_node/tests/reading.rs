@@ -6,7 +6,8 @@ use crate::raft::replication::messages::{Request, Response};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_reads_are_batched_into_few_read_index_requests() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.network.delay(&address(follower), &address(leader), Duration::from_millis(20));
     let node = cluster.node(follower);
     let before = cluster.gate(leader).calls(Channel::Heartbeat);
@@ -51,7 +52,8 @@ async fn a_leader_confirms_a_read_with_one_follower_and_does_not_depend_on_it() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_does_not_use_a_read_index_requested_before_it_began() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     // Responses and entries to this follower are delayed. The other two members form a quorum.
     cluster.network.delay(&address(leader), &address(follower), Duration::from_millis(200));
     for round in 0..5 {
@@ -95,7 +97,8 @@ async fn every_member_serves_linearizable_reads_after_a_leader_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_read_barrier_distinguishes_lag_no_quorum_and_no_leader() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     // Without the first entry, the follower would not know the leader's address.
     cluster.barrier(follower).await;
 
@@ -139,7 +142,8 @@ async fn isolated_follower(cluster: &Cluster) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn staleness_is_measured_from_when_the_request_was_sent() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let node = cluster.node(follower);
     let asked = clock::now();
     node.read_barrier(soon(20_000)).await.unwrap();
@@ -195,7 +199,9 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
         let node = cluster.node(others[0]);
         async move { node.read_barrier(soon(20_000)).await }
     });
-    let (peers, to, at) = (cluster.peers(others[0]), NodeId::new(old), member(old));
+    let peers = cluster.peers(others[0]);
+    let to = NodeId::new(old);
+    let at = member(old);
     for _ in 0..5 {
         let request = Request::ReadIndex { timeout_ms: 20_000 };
         let answer = peers.call(to, &at, Channel::Heartbeat, &request, TIMEOUT).await.unwrap();

@@ -157,8 +157,10 @@ async fn an_interrupted_transfer_resumes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_transfer_of_a_shared_snapshot_resumes_after_a_restart() {
     let mut cluster = Cluster::start_limited(3, 3 * 1024 * 1024, 2 * 1024 * 1024, steady()).await;
-    let (leader, lagging) = (cluster.leader().await, cluster.follower().await);
-    let (node, operation) = (cluster.node(leader), Operation::Raise(Level::SHARED_SNAPSHOTS));
+    let leader = cluster.leader().await;
+    let lagging = cluster.follower().await;
+    let node = cluster.node(leader);
+    let operation = Operation::Raise(Level::SHARED_SNAPSHOTS);
     let raise = Command { principal: Principal::System, operation, ..put("k", "") };
     node.submit(raise, soon(20_000)).await.unwrap().unwrap();
     cluster.stop(lagging).await;
@@ -404,9 +406,12 @@ async fn the_snapshot_end_request_is_idempotent() {
     let leader = cluster.leader().await;
     cluster.open(lagging).await;
     caught_up(&cluster, lagging).await;
-    let (peers, offer) = (cluster.peers(leader), offer_of(&cluster, leader, &file));
-    let (to, at) = (NodeId::new(lagging), member(lagging));
-    let (begin, end) = (Request::SnapshotBegin(offer.clone()), Request::SnapshotEnd(offer));
+    let peers = cluster.peers(leader);
+    let offer = offer_of(&cluster, leader, &file);
+    let to = NodeId::new(lagging);
+    let at = member(lagging);
+    let begin = Request::SnapshotBegin(offer.clone());
+    let end = Request::SnapshotEnd(offer);
     let answers = tokio::join!(
         peers.call(to, &at, Channel::Snapshot, &end, TIMEOUT),
         peers.call(to, &at, Channel::Snapshot, &end, TIMEOUT),
@@ -433,7 +438,8 @@ async fn a_snapshot_of_already_applied_entries_is_acknowledged_only_once_they_ar
     // The simulated disk completes flushes while `works` is true.
     let (works, _) = latest_value::channel(true);
     let disk = {
-        let (log, mut works) = (log.clone(), works.subscribe());
+        let log = log.clone();
+        let mut works = works.subscribe();
         tokio::spawn(async move {
             while works.wait_for(|works| *works).await.is_ok() {
                 (0..log.orders()).for_each(|_| log.complete());
@@ -459,8 +465,11 @@ async fn a_snapshot_of_already_applied_entries_is_acknowledged_only_once_they_ar
     assert!(!log.durably_holds(position.unwrap()));
 
     let offer = offer_of(&cluster, leader, &file);
-    let (peers, to, at) = (cluster.peers(leader), NodeId::new(3), member(3));
-    let (begin, end) = (Request::SnapshotBegin(offer.clone()), Request::SnapshotEnd(offer));
+    let peers = cluster.peers(leader);
+    let to = NodeId::new(3);
+    let at = member(3);
+    let begin = Request::SnapshotBegin(offer.clone());
+    let end = Request::SnapshotEnd(offer);
     let mut installed = pin!(peers.call(to, &at, Channel::Snapshot, &end, TIMEOUT));
     tokio::select! {
         biased;

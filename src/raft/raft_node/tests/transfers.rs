@@ -11,7 +11,8 @@ async fn the_leadership_moves_to_each_member_and_no_write_fails() {
         .into_iter()
         .enumerate()
         .map(|(writer, id)| {
-            let (node, stopped) = (cluster.node(id), stopped.clone());
+            let node = cluster.node(id);
+            let stopped = stopped.clone();
             tokio::spawn(async move {
                 let mut written = Vec::new();
                 while !*stopped.borrow() {
@@ -49,7 +50,8 @@ async fn the_leadership_moves_to_each_member_and_no_write_fails() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_whose_target_cannot_win_returns_the_elected_leader() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.isolate(follower);
     let elected = cluster.node(leader).transfer_leadership(NodeId::new(follower), soon(20_000)).await.unwrap();
     assert_ne!(elected, NodeId::new(follower));
@@ -63,7 +65,8 @@ async fn a_transfer_whose_target_cannot_win_returns_the_elected_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let third = *cluster.members.keys().find(|id| ![leader, follower].contains(id)).unwrap();
     let asked = cluster.node(follower).transfer_leadership(NodeId::new(third), soon(20_000)).await;
     assert_eq!(asked, Err(LeaderTransferError::NotLeader(Some(NodeId::new(leader)))));
@@ -92,7 +95,8 @@ async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_that_times_out_has_an_unknown_outcome() {
     let cluster = Cluster::start(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.isolate(leader);
     let moved = cluster.node(leader).transfer_leadership(NodeId::new(follower), soon(300)).await;
     assert_eq!(moved, Err(LeaderTransferError::Unknown));

@@ -7,7 +7,9 @@ const MIB: usize = 1024 * 1024;
 
 #[tokio::test]
 async fn writes_are_throttled_above_half_of_the_buffer_until_an_idle_node_has_emptied_it() {
-    let (cluster, metrics, me) = (Cluster::empty(Timers::default()), Metrics::new(), NodeId::new(1));
+    let cluster = Cluster::empty(Timers::default());
+    let metrics = Metrics::new();
+    let me = NodeId::new(1);
     // The size of this buffer starts no checkpoint.
     let state = StateConfig { overlay_bytes_soft: 8 * MIB, overlay_bytes_hard: 8 * MIB, cache_bytes: 0 };
     let config = RaftConfig { state, ..cluster.config(1) };

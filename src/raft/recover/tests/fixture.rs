@@ -51,8 +51,10 @@ pub(crate) fn log_id(index: u64) -> LogId {
 }
 
 pub(crate) fn member(id: u64) -> Member {
-    let (name, peer_addr) = (format!("n{id}"), format!("n{id}:1"));
-    let (client_url, zone) = (format!("http://n{id}:2"), format!("dc{id}"));
+    let name = format!("n{id}");
+    let peer_addr = format!("n{id}:1");
+    let client_url = format!("http://n{id}:2");
+    let zone = format!("dc{id}");
     Member { name, peer_addr, client_url, zone, ..Member::default() }
 }
 
@@ -131,7 +133,8 @@ pub(crate) fn snapshot_of_long_values(dir: &Path, level: Level, keys: u64) -> Sn
     let stored = StoredMembership::new(Some(log_id(0)), membership(3));
     machine.apply_membership(log_id(0).into(), encode_membership(&stored));
     let puts = (1..=keys).map(|index| {
-        let (key, mut value) = (Key::new(format!("key-{index}")).unwrap(), vec![0_u8; 32 * 1024]);
+        let key = Key::new(format!("key-{index}")).unwrap();
+        let mut value = vec![0_u8; 32 * 1024];
         rand::fill(&mut value[..]);
         let success = vec![TxnOp::Put { key, value: value.into(), lease: LeaseId::ZERO }];
         Operation::Txn(Txn { success, ..Txn::default() })

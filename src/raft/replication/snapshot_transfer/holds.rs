@@ -131,7 +131,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_log_retention_hold_is_marked_lost_when_its_entries_are_purged() {
         let holds = LogHolds::default();
-        let (low, high) = (holds.hold(NodeId::new(2), 100).unwrap(), holds.hold(NodeId::new(3), 200).unwrap());
+        let low = holds.hold(NodeId::new(2), 100).unwrap();
+        let high = holds.hold(NodeId::new(3), 200).unwrap();
         holds.removed(100);
         assert!(!low.is_lost());
         holds.removed(150);

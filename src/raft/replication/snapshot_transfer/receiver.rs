@@ -197,7 +197,8 @@ impl Receiver {
     pub(in crate::raft) async fn abandon(&mut self) -> io::Result<()> {
         let pause = (self.began_at.elapsed() * RETRY_PAUSE_TIMES).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
         tracing::error!(retry_in_seconds = pause.as_secs(), "the leader's snapshot does not fit; free disk space");
-        (self.current, self.retry_at) = (None, clock::now() + pause);
+        self.current = None;
+        self.retry_at = clock::now() + pause;
         let dir = self.dir.clone();
         run_blocking(move || remove_others(&dir, "")).await
     }
@@ -214,8 +215,11 @@ impl Receiver {
             current.offer.vote = offer.vote;
             return Ok(current.received);
         }
-        (self.current, self.swept, self.began_at) = (None, true, clock::now());
-        let (dir, name) = (self.dir.clone(), incoming_name(&offer));
+        self.current = None;
+        self.swept = true;
+        self.began_at = clock::now();
+        let dir = self.dir.clone();
+        let name = incoming_name(&offer);
         let open = move || {
             remove_others(&dir, &name)?;
             let path = dir.join(name);
@@ -254,8 +258,10 @@ impl Receiver {
         if part.offset == current.received && end > current.file_bytes.unwrap_or(u64::MAX) {
             return Err(ReceiveError::Beyond(part.offset));
         }
-        let (file, offset) = (Arc::clone(&current.file), part.offset);
-        let (is_next, syncs) = (offset == current.received, end.saturating_sub(current.synced) >= SYNC_EVERY_BYTES);
+        let file = Arc::clone(&current.file);
+        let offset = part.offset;
+        let is_next = offset == current.received;
+        let syncs = end.saturating_sub(current.synced) >= SYNC_EVERY_BYTES;
         // A call that is cancelled during its write leaves the same bytes that the next call writes there.
         let keep = move || {
             let is_intact = crc32c::crc32c(&part.bytes) == part.crc;
@@ -273,12 +279,14 @@ impl Receiver {
             Ok(false) => return Err(ReceiveError::Checksum(offset)),
             Err(error) => {
                 // The write may have torn an encrypted block, so the next offer must reopen and check the file.
-                (self.current, self.swept) = (None, false);
+                self.current = None;
+                self.swept = false;
                 return Err(error.into());
             }
         }
         if is_next {
-            (current.received, current.last_part_at) = (end, clock::now());
+            current.received = end;
+            current.last_part_at = clock::now();
             current.synced = if syncs { end } else { current.synced };
             self.metrics.received.inc_by(end - offset);
             // A simulation has no thread that could wait for the next part.
@@ -305,8 +313,10 @@ impl Receiver {
     /// Like [`Self::end`], for a complete file that did not come from this receiver. It ends the current transfer.
     pub(in crate::raft) async fn load_file(&mut self, path: PathBuf, sha256: [u8; 32]) -> io::Result<ReceivedFile> {
         // The load of an interrupted transfer would block this one.
-        (self.current, self.began_at) = (None, clock::now());
-        let (dir, opened) = (self.dir.clone(), path.clone());
+        self.current = None;
+        self.began_at = clock::now();
+        let dir = self.dir.clone();
+        let opened = path.clone();
         let file =
             Arc::new(run_blocking(move || remove_others(&dir, "").and_then(|()| DataFile::open(&opened))).await?);
         self.finish_load(path, Fingerprint::File(sha256), file, None).await
@@ -395,8 +405,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_resumes_beyond_its_estimate_and_ends_only_at_the_final_length() {
-        let (dir, bytes, estimate) = (tempfile::tempdir().unwrap(), [7; 300], offer(&[7; 100], 1));
-        let (mut first, mut restarted) = (receiver(dir.path()), receiver(dir.path()));
+        let dir = tempfile::tempdir().unwrap();
+        let bytes = [7; 300];
+        let estimate = offer(&[7; 100], 1);
+        let mut first = receiver(dir.path());
+        let mut restarted = receiver(dir.path());
         first.begin_stream(estimate.clone()).await.unwrap();
         first.part(part(&bytes, 1, 0, 200)).await.unwrap();
         assert_eq!(restarted.begin_stream(estimate).await.unwrap(), 200);
@@ -439,7 +452,8 @@ mod tests {
     #[tokio::test]
     async fn the_file_of_a_refill_ends_an_interrupted_transfer() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut receiver, refill) = (receiver(dir.path()), dir.path().join("refill"));
+        let mut receiver = receiver(dir.path());
+        let refill = dir.path().join("refill");
         receiver.begin(offer(&[1; 10], 1)).await.unwrap();
         std::fs::write(&refill, [2; 10]).unwrap();
         receiver.load_file(refill, [2; 32]).await.unwrap();

@@ -222,7 +222,8 @@ impl<'a> Transfer<'a> {
     async fn send_parts(&mut self, mut received: u64) -> Result<u64, SendError> {
         let peer = self.peer;
         let mut pipeline = PartPipeline::new(peer.pipe(Channel::Snapshot, clock::now() + PART_TIMEOUT).await?);
-        let (part_bytes, stored) = (AtomicUsize::new(self.part_bytes(&pipeline)), AtomicU64::new(received));
+        let part_bytes = AtomicUsize::new(self.part_bytes(&pipeline));
+        let stored = AtomicU64::new(received);
         let (sender, mut parts) = mpsc::channel(1);
         let source = PartSource { outgoing: self.outgoing, file: Arc::clone(&self.file), offer: self.offer.clone() };
         let reading = source.read_all(self.is_stream, (&part_bytes, &stored), sender);
@@ -292,7 +293,8 @@ impl<'a> Transfer<'a> {
     }
 
     fn count(&mut self, part: &SnapshotPart) {
-        let (begin, end) = (part.offset, part.offset + part.bytes.len() as u64);
+        let begin = part.offset;
+        let end = part.offset + part.bytes.len() as u64;
         self.outgoing.metrics.sent.inc_by(end - begin);
         self.outgoing.metrics.sent_again.inc_by(self.sent_to.min(end).saturating_sub(begin));
         self.sent_to = self.sent_to.max(end);
@@ -332,7 +334,8 @@ impl PartSource<'_> {
     }
 
     async fn read(&self, offset: u64, len: usize, stored: u64) -> Result<SnapshotPart, SendError> {
-        let (file, sha256) = (Arc::clone(&self.file), self.offer.sha256);
+        let file = Arc::clone(&self.file);
+        let sha256 = self.offer.sha256;
         let read = move || {
             let bytes = file.lock().part(offset, len, stored)?;
             let crc = crc32c::crc32c(&bytes);

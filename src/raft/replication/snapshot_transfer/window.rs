@@ -65,9 +65,14 @@ mod tests {
     /// Sends for a minute through a link with an unlimited queue. Returns the share of the link that was used, and the
     /// longest time that other traffic would have waited in the queue after the first seconds.
     fn transfer(megabits: f64, round_trip: Duration) -> (f64, Duration) {
-        let (rate, end) = (megabits * 125_000.0, Duration::from_secs(60));
-        let (mut window, mut parts) = (Window::new(), VecDeque::new());
-        let (mut now, mut link_free_at, mut queue_max, mut total) = (Duration::ZERO, Duration::ZERO, Duration::ZERO, 0);
+        let rate = megabits * 125_000.0;
+        let end = Duration::from_secs(60);
+        let mut window = Window::new();
+        let mut parts = VecDeque::new();
+        let mut now = Duration::ZERO;
+        let mut link_free_at = Duration::ZERO;
+        let mut queue_max = Duration::ZERO;
+        let mut total = 0;
         while now < end {
             while window.is_open() {
                 let bytes = window.part_bytes();

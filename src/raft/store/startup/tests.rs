@@ -213,11 +213,13 @@ async fn a_state_that_the_log_agrees_with_is_used_as_it_is() {
 #[tokio::test]
 async fn a_state_that_is_opened_while_a_long_log_is_read_is_still_checked_against_it() {
     let dir = store_dir().unwrap();
-    let (config, log_dir) = (RaftConfig::small(dir.path()), dir.path().join("log"));
+    let config = RaftConfig::small(dir.path());
+    let log_dir = dir.path().join("log");
     let generations = Generations::new(&dir.path().join("state"), config.engine_cache_bytes);
     let is_early = || UncheckedState::opens_early(&generations, &log_dir);
     let write = async |indexes: std::ops::Range<u64>| {
-        let (mut stores, last) = (Stores::open(dir.path()).await.unwrap(), indexes.end - 1);
+        let mut stores = Stores::open(dir.path()).await.unwrap();
+        let last = indexes.end - 1;
         stores.write(indexes.map(|index| entry_to(1, index, &"k".repeat(4_000))), last).await;
         stores.log.save_committed(Some(id(1, last))).await.unwrap();
         stores.state.checkpoint_now().await;

@@ -48,7 +48,9 @@ impl StateStore {
     /// Returns the pause before the next attempt, if one is needed.
     async fn try_load(&mut self) -> io::Result<Option<Duration>> {
         let Some(snapshot) = self.postponed.clone() else { return Ok(None) };
-        let (generations, config, began_at) = (self.generations.clone(), self.config.clone(), clock::now());
+        let generations = self.generations.clone();
+        let config = self.config.clone();
+        let began_at = clock::now();
         let load = move || match load_postponed(&generations, &snapshot, &config) {
             Err(error) if error.has_stopped_for_space() => Ok(None),
             loaded => loaded.map(Some).inspect_err(|error| mark_if_corrupt(&snapshot, error)),

@@ -94,7 +94,8 @@ impl SnapshotGuard {
         snapshots: Arc<SnapshotStore>,
         pinned: PinnedState,
     ) -> io::Result<Option<Result<SnapshotHandle, SnapshotStoreError>>> {
-        let (integrity, replacements) = (&self.integrity, self.replacements);
+        let integrity = &self.integrity;
+        let replacements = self.replacements;
         // On a nearly full disk, wait for a checkpoint first. After a crash, a snapshot that is ahead of the state
         // store would be loaded into a second store, which needs even more space.
         while let Some(overlay) = pinned.request_checkpoint()
@@ -112,7 +113,8 @@ impl SnapshotGuard {
                 return Err(io::Error::other("the node is stopping"));
             }
         }
-        let (lock, status) = (integrity.lock_snapshots().await, integrity.status());
+        let lock = integrity.lock_snapshots().await;
+        let status = integrity.status();
         let mut pause = Duration::ZERO;
         if status.has_fenced_state() || status.replacements != replacements {
             drop(pinned);
@@ -160,7 +162,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         }
         let started = clock::now();
         let handle = loop {
-            let (snapshots, attempted_at) = (self.snapshots.clone(), clock::now());
+            let snapshots = self.snapshots.clone();
+            let attempted_at = clock::now();
             let written = match &mut self.guard {
                 Some(guard) => guard.write(snapshots, pinned).await?,
                 None => Some(background::run("snapshot", move || snapshots.write(&pinned)).await?),
@@ -173,7 +176,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // space. So the next attempt uses a later state.
                 Some(Err(error)) if error.is_full() => {
                     tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
-                    let (reader, disk) = (&self.reader, &self.snapshots.disk);
+                    let reader = &self.reader;
+                    let disk = &self.snapshots.disk;
                     let frees_space = || disk.report().is_short && reader.load().is_compacting();
                     pause_after_full_disk(attempted_at.elapsed(), frees_space).await;
                 }

@@ -394,12 +394,14 @@ async fn votes_wait_for_a_slow_first_read_and_for_retries_but_not_for_a_store_th
     use crate::raft::replication::wire::VoteRequest;
     use crate::raft::witness::state::WitnessState;
     let refuses = |series: &Arc<Series>, leadership_transfer| {
-        let (state, vote) = (WitnessState::default(), crate::raft::types::Vote::new(Term::new(1), NodeId::new(1)));
+        let state = WitnessState::default();
+        let vote = crate::raft::types::Vote::new(Term::new(1), NodeId::new(1));
         state.series.lock().1 = Arc::downgrade(series);
         state.is_below_floor(&VoteRequest { vote, last_log_id: None, leadership_transfer })
     };
     let (bucket, _) = begun().await;
-    let (slow, failing) = (Arc::new(bucket.series()), Arc::new(Bucket::default().series()));
+    let slow = Arc::new(bucket.series());
+    let failing = Arc::new(Bucket::default().series());
     failing.refresh().await.unwrap_err();
     assert!(refuses(&slow, false) && refuses(&failing, false));
     assert!(!refuses(&slow, true));

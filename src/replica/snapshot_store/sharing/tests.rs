@@ -139,7 +139,8 @@ impl Fixture {
 
     /// Carries out the decisions about files, and returns whether the newest snapshot should be replaced.
     fn review_under(&self, pressure: Pressure) -> bool {
-        let (sizes, state_disk) = (&self.measure(), self.state_disk);
+        let sizes = &self.measure();
+        let state_disk = self.state_disk;
         let policy = FilePolicy { snapshot_log_bytes: SNAPSHOT_LOG_BYTES, sizes, state_disk, repair: None, pressure };
         self.store.remove_older(&policy.removable());
         self.machine.reader().set_garbage_limits(policy.garbage_limits());
@@ -170,7 +171,8 @@ fn a_shared_snapshot_holds_only_the_overlays_values_and_is_complete_without_the_
         let mut fixture = Fixture::with(Level::SHARED_SNAPSHOTS, open);
         fixture.put(0..20);
         fixture.put_unsettled(19..21);
-        let (file, records) = (fixture.write().unwrap(), fixture.records());
+        let file = fixture.write().unwrap();
+        let records = fixture.records();
         assert!((2 * VALUE_BYTES..4 * VALUE_BYTES).contains(&file.file_bytes()), "{}", file.file_bytes());
         drop((fixture.machine, fixture.engine));
         fs::remove_dir_all(fixture.dir.path().join("state")).unwrap();
@@ -187,7 +189,8 @@ fn a_rebuilt_state_links_the_value_files_of_its_snapshot_and_later_frees_them() 
         let mut fixture = Fixture::with(Level::SHARED_SNAPSHOTS, open);
         fixture.put(0..21);
         fixture.put_unsettled(21..22);
-        let (file, records) = (fixture.write().unwrap(), fixture.records());
+        let file = fixture.write().unwrap();
+        let records = fixture.records();
         // The file grows beyond the snapshot.
         fixture.put(0..5);
         let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
@@ -285,8 +288,8 @@ fn heads_files_are_no_surplus_and_only_new_copies_count_as_unfinished() {
     let mut fixture = Fixture::new();
     fixture.set_voters(1);
     fixture.put(0..20);
-    let (folder, next) =
-        (fixture.write().unwrap().folder().unwrap().to_owned(), fixture.store.dir().join("9-1.values"));
+    let folder = fixture.write().unwrap().folder().unwrap().to_owned();
+    let next = fixture.store.dir().join("9-1.values");
     fs::write(folder.join("1.heads"), [0; 400]).unwrap();
     assert!(!fixture.review_under(Pressure::Tight));
     fs::create_dir(&next).unwrap();
@@ -317,9 +320,11 @@ fn a_snapshot_is_full_for_a_small_state_at_an_older_format_level_or_without_hard
 fn an_export_equals_the_full_snapshot_and_can_be_read_from_any_offset() {
     let mut fixture = Fixture::new();
     fixture.put(0..600);
-    let (file, full) = (fixture.write().unwrap(), fixture.dir.path().join("full"));
+    let file = fixture.write().unwrap();
+    let full = fixture.dir.path().join("full");
     snapshot::write(&full, file.meta(), 600, fixture.machine.pin().records()).unwrap();
-    let (full, mut reader) = (fs::read(full).unwrap(), ExportReader::open(file.clone()).unwrap());
+    let full = fs::read(full).unwrap();
+    let mut reader = ExportReader::open(file.clone()).unwrap();
     for (offset, len) in [(260_000, 9_000), (269_000, 10), (260_500, 100), (500_000, 7), (3, 50), (0, full.len())] {
         assert!(reader.part(offset as u64, len, 0).unwrap() == full[offset..][..len], "{len} bytes at {offset}");
     }
@@ -407,8 +412,11 @@ fn garbage_collection_may_move_values_and_remove_files_at_any_record() {
         fixture.apply(Operation::Compact(fixture.machine.applied().revision));
         fixture.machine.checkpointer().run().unwrap();
         fixture.compact_while(|| fixture.machine.reader().is_compacting());
-        let (pinned, records, path) = (fixture.machine.pin(), fixture.records(), fixture.dir.path().join("snapshot"));
-        let (meta, mut seen) = (SnapshotMeta::of(CLUSTER, pinned.applied(), WallTime::ZERO), 0);
+        let pinned = fixture.machine.pin();
+        let records = fixture.records();
+        let path = fixture.dir.path().join("snapshot");
+        let meta = SnapshotMeta::of(CLUSTER, pinned.applied(), WallTime::ZERO);
+        let mut seen = 0;
         let files = || fixture.engine.values().unwrap().files().unwrap();
         let before = files();
         let collect = |_| {
@@ -427,7 +435,8 @@ fn garbage_collection_may_move_values_and_remove_files_at_any_record() {
 fn snapshots_that_retain_many_removed_value_files_are_removed_or_replaced() {
     let mut fixture = Fixture::new();
     fixture.put(0..20);
-    let (held, records) = (fixture.write().unwrap(), fixture.records());
+    let held = fixture.write().unwrap();
+    let records = fixture.records();
     fixture.overwrite();
     fixture.write().unwrap();
     assert!(!fixture.review() && fixture.store.size_on_disk() < 10 * VALUE_BYTES);
@@ -473,8 +482,9 @@ fn startup_removes_only_folders_without_a_snapshot() {
 fn a_refill_moves_a_shared_snapshot_to_the_quarantine_with_its_folder() {
     let mut fixture = Fixture::new();
     fixture.put(0..5);
-    let (file, quarantine, copy) =
-        (fixture.write().unwrap(), fixture.dir.path().join("old"), fixture.dir.path().join("copy"));
+    let file = fixture.write().unwrap();
+    let quarantine = fixture.dir.path().join("old");
+    let copy = fixture.dir.path().join("copy");
     io::copy(&mut snapshot::export(file.path()).unwrap(), &mut File::create(&copy).unwrap()).unwrap();
     fixture.store.replace_with_copy(&copy, file.export_digest().unwrap().1, &quarantine).unwrap();
     drop(file);
@@ -486,8 +496,10 @@ fn a_refill_moves_a_shared_snapshot_to_the_quarantine_with_its_folder() {
 fn the_format_of_a_shared_snapshot_is_stable_and_it_is_read_only_with_its_folder() {
     let mut fixture = Fixture::new();
     fixture.put(0..2);
-    let (pinned, path) = (fixture.machine.pin(), fixture.dir.path().join("snapshot"));
-    let (meta, records) = (SnapshotMeta::of(CLUSTER, pinned.applied(), WallTime::ZERO), fixture.records());
+    let pinned = fixture.machine.pin();
+    let path = fixture.dir.path().join("snapshot");
+    let meta = SnapshotMeta::of(CLUSTER, pinned.applied(), WallTime::ZERO);
+    let records = fixture.records();
     SharedWriter::begin(&pinned, &meta, &path, None).unwrap().write(|_| Ok(())).unwrap();
     let files = ["snapshot", "2-1.values/1"].map(|name| (name, fs::read(fixture.dir.path().join(name)).unwrap()));
     let stored = golden::check("snapshot-v6", files);

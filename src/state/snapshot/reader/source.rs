@@ -66,7 +66,8 @@ impl<R: Read> Source<R> {
 
     /// Reads `len` bytes, or fewer if the stream ends before.
     fn read_up_to(&mut self, len: usize) -> Result<Vec<u8>, SnapshotError> {
-        let (mut stream, mut out) = (self.stream.by_ref().take(len as u64), Vec::new());
+        let mut stream = self.stream.by_ref().take(len as u64);
+        let mut out = Vec::new();
         io_fault::with_retry(|| stream.read_to_end(&mut out)).map_err(|source| self.failed(source))?;
         self.at += out.len() as u64;
         self.digest(&out);
@@ -105,7 +106,8 @@ impl<R: Read> Source<R> {
 
     /// Checks that nothing follows, or only the zeros and the SHA-256 that end a file from `etcdctl snapshot save`.
     pub(super) fn check_end(&mut self) -> Result<(), SnapshotError> {
-        let (padding, mut rest) = (etcd_padding(self.at), Vec::new());
+        let padding = etcd_padding(self.at);
+        let mut rest = Vec::new();
         let mut stream = self.stream.by_ref().take(padding as u64 + 33);
         io_fault::with_retry(|| stream.read_to_end(&mut rest)).map_err(|source| self.failed(source))?;
         let (sha256, at_byte, what) = match self.enclosing.take() {

@@ -43,7 +43,8 @@ impl<R: Read> SnapshotReader<R> {
 
     /// Verifies the whole file, and returns the records that would get placeholders.
     pub(crate) fn into_wanted_values(mut self) -> Result<WantedValues, SnapshotError> {
-        let (mut wanted, lost) = (WantedValues::default(), |reader: &Self| reader.lost.as_ref().map(LostValues::len));
+        let mut wanted = WantedValues::default();
+        let lost = |reader: &Self| reader.lost.as_ref().map(LostValues::len);
         while let Some((shallow, _)) = self.read_shallow()? {
             let (Some(file_ref), before) = (shallow.file_ref, lost(&self)) else { continue };
             self.read_value(shallow.clone(), file_ref)?;

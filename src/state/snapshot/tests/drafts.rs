@@ -4,7 +4,8 @@ use super::*;
 
 /// Writes a draft that copies the snapshot `old`, and appends the records of `newer` that it lacks.
 fn drafted(folder: &Path, old: &[u8], newer: &[VersionedRecord], meta: &SnapshotMeta) -> (PathBuf, SnapshotSummary) {
-    let (source, path) = (folder.join("old"), folder.join("new"));
+    let source = folder.join("old");
+    let path = folder.join("new");
     fs::write(&source, old).unwrap();
     let mut reader = SnapshotReader::open(&source).unwrap();
     reader.copy_to(Draft::create(&temporary(&path)).unwrap());
@@ -23,7 +24,8 @@ fn drafted(folder: &Path, old: &[u8], newer: &[VersionedRecord], meta: &Snapshot
 
 #[test]
 fn an_incrementally_built_snapshot_copies_the_old_snapshot_and_appends_newer_records() {
-    let (old, all) = (some_records(), [&some_records()[..], &[put("d", 7, "new"), delete("a", 9)]].concat());
+    let old = some_records();
+    let all = [&some_records()[..], &[put("d", 7, "new"), delete("a", 9)]].concat();
     // Skippable sections of the old file are not copied, and the records of version 1 are rewritten in revision order.
     let sources = [encoded(&old), fixture().1, FIXTURE_V1.to_vec(), encoded(&[]), encoded(&all)];
     for (at, source) in sources.iter().enumerate() {
@@ -45,7 +47,8 @@ fn an_incrementally_built_snapshot_copies_the_old_snapshot_and_appends_newer_rec
 fn the_header_of_an_incrementally_built_snapshot_fits_backup_targets_of_maximum_number_and_size() {
     let mut targets = Targets::default();
     for number in 0..TARGETS_MAX {
-        let (name, declaration) = (format!("{number:0>256}"), Bytes::from(vec![b'x'; TARGET_BYTES_MAX]));
+        let name = format!("{number:0>256}");
+        let declaration = Bytes::from(vec![b'x'; TARGET_BYTES_MAX]);
         targets.apply(&TargetChange::Add { name, declaration }).unwrap();
     }
     let records = some_records();

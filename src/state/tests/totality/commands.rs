@@ -147,7 +147,8 @@ impl Generator {
             1 => Operation::Compact(if self.one_in(2) { state.revision } else { self.revision() }),
             2 | 3 => Operation::Quota(self.quota_change(state)),
             4 => {
-                let (leases, term) = (self.several(4, Self::lease), Term::new(self.pick(&[1, 1, u64::MAX])));
+                let leases = self.several(4, Self::lease);
+                let term = Term::new(self.pick(&[1, 1, u64::MAX]));
                 let turn = if self.one_in(2) { state.internal.turn } else { InternalRevision::new(self.number()) };
                 Operation::Expire { leases, term, turn }
             }
@@ -163,7 +164,8 @@ impl Generator {
         let of = |success| Txn { success, ..Txn::default() };
         match self.below(60) {
             0 => {
-                let (depth, innermost) = (TXN_DEPTH_MAX + self.below(2), of(vec![self.op(0)]));
+                let depth = TXN_DEPTH_MAX + self.below(2);
+                let innermost = of(vec![self.op(0)]);
                 (1..depth).fold(innermost, |inner, _| of(vec![TxnOp::Txn(Box::new(inner))]))
             }
             1 => {
@@ -211,7 +213,8 @@ impl Generator {
             0 => TxnOp::Get { selector: self.selector(), limit: self.limit(), keys_only: self.one_in(2) },
             1 => TxnOp::Delete { selector: self.selector() },
             2 => {
-                let (value, lease) = (self.maybe(Self::value), self.maybe(Self::lease));
+                let value = self.maybe(Self::value);
+                let lease = self.maybe(Self::lease);
                 TxnOp::Update { key: self.key(), value, lease, previous: self.one_in(2) }
             }
             3 => TxnOp::Query(Box::new(self.query())),
@@ -242,7 +245,8 @@ impl Generator {
     }
 
     fn target_change(&mut self, state: &Applied) -> TargetChange {
-        let (name, declaration) = (self.name(), self.value());
+        let name = self.name();
+        let declaration = self.value();
         match self.below(3) {
             0 => TargetChange::Add { name, declaration },
             1 => {
@@ -381,7 +385,8 @@ impl Generator {
         let prefixes = known.map_or_else(|| self.several(2, Self::bytes), |mirror| mirror.prefixes.clone());
         match self.below(20) {
             0..=2 => {
-                let (is_paused, overwrites) = (self.one_in(8), self.one_in(2));
+                let is_paused = self.one_in(8);
+                let overwrites = self.one_in(2);
                 MirrorChange::Add { name, declaration: self.value(), prefixes, is_paused, overwrites }
             }
             3 => MirrorChange::Remove { name },

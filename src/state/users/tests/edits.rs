@@ -19,7 +19,8 @@ impl Machine {
 
     /// The users as a node would load them from a snapshot.
     fn reloaded(&self) -> Users {
-        let (pinned, copy) = (self.machine.pin(), Arc::new(MemoryEngine::new()));
+        let pinned = self.machine.pin();
+        let copy = Arc::new(MemoryEngine::new());
         load(&*copy, pinned.applied(), pinned.records()).unwrap();
         StateMachine::open(copy, StateConfig::default()).unwrap().applied().users.clone()
     }
@@ -41,7 +42,8 @@ fn incremental_user_and_role_edits_need_format_level_nine() {
 #[test]
 fn grants_on_keys_are_stored_and_do_not_outlive_their_role() {
     let mut machine = Machine::at_level_nine();
-    let (name, scope) = (|| "r".to_owned(), KeyScope::Key("k".into()));
+    let name = || "r".to_owned();
+    let scope = KeyScope::Key("k".into());
     for clearing in [
         UserChange::SetRole { name: name(), grants: Vec::new() },
         UserChange::Edit(UserEdit::Revoke { role: name(), scope: scope.clone() }),
@@ -95,7 +97,8 @@ fn concurrent_sign_ins_add_one_session_and_sessions_are_limited() {
 
 #[test]
 fn the_encoding_of_user_and_role_edits_stays_readable() {
-    let (user, role) = (|| "u".to_owned(), || "r".to_owned());
+    let user = || "u".to_owned();
+    let role = || "r".to_owned();
     let range = KeyScope::Range { start: "a".into(), end: Some("c".into()) };
     let edits = [
         UserEdit::Enable { user: user() },
@@ -127,7 +130,8 @@ fn the_encoding_of_patches_and_undo_guards_stays_readable() {
     let grants =
         |prefix: &'static str| vec![ScopedGrant { right: Permission::Write, scope: KeyScope::Prefix(prefix.into()) }];
     let role = UserEdit::PatchRole { name: "r".into(), create: true, grant: grants("a"), revoke: grants("b") };
-    let (grant, revoke) = (vec!["a".into()], vec!["b".into()]);
+    let grant = vec!["a".into()];
+    let revoke = vec!["b".into()];
     let user = UserEdit::PatchUser { name: "u".into(), create: false, grant, revoke, password: Some("h".into()) };
     let [role, user] = [role, user].map(|edit| Operation::Users(UserChange::Edit(edit)));
     let guard = Compare::unchanged_since(stored_key("k".into()).unwrap(), Revision::new(7));

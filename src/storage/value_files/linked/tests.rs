@@ -146,7 +146,8 @@ fn value_headers_orphaned_by_a_crash_are_not_used_for_the_next_value_file() {
 
 #[test]
 fn a_snapshots_link_is_not_mistaken_for_the_logs_and_outlives_the_stores_file() {
-    let (fixture, folder) = (Fixture::new().log(4 * MANY, 70, 3_000), tempfile::tempdir().unwrap());
+    let fixture = Fixture::new().log(4 * MANY, 70, 3_000);
+    let folder = tempfile::tempdir().unwrap();
     let mut all = fixture.link(0);
     fixture.files.share(1, folder.path()).unwrap();
     let mut shared = super::super::SharedValues::new(folder.path().to_owned());

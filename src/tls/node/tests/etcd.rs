@@ -73,13 +73,17 @@ impl Pki {
 
     /// TLS on the client port only, with the Common Name as the user.
     fn for_clients(&self, name: &str, ca: &str) -> TlsSettings {
-        let (cert, key, client_ca) = (self.crt(name), self.key(name), self.crt(ca));
+        let cert = self.crt(name);
+        let key = self.key(name);
+        let client_ca = self.crt(ca);
         TlsSettings { cert, key, client_ca, client_common_name: true, peer_plaintext: true, ..TlsSettings::default() }
     }
 
     /// TLS on the peer port only.
     fn for_peers(&self, name: &str) -> TlsSettings {
-        let (peer_cert, peer_key, ca) = (self.crt(name), self.key(name), self.crt("ca"));
+        let peer_cert = self.crt(name);
+        let peer_key = self.key(name);
+        let ca = self.crt("ca");
         TlsSettings { peer_cert, peer_key, ca, peer_identity: PeerIdentity::Address, ..TlsSettings::default() }
     }
 
@@ -118,7 +122,9 @@ async fn user(node: &NodeTls, client: &ClientTls) -> Result<Option<String>, Stri
 
 /// Whether the listener allows the caller's address, or why either side rejects the handshake.
 async fn call(caller: &TlsSettings, listener: &TlsSettings) -> Result<bool, String> {
-    let ((outgoing, incoming), caller, listener) = (sockets().await, open(caller), open(listener));
+    let (outgoing, incoming) = sockets().await;
+    let caller = open(caller);
+    let listener = open(listener);
     let calls = async {
         let (mut stream, _) = caller.connect_to_peer("127.0.0.1", outgoing).await?;
         io::Result::Ok(stream.read_u8().await.ok())
@@ -264,7 +270,8 @@ async fn a_revoked_certificate_is_rejected_after_a_reload() {
 #[tokio::test]
 async fn a_member_is_identified_by_its_ca_and_its_address() {
     let pki = Pki::new();
-    let (node, other) = (pki.for_peers("node"), pki.for_peers("other"));
+    let node = pki.for_peers("node");
+    let other = pki.for_peers("other");
     for (extensions, is_allowed) in
         [(LOOPBACK, true), ("subjectAltName=DNS:localhost", true), ("", true), ("subjectAltName=IP:127.0.0.2", false)]
     {
@@ -324,7 +331,8 @@ async fn tls_versions_and_cipher_suites_are_restricted() {
 
 #[test]
 fn every_certificate_file_is_reloaded_and_watched_for_expiry() {
-    let (pki, names) = (Pki::new(), ["peer", "caller", "server", "clients"]);
+    let pki = Pki::new();
+    let names = ["peer", "caller", "server", "clients"];
     names.iter().for_each(|name| pki.issue(name, name, LOOPBACK));
     let node = open(&TlsSettings {
         cert: pki.crt("server"),
@@ -398,11 +406,13 @@ async fn issuers_are_checked_as_in_etcd_even_if_the_common_name_is_not_the_user(
 
 #[test]
 fn a_root_that_is_not_valid_yet_is_rejected() {
-    let (mut params, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    let mut params = rcgen::CertificateParams::default();
+    let key = rcgen::KeyPair::generate().unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.not_before = rcgen::date_time_ymd(3000, 1, 1);
     let trust = TrustStore::new(vec![params.self_signed(&key).unwrap().into()]).with_issuer_checks();
-    let (issuer, key) = (rcgen::Issuer::new(params, key), rcgen::KeyPair::generate().unwrap());
+    let issuer = rcgen::Issuer::new(params, key);
+    let key = rcgen::KeyPair::generate().unwrap();
     let leaf = rcgen::CertificateParams::default().signed_by(&key, &issuer).unwrap();
     let verified = trust.verify(leaf.der(), &[], Purpose::Client, UnixTime::now());
     assert!(matches!(verified, Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. }))));

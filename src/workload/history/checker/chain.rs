@@ -36,7 +36,8 @@ pub(super) fn sort(steps: &mut [Step<'_>]) {
 /// The first step whose observation does not match.
 pub(super) fn replay<'a>(steps: &[Step<'a>]) -> Result<Versions<'a>, Box<Mismatch<'a>>> {
     let mut versions: Versions<'a> = Vec::new();
-    let (mut state, mut remover): (State<'a>, Option<usize>) = (None, None);
+    let mut state: State<'a> = None;
+    let mut remover: Option<usize> = None;
     // Every revision is known here, so none has to be chosen from the unused ones.
     let free = |_: u64| false;
     for step in steps {

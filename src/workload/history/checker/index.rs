@@ -172,7 +172,8 @@ impl<'a> Index<'a> {
         let (Some(number), Some(revision)) = (self.number(key), observed.mod_revision) else { return };
         if let Some(writer) = self.changes.get(&revision) {
             if !writes(&self.operations[*writer], self.known[*writer].succeeded, key, observed.value) {
-                let (reader, other) = (&self.operations[at], &self.operations[*writer]);
+                let reader = &self.operations[at];
+                let other = &self.operations[*writer];
                 let message = format!(
                     "{reader} found {:?} of revision {revision}, but that revision was created by {other}, which did not write \
                      it",

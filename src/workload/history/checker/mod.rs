@@ -224,7 +224,8 @@ fn invalid_operation(operations: &[Operation]) -> Option<Violation> {
 fn count(operations: &[Operation]) -> Summary {
     let mut summary = Summary { operations: operations.len(), ..Summary::default() };
     let mut clients = BTreeSet::new();
-    let (mut first, mut last) = (u64::MAX, 0);
+    let mut first = u64::MAX;
+    let mut last = 0;
     // By key, when its last acknowledged change returned, and when its last linearizable read was sent.
     let mut ends: HashMap<&str, (u64, u64)> = HashMap::new();
     for operation in operations {

@@ -29,12 +29,15 @@ impl AcknowledgedPositions {
             }
         }
         acked.sort_unstable();
-        let (mut newest, mut by) = (0, 0);
+        let mut newest = 0;
+        let mut by = 0;
         for (_, position, at) in &mut acked {
             if *position > newest {
-                (newest, by) = (*position, *at);
+                newest = *position;
+                by = *at;
             }
-            (*position, *at) = (newest, by);
+            *position = newest;
+            *at = by;
         }
         Self { acked }
     }

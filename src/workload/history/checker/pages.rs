@@ -63,7 +63,8 @@ fn listing_state<'a>(
     list: &List,
 ) -> Result<ListingState<'a>, &'static str> {
     let mut listing_state = ListingState { last: None, records: 0, revision: None };
-    let (mut next, mut steps) = (list.continues, 0);
+    let mut next = list.continues;
+    let mut steps = 0;
     while let Some(id) = next {
         let operation: Option<&'a Operation> = by_id.get(&id).map(|at| &index.operations[*at]);
         let Some((Action::List(before), Some(Response::List(page)))) =

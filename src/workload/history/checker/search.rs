@@ -254,7 +254,8 @@ impl<'a> Search<'_, 'a> {
             open.extend(after_positioned);
             return 1;
         }
-        let (start, mut examined) = (open.len(), 1);
+        let start = open.len();
+        let mut examined = 1;
         for (bit, step) in self.unpositioned.iter().enumerate().skip(node.begun) {
             examined += 1;
             if step.called > first_return {
@@ -276,7 +277,8 @@ impl<'a> Search<'_, 'a> {
         }
         for list in &self.interchangeable {
             let Some(at) = list.iter().copied().find(|at| !node.has(self.unpositioned.len() + at)) else { continue };
-            let (bit, step) = (self.unpositioned.len() + at, &self.unknown[at]);
+            let bit = self.unpositioned.len() + at;
+            let step = &self.unknown[at];
             if step.called > first_return || self.is_noop(node, step) {
                 continue;
             }

@@ -23,7 +23,8 @@ fn txn(success: Vec<TxnOp>) -> Operation {
 /// The entry that creates revision `index`, with a value that is copied to a value file. Entry 0 raises the format
 /// level instead.
 fn long_entry(index: u64) -> Entry {
-    let (key, value) = (Key::new(format!("key-{index}")).unwrap(), Bytes::from(format!("{index} ").repeat(2_000)));
+    let key = Key::new(format!("key-{index}")).unwrap();
+    let value = Bytes::from(format!("{index} ").repeat(2_000));
     let put = txn(vec![TxnOp::Put { key, value, lease: LeaseId::ZERO }]);
     entry_of(1, index, [if index == 0 { Operation::Raise(Level::VALUE_FILES) } else { put }])
 }
@@ -80,7 +81,8 @@ async fn open(dir: &Path) -> Stores {
 
 impl Fixture {
     async fn new(level: Level, seed: u64) -> Self {
-        let (dir, random) = (crate::test_support::files::store_dir().unwrap(), StdRng::seed_from_u64(seed));
+        let dir = crate::test_support::files::store_dir().unwrap();
+        let random = StdRng::seed_from_u64(seed);
         let mut fixture = Self { stores: open(dir.path()).await, dir, random, term: 1, newest: BTreeMap::new() };
         fixture.write(vec![vec![Operation::Raise(level)]]).await;
         fixture
@@ -98,7 +100,8 @@ impl Fixture {
 
     /// A write of a random value, randomly as a put or as an update.
     fn put(&mut self, key: usize, len: usize) -> TxnOp {
-        let (key, mut value) = (Key::new(format!("key-{key}")).unwrap(), vec![0; len]);
+        let key = Key::new(format!("key-{key}")).unwrap();
+        let mut value = vec![0; len];
         self.random.fill(&mut value[..]);
         let value = Bytes::from(value);
         self.newest.insert(key.clone(), value.clone());
@@ -176,7 +179,8 @@ async fn a_linked_chunk_with_few_live_values_is_rewritten_once_the_log_has_purge
         fixture.put_each(left..1_500, 100).await;
         fixture.compact().await;
         fixture.stores.state.settle();
-        let ([copied, linked], reader) = (fixture.bytes(), fixture.stores.access.reader());
+        let [copied, linked] = fixture.bytes();
+        let reader = fixture.stores.access.reader();
         assert!(copied == 0 && linked >= CHUNK_BYTES, "{copied} and {linked} bytes while the log has the chunk");
         let live = left as u64 * 10_024;
         assert_eq!(reader.engine_bytes().unwrap(), fixture.stores.state.size_on_disk() - linked + live);
@@ -207,13 +211,15 @@ async fn losing_the_unsynced_tail_of_a_linked_chunk_leaves_the_state_intact() {
 
 #[tokio::test]
 async fn every_value_survives_truncation_purging_compaction_and_restarts() {
-    let (seeds, mut linked) = (crate::test_support::scale::short_or_long(1, 4), 0);
+    let seeds = crate::test_support::scale::short_or_long(1, 4);
+    let mut linked = 0;
     for seed in 0..seeds {
         let mut fixture = Fixture::new(Level::LINKED_VALUES, seed).await;
         fixture.put_each(0..20, 3_000).await;
         fixture.stores.state.settle();
         for _ in 0..100 {
-            let (key, len) = (fixture.random.random_range(0..17), fixture.random.random_range(1..20_000));
+            let key = fixture.random.random_range(0..17);
+            let len = fixture.random.random_range(1..20_000);
             match fixture.random.random_range(0..16) {
                 0 => fixture = fixture.restart().await,
                 1 => fixture.compact().await,
@@ -224,7 +230,8 @@ async fn every_value_survives_truncation_purging_compaction_and_restarts() {
                 }
                 4 => {
                     // Another leader has another value at the same index.
-                    let (last, lost) = (fixture.stores.log.last().map(Into::into), txn(vec![fixture.put(key, 5_000)]));
+                    let last = fixture.stores.log.last().map(Into::into);
+                    let lost = txn(vec![fixture.put(key, 5_000)]);
                     fixture.stores.write([entry_of(fixture.term, fixture.next(), [lost])], 0).await;
                     fixture.stores.log.truncate_after(last).await.unwrap();
                     fixture.term += 1;
@@ -233,7 +240,8 @@ async fn every_value_survives_truncation_purging_compaction_and_restarts() {
                 5 | 6 => {
                     // The puts are not in key order, and two versions share one of the values.
                     let puts = vec![fixture.put(key + 1, len), fixture.put(key, len)];
-                    let (key, lease) = (Key::new(format!("key-{key}")).unwrap(), Some(LeaseId::ZERO));
+                    let key = Key::new(format!("key-{key}")).unwrap();
+                    let lease = Some(LeaseId::ZERO);
                     let keep = TxnOp::Update { key, value: None, lease, previous: false };
                     fixture.write(vec![vec![txn(puts), txn(vec![keep])]]).await;
                 }

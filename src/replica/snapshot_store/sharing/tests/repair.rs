@@ -29,8 +29,8 @@ fn keep_value(number: u64) -> Command {
 fn with_corrupt_value(open: fn(&Path) -> Arc<dyn Engine>) -> (Fixture, CorruptValues, WantedValue, Bytes) {
     let mut fixture = Fixture::with(Level::SHARED_SNAPSHOTS, open);
     fixture.put(0..20);
-    let (file, value) =
-        (fixture.write().unwrap(), fixture.machine.reader().view().get(&key(0)).unwrap().unwrap().value);
+    let file = fixture.write().unwrap();
+    let value = fixture.machine.reader().view().get(&key(0)).unwrap().unwrap().value;
     fixture.corrupt_value(0);
     let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
     let started = load_with_corrupt_values(&generations, &file, &StateConfig::default()).unwrap();
@@ -46,7 +46,8 @@ fn with_corrupt_value(open: fn(&Path) -> Arc<dyn Engine>) -> (Fixture, CorruptVa
 fn only_the_original_value_is_written_back_and_that_repairs_the_snapshot_too() {
     for open in [on_disk, encrypted] {
         let (fixture, _, wanted, value) = with_corrupt_value(open);
-        let (reader, file) = (fixture.machine.reader(), fixture.store.newest().unwrap());
+        let reader = fixture.machine.reader();
+        let file = fixture.store.newest().unwrap();
         let other = reader.view().get(&key(1)).unwrap().unwrap().value;
         reader.repair_value(&wanted, &other).unwrap_err();
         assert!(reader.view().get(&key(0)).unwrap_err().corrupt_value().is_some());
@@ -59,7 +60,8 @@ fn only_the_original_value_is_written_back_and_that_repairs_the_snapshot_too() {
 
 #[test]
 fn an_entry_continues_after_a_repair_and_nothing_sees_a_part_of_it() {
-    let ((mut fixture, _, wanted, value), mut intact) = (with_corrupt_value(on_disk), Fixture::new());
+    let (mut fixture, _, wanted, value) = with_corrupt_value(on_disk);
+    let mut intact = Fixture::new();
     intact.put(0..20);
     let before = fixture.machine.applied().clone();
     let position = LogPosition { index: LogIndex::new(3), ..before.position.unwrap() };

@@ -8,7 +8,8 @@ type ScrubError = Box<dyn std::error::Error>;
 
 /// Scrubs the state, which must be intact, and then the snapshots. Returns how many values were read for each snapshot.
 fn scrub(fixture: &Fixture, snapshots: &[SnapshotHandle]) -> Result<Vec<u64>, ScrubError> {
-    let (mut verified, mut records) = (VerifiedValues::default(), fixture.machine.reader().scrub(false));
+    let mut verified = VerifiedValues::default();
+    let mut records = fixture.machine.reader().scrub(false);
     verified.enter_store(&fixture.dir.path().join("state"));
     while !records.step(&mut verified).unwrap().is_last {}
     let values_read = |snapshot: &SnapshotHandle| {

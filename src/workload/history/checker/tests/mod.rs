@@ -20,7 +20,8 @@ pub(super) struct Script(pub(super) Vec<Operation>);
 impl Script {
     fn push(mut self, called: u64, returned: Option<u64>, action: Action, outcome: Outcome) -> Self {
         let id = self.0.len() as u64;
-        let (called, returned) = (ms(called), returned.map(ms));
+        let called = ms(called);
+        let returned = returned.map(ms);
         self.0.push(Operation { id, client: id as u32, node: 0, called, returned, action, outcome });
         self
     }
@@ -38,7 +39,9 @@ impl Script {
     }
 
     fn put(self, times: (u64, u64), key: &str, value: &str, meta: (u64, u64, u64)) -> Self {
-        let (revision, create_revision, version) = (Some(meta.0), Some(meta.1), Some(meta.2));
+        let revision = Some(meta.0);
+        let create_revision = Some(meta.1);
+        let version = Some(meta.2);
         self.done(times.0, times.1, put(key, value), Response::Put(PutResponse { revision, create_revision, version }))
     }
 
@@ -70,7 +73,9 @@ fn get(key: &str) -> Get {
 }
 
 fn record(value: &str, mod_revision: u64, create_revision: u64, version: u64) -> Option<Record> {
-    let (mod_revision, create_revision, version) = (Some(mod_revision), Some(create_revision), Some(version));
+    let mod_revision = Some(mod_revision);
+    let create_revision = Some(create_revision);
+    let version = Some(version);
     Some(Record { value: value.into(), mod_revision, create_revision, version })
 }
 
@@ -288,7 +293,8 @@ fn a_comparison_is_checked_against_the_state_before_its_transaction() {
 #[test]
 fn a_wrongly_evaluated_precondition_is_detected() {
     let if_revision = |at| {
-        let (key, value) = ("k".to_owned(), "b".to_owned());
+        let key = "k".to_owned();
+        let value = "b".to_owned();
         Action::Put(Put { key, value, if_revision: Some(at), if_absent: false })
     };
     let answer = || Response::Put(PutResponse { revision: Some(3), create_revision: Some(1), version: Some(3) });
@@ -359,7 +365,8 @@ fn page(continues: Option<u64>) -> Action {
 }
 
 fn listed(key: &str, revision: u64) -> ListedRecord {
-    let (key, value) = (key.to_owned(), format!("v{key}"));
+    let value = format!("v{key}");
+    let key = key.to_owned();
     ListedRecord { key, value, mod_revision: revision, create_revision: revision, version: 1 }
 }
 

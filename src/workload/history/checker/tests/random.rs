@@ -31,7 +31,8 @@ fn stale_response(store: &Store, get: &Get, random: &mut impl RngExt) -> Respons
 fn action(shape: Shape, number: usize, store: &Store, random: &mut impl RngExt) -> Action {
     let key = |random: &mut SmallRng| format!("k{}", random.random_range(0..shape.keys));
     let mut own = SmallRng::seed_from_u64(random.random());
-    let (first, second) = (key(&mut own), key(&mut own));
+    let first = key(&mut own);
+    let second = key(&mut own);
     let value = format!("v{number}");
     // The key's mod revision, or sometimes one more, so that some conditions fail.
     let at = store.at(&first).unwrap_or(0).saturating_add(u64::from(own.random_bool(0.3))).max(1);

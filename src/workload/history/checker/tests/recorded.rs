@@ -129,7 +129,9 @@ impl Run {
     fn recorded(seed: u64) -> (Shape, Vec<Operation>) {
         let mut random = SmallRng::seed_from_u64(seed);
         let shape = Shape::drawn(&mut random);
-        let (revisions, operations, events) = (vec![(0, 0)], Vec::new(), BTreeMap::new());
+        let revisions = vec![(0, 0)];
+        let operations = Vec::new();
+        let events = BTreeMap::new();
         let clients = (0..shape.clients).map(|_| Client::default()).collect();
         let mut run =
             Self { shape, random, store: Store::default(), revisions, clients, operations, events, counted: 0 };
@@ -174,8 +176,8 @@ impl Run {
             None => self.choose(client),
         };
         let broken = now / self.shape.faults % 2 == 1;
-        let (there, back) =
-            (self.random.random_range(0..self.shape.latency), self.random.random_range(0..self.shape.latency));
+        let there = self.random.random_range(0..self.shape.latency);
+        let back = self.random.random_range(0..self.shape.latency);
         let cause = || FailureCause { code: "timeout".into() };
         let at = self.operations.len();
         let (outcome, returned, next) = if broken && self.with_probability(self.shape.unknown) {
@@ -197,7 +199,8 @@ impl Run {
             // A placeholder, which is replaced when the operation is executed.
             (Outcome::Refused(cause()), Some(returned), returned)
         };
-        let (called, returned) = (ms(now), returned.map(ms));
+        let called = ms(now);
+        let returned = returned.map(ms);
         self.operations.push(Operation {
             id: at as u64,
             client: client as u32,
@@ -280,7 +283,8 @@ impl Run {
                 let id = self.operations.len() as u64;
                 let action = Action::Get(Get { key: format!("g{group}/{key}"), ..Get::default() });
                 let outcome = Outcome::Done(self.store.apply(&action));
-                let (called, returned) = (ms(now + 1), Some(ms(now + 2)));
+                let called = ms(now + 1);
+                let returned = Some(ms(now + 2));
                 self.operations.push(Operation { id, client: 1_000, node: 0, called, returned, action, outcome });
             }
         }
@@ -303,7 +307,8 @@ impl Run {
         let prefix = format!("g{}/", self.random.random_range(0..self.shape.groups));
         let mut keys: Vec<String> = (0..self.shape.keys).map(|key| format!("{prefix}{key}")).collect();
         keys.shuffle(&mut self.random);
-        let (key, value) = (keys[0].clone(), self.value());
+        let key = keys[0].clone();
+        let value = self.value();
         let get = Get { key: key.clone(), ..Get::default() };
         match self.random.random_range(0..100) {
             0..20 => Action::Put(Put { key, value, ..Put::default() }),
@@ -350,7 +355,8 @@ impl Run {
 
     fn txn(&mut self, client: usize, keys: &[String]) -> Txn {
         let gets: Vec<TxnOp> = keys.iter().map(|key| TxnOp::Get { key: key.clone() }).collect();
-        let (first, last) = (&keys[..1], &keys[keys.len() - 1]);
+        let first = &keys[..1];
+        let last = &keys[keys.len() - 1];
         let compare = |key: &String, target, value| {
             vec![Compare { key: key.clone(), target, op: Comparison::Equal, value: Operand::Number(value) }]
         };
@@ -421,8 +427,10 @@ impl Run {
 #[test]
 fn valid_histories_with_many_unknown_outcomes_pass() {
     let wanted = std::env::var("JUDGED_HISTORIES").map_or(HISTORIES, |count| count.parse().unwrap());
-    let (mut wrong, mut undecided) = (Vec::new(), Vec::new());
-    let (mut searched, mut tried) = (0, 0);
+    let mut wrong = Vec::new();
+    let mut undecided = Vec::new();
+    let mut searched = 0;
+    let mut tried = 0;
     for seed in 0..wanted {
         let (shape, history) = Run::recorded(seed);
         let result = check_history(&history);

@@ -127,7 +127,8 @@ impl Store {
         let next = self.revision + 1;
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         let branch = if succeeded { &txn.success } else { &txn.failure };
-        let (mut responses, mut changed) = (Vec::new(), false);
+        let mut responses = Vec::new();
+        let mut changed = false;
         for op in branch {
             responses.push(match op {
                 TxnOp::Put { key, value } => {

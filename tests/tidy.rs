@@ -973,7 +973,7 @@ mod violations {
         check(layers, "src/client/mod.rs", "use crate::wire::Record;\nuse crate::api::router;", &[2]);
         check(layers, "src/state/apply/tests.rs", "use crate::clock;\nuse crate::raft::RaftNode;", &[2]);
         check(layers, "src/shed/mod.rs", "", &[1]);
-        check(layers, "src/cli/serve.rs", "use crate::raft::RaftNode; // crate::everything", &[]);
+        check(layers, "src/cli/server/serve.rs", "use crate::raft::RaftNode; // crate::everything", &[]);
         check(layers, "src/types/key.rs", "/// Like [`crate::raft::RaftNode`].\nstruct A; // crate::raft", &[]);
     }
 
@@ -991,9 +991,9 @@ mod violations {
     #[test]
     fn a_front_end_that_uses_the_node_is_detected() {
         let code = "use crate::node::{ReadError,\n Node as N};\nfn f(api: &Api) {\n api.service().node().users();\n}";
-        check(front_ends, "src/api/users.rs", code, &[2, 4]);
-        check(front_ends, "src/api/users.rs", "struct A {\n a: crate::node::Node,\n}", &[2]);
-        check(front_ends, "src/api/users.rs", "use crate::node::NodeStatus;\nfn f(a: A) { a.node.get(); }", &[]);
+        check(front_ends, "src/api/admin/users.rs", code, &[2, 4]);
+        check(front_ends, "src/api/admin/users.rs", "struct A {\n a: crate::node::Node,\n}", &[2]);
+        check(front_ends, "src/api/admin/users.rs", "use crate::node::NodeStatus;\nfn f(a: A) { a.node.get(); }", &[]);
         check(front_ends, "src/compat/api.rs", code, &[]);
         check(front_ends, "src/service/users.rs", code, &[]);
     }
@@ -1016,7 +1016,7 @@ mod violations {
         check(exhaustiveness, "src/state/apply.rs", &code.replace("_ =>", "other =>"), &[3]);
         check(exhaustiveness, "src/state/apply.rs", &code.replace("_ =>", "Operation::Lease =>"), &[]);
         check(exhaustiveness, "src/state/apply.rs", &code.replace("Operation::Txn", "Some"), &[]);
-        check(exhaustiveness, "src/api/kv.rs", code, &[]);
+        check(exhaustiveness, "src/api/keys/kv.rs", code, &[]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::ApiConfig;
 use super::metrics::ApiMetrics;
-use super::origin::AllowedOrigins;
+use super::request::origin::AllowedOrigins;
 use crate::service::{Admission, EventThrottle, Service};
 
 /// The HTTP front end of one node. Cloning it is cheap.

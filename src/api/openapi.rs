@@ -11,12 +11,12 @@ use bytes::Bytes;
 use http::header;
 use utoipa::OpenApi;
 
-use super::call::{Call, JSON};
-use super::problem::Failure;
-use super::{
-    audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
-    ops, quotas, series, syncs, txn, users, watch,
-};
+use super::admin::{audit, audit_search, backups, compaction, members, quotas, syncs, users};
+use super::coordination::{leases, lock_list, locks};
+use super::keys::{digest, history, kv, list, txn, watch};
+use super::monitoring::{cluster, ops, series};
+use super::request::call::{Call, JSON};
+use super::response::problem::Failure;
 use crate::wire;
 
 #[derive(OpenApi)]
@@ -36,14 +36,14 @@ use crate::wire;
         list::list_keys,
         history::get_history,
         history::get_history_by_query,
-        super::changes::list_changes,
-        super::changes::find_writers,
-        super::undo::preview_undo,
-        super::undo::run_undo,
+        super::keys::changes::list_changes,
+        super::keys::changes::find_writers,
+        super::keys::undo::preview_undo,
+        super::keys::undo::run_undo,
         txn::run_txn,
-        super::usage::get_usage,
+        super::keys::usage::get_usage,
         watch::watch,
-        super::syntax::check_yaml,
+        super::keys::syntax::check_yaml,
         leases::get_outcome,
         leases::list_leases,
         leases::post_lease,
@@ -65,12 +65,12 @@ use crate::wire;
         quotas::put_quota,
         quotas::delete_quota,
         cluster::get_status,
-        super::settings::get_settings,
+        super::admin::settings::get_settings,
         cluster::get_cluster,
         series::get_series,
-        super::events::list_events,
-        super::bootstrap::get_bootstrap,
-        super::bootstrap::post_bootstrap,
+        super::monitoring::events::list_events,
+        super::admin::bootstrap::get_bootstrap,
+        super::admin::bootstrap::post_bootstrap,
         cluster::post_leader,
         cluster::post_level,
         members::post_member,
@@ -93,8 +93,8 @@ use crate::wire;
         syncs::delete_sync,
         syncs::check_standby,
         syncs::order_sync,
-        super::verify::get_verify,
-        super::verify::post_verify,
+        super::admin::verify::get_verify,
+        super::admin::verify::post_verify,
         audit::get_audit,
         audit_search::search_audit,
         users::get_auth,

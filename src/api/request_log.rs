@@ -9,7 +9,7 @@ use axum::response::Response;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method};
 
-use super::call::{CompletedRequest, REQUEST_ID};
+use super::request::call::{CompletedRequest, REQUEST_ID};
 use super::routes::Route;
 use crate::clock::Instant;
 use crate::node::Protocol;

@@ -8,15 +8,16 @@ use futures::future::{BoxFuture, err};
 use http::Method;
 use prometheus_client::registry::Registry;
 
-use super::call::Call;
+use super::admin::verify::{get_verify, post_verify};
+use super::admin::{audit, audit_search, backups, compaction, members, quotas, syncs, users};
 use super::context::Api;
+use super::coordination::{leases, lock_list, locks};
+use super::keys::{digest, history, kv, list, txn, watch};
 use super::metrics::ApiMetrics;
-use super::problem::{Failure, HttpError};
-use super::verify::{get_verify, post_verify};
-use super::{
-    audit, audit_search, backups, cluster, compaction, digest, history, kv, leases, list, lock_list, locks, members,
-    openapi, ops, quotas, series, syncs, txn, users, watch,
-};
+use super::monitoring::{cluster, ops, series};
+use super::openapi;
+use super::request::call::Call;
+use super::response::problem::{Failure, HttpError};
 use crate::service::RequestKind;
 
 /// Generates [`Route`] from a table. The leading names are the arguments that the handler expressions can use.
@@ -94,17 +95,17 @@ endpoints! {
         GET => history::get_history_by_query(api, call).await,
     }
     Changes "/v1/changes" {
-        GET => super::changes::list_changes(api, call).await,
+        GET => super::keys::changes::list_changes(api, call).await,
     }
     Undo "/v1/undo" {
-        GET => super::undo::preview_undo(api, call).await,
-        POST => super::undo::run_undo(api, call).await,
+        GET => super::keys::undo::preview_undo(api, call).await,
+        POST => super::keys::undo::run_undo(api, call).await,
     }
     Digest "/v1/digest" {
         GET => digest::get_digest(api, call).await,
     }
     Usage "/v1/usage" {
-        GET => super::usage::get_usage(api, call).await,
+        GET => super::keys::usage::get_usage(api, call).await,
     }
     Txn "/v1/txn" {
         POST => txn::run_txn(api, call, body).await,
@@ -113,7 +114,7 @@ endpoints! {
         GET => watch::watch(api, call).await,
     }
     YamlSyntax "/v1/syntax/yaml" {
-        POST => super::syntax::check_yaml(api, call, body).await,
+        POST => super::keys::syntax::check_yaml(api, call, body).await,
     }
     Outcome "/v1/outcomes/{key}" {
         GET => leases::get_outcome(api, call).await,
@@ -159,7 +160,7 @@ endpoints! {
         GET | HEAD => cluster::get_status(api, call),
     }
     Settings "/v1/settings" {
-        GET | HEAD => super::settings::get_settings(api, call).await,
+        GET | HEAD => super::admin::settings::get_settings(api, call).await,
     }
     Cluster "/v1/cluster" {
         GET | HEAD => cluster::get_cluster(api, call).await,
@@ -168,11 +169,11 @@ endpoints! {
         GET | HEAD => series::get_series(api, call).await,
     }
     Events "/v1/cluster/events" {
-        GET | HEAD => super::events::list_events(api, call).await,
+        GET | HEAD => super::monitoring::events::list_events(api, call).await,
     }
     Bootstrap "/v1/cluster/bootstrap" {
-        GET | HEAD => super::bootstrap::get_bootstrap(api, call),
-        POST => super::bootstrap::post_bootstrap(api, call, body).await,
+        GET | HEAD => super::admin::bootstrap::get_bootstrap(api, call),
+        POST => super::admin::bootstrap::post_bootstrap(api, call, body).await,
     }
     Leader "/v1/cluster/leader" {
         POST => cluster::post_leader(api, call, body).await,
@@ -233,7 +234,7 @@ endpoints! {
         GET => audit_search::search_audit(api, call).await,
     }
     AuditWriters "/v1/audit/writers" {
-        GET => super::changes::find_writers(api, call).await,
+        GET => super::keys::changes::find_writers(api, call).await,
     }
     Alarms "/v1/alarms" {
         GET | HEAD => backups::list_alarms(api, call).await,

@@ -6,45 +6,20 @@
 //!
 //! This module needs no running cluster. `node` chooses the archiving member and turns a restored state into a member.
 
-pub mod address;
 pub mod archiver;
-mod aws_profile;
-mod bucket;
-pub mod catalogue;
-pub(crate) mod catch_up;
-mod cold;
-mod connector;
-pub mod copy;
-pub mod credentials;
-pub mod layout;
-mod log_object;
-pub mod maintenance;
-pub mod manifest;
-pub mod marker;
-pub(crate) mod mismatches;
-pub mod plan;
-pub mod point_in_time;
-mod predating;
-pub mod probe;
-pub mod prune;
-pub mod rebuild;
-pub mod report;
-pub mod repository;
-mod required;
-pub mod retention;
-pub mod schedule;
-pub mod seal;
-pub mod segment;
+mod format;
+mod maintain;
+mod restore;
 pub mod settings;
-pub mod stage;
-pub mod target;
+mod store;
 #[cfg(test)]
 pub(crate) mod tests;
-mod text_file;
-pub mod transfer;
-pub mod trim;
-pub mod verify;
 
+pub use format::{catalogue, layout, manifest, marker, report, seal, segment};
+pub use maintain::{copy, maintenance, prune, retention, schedule, trim, verify};
+pub(crate) use restore::{catch_up, mismatches};
+pub use restore::{plan, point_in_time, rebuild, stage};
+pub use store::{address, credentials, probe, repository, target, transfer};
 #[cfg(test)]
 use tests::{faults, sample};
 

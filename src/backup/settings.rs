@@ -5,11 +5,11 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::credentials::Credentials;
-use super::maintenance::MaintenanceSettings;
-use super::schedule::Schedule;
-use super::seal::Recipients;
-use super::target::Options;
+use super::format::seal::Recipients;
+use super::maintain::maintenance::MaintenanceSettings;
+use super::maintain::schedule::Schedule;
+use super::store::credentials::Credentials;
+use super::store::target::Options;
 
 /// The location, keys and schedules of one backup target.
 #[derive(Clone)]
@@ -100,7 +100,7 @@ impl TargetSettings {
             durable: true,
             care: MaintenanceSettings {
                 verify: "0 5 * * *".parse().unwrap(),
-                level: super::verify::Level::Chain,
+                level: super::maintain::verify::Level::Chain,
                 identity_file: None,
                 keep: None,
                 prune: "0 4 * * *".parse().unwrap(),

@@ -9,7 +9,8 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
-use super::{hints, terminal};
+use super::help::hints;
+use super::terminal;
 use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
 use crate::types::{Sink, redact_urls};
@@ -116,7 +117,7 @@ impl From<migrate::Error> for Failure {
             migrate::Error::Output(error) => error.into(),
             migrate::Error::Invalid(message) => Self::usage(message),
             migrate::Error::Corrupt(message) => Self::integrity(message),
-            migrate::Error::Build(error) => super::archive::restore_failure(*error),
+            migrate::Error::Build(error) => super::recovery::archive::restore_failure(*error),
             migrate::Error::Conflict(message) => Self::refused(message),
             migrate::Error::Contended(message) => Self::unavailable(message),
             migrate::Error::Hinted { cause, hint } => Self::from(*cause).with(&hint),

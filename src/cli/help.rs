@@ -2,6 +2,11 @@
 //!
 //! Manual pages and completions are generated from the definition without this layout.
 
+pub(super) mod completions;
+pub(super) mod hints;
+pub(super) mod man;
+pub(super) mod version;
+
 use clap::Command;
 
 /// Every top-level command, under its heading.

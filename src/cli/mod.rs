@@ -3,79 +3,20 @@
 //! Only results go to standard output. An error is one line on standard error that begins with `quorate:`, and its exit
 //! code is a `failure::Exit`. A closed pipe ends a command quietly.
 
-mod admin_recovery;
-mod alarms;
-mod archive;
-mod audit;
-mod auth;
+mod access;
 mod backup;
-mod bench;
-mod browse;
-mod changes;
-mod check_history;
-mod completions;
-mod config;
-mod connect;
-mod connection;
+mod cluster;
 mod context;
-mod dev;
-mod doctor;
-mod encryption_key;
-mod environment;
-mod etcd;
-mod etcd_data;
-mod etcd_discovery;
-mod etcd_restore;
-mod events;
-mod export;
 mod failure;
-mod fields;
-mod hangup;
 mod help;
-mod hints;
-mod import;
-mod init;
-mod interrupt;
-mod kv;
-mod leader;
-mod lease;
-mod level;
-mod lock;
-mod man;
-mod member;
-mod migrate;
-mod next_steps;
-mod node;
+mod keys;
 mod output;
-mod permissions;
-mod prompt;
-mod quota;
-mod recover;
-mod restore;
-mod restore_prefix;
-mod restore_warnings;
-mod run_server;
-mod scratch;
-mod secret_file;
-mod serve;
-mod snapshot;
-mod snapshot_file;
-mod snapshot_to_etcd;
-mod status;
-mod sync;
-mod systemd;
+mod recovery;
+mod server;
+mod support;
 mod terminal;
-mod tls;
-mod txn;
-mod undo;
-mod undo_scope;
-mod usage;
-mod verify;
-mod version;
-mod warnings;
-mod watch;
-mod witness;
-mod workload;
+mod testing;
+mod transfer;
 
 use std::io::IsTerminal as _;
 use std::pin::{Pin, pin};
@@ -84,13 +25,13 @@ use std::process::ExitCode;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use connect::Global;
 use failure::Failure;
 use output::Output;
+use support::connect::Global;
 
 /// A strongly consistent key-value store: Raft, plain HTTP, disaster recovery built in
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version = version::of_this_program(), propagate_version = true, max_term_width = 100)]
+#[command(name = "quorate", version = help::version::of_this_program(), propagate_version = true, max_term_width = 100)]
 #[command(after_help = "Exit codes: 0 success, 1 rejected or partly done, 2 usage error,\n\
      3 unavailable or outcome unknown, 4 corrupt data\n\n\
      Example:\n  \
@@ -106,68 +47,68 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Serve(Box<serve::Serve>),
-    Dev(dev::Dev),
-    Init(init::Init),
-    Etcd(etcd::Etcd),
+    Serve(Box<server::serve::Serve>),
+    Dev(server::dev::Dev),
+    Init(cluster::init::Init),
+    Etcd(server::etcd::Etcd),
     #[command(subcommand)]
-    Config(config::ConfigCommand),
-    Put(kv::Put),
-    Get(kv::Get),
-    Del(kv::Del),
-    List(kv::List),
-    History(browse::History),
-    Changes(changes::Changes),
-    Undo(undo::Undo),
-    Txn(txn::TxnFile),
-    Watch(watch::Watch),
+    Config(server::config::ConfigCommand),
+    Put(keys::kv::Put),
+    Get(keys::kv::Get),
+    Del(keys::kv::Del),
+    List(keys::kv::List),
+    History(keys::browse::History),
+    Changes(keys::changes::Changes),
+    Undo(keys::undo::Undo),
+    Txn(keys::txn::TxnFile),
+    Watch(keys::watch::Watch),
     #[command(subcommand)]
-    Lease(lease::LeaseCommand),
-    Lock(lock::Lock),
-    Elect(lock::Elect),
-    Locks(browse::Locks),
-    Status(status::Status),
-    Doctor(doctor::Doctor),
+    Lease(keys::lease::LeaseCommand),
+    Lock(keys::lock::Lock),
+    Elect(keys::lock::Elect),
+    Locks(keys::browse::Locks),
+    Status(cluster::status::Status),
+    Doctor(cluster::doctor::Doctor),
     #[command(subcommand)]
     Context(context::ContextCommand),
     #[command(subcommand)]
-    Member(member::MemberCommand),
+    Member(cluster::member::MemberCommand),
     #[command(subcommand)]
-    Leader(leader::LeaderCommand),
+    Leader(cluster::leader::LeaderCommand),
     #[command(subcommand)]
-    Level(level::LevelCommand),
-    Compact(level::Compact),
+    Level(cluster::level::LevelCommand),
+    Compact(cluster::level::Compact),
     #[command(subcommand)]
-    Quota(quota::QuotaCommand),
-    Usage(usage::Usage),
+    Quota(cluster::quota::QuotaCommand),
+    Usage(keys::usage::Usage),
     #[command(subcommand)]
-    Snapshot(snapshot::SnapshotCommand),
+    Snapshot(recovery::snapshot::SnapshotCommand),
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    Restore(Box<restore::Restore>),
+    Restore(Box<recovery::restore::Restore>),
     #[command(subcommand)]
-    Sync(sync::SyncCommand),
-    Export(export::Export),
-    Import(import::Import),
-    Migrate(Box<migrate::Migrate>),
+    Sync(transfer::sync::SyncCommand),
+    Export(transfer::export::Export),
+    Import(transfer::import::Import),
+    Migrate(Box<transfer::migrate::Migrate>),
     #[command(subcommand)]
-    Tls(tls::TlsCommand),
+    Tls(access::tls::TlsCommand),
     #[command(subcommand)]
-    Auth(auth::AuthCommand),
+    Auth(access::auth::AuthCommand),
     #[command(subcommand)]
-    Audit(audit::AuditCommand),
-    Alarms(alarms::Alarms),
-    Events(events::Events),
-    Verify(verify::Verify),
-    Recover(recover::Recover),
+    Audit(access::audit::AuditCommand),
+    Alarms(cluster::alarms::Alarms),
+    Events(cluster::events::Events),
+    Verify(cluster::verify::Verify),
+    Recover(recovery::recover::Recover),
     #[command(subcommand)]
-    Node(node::NodeCommand),
+    Node(cluster::node::NodeCommand),
     #[command(subcommand)]
-    Bench(bench::BenchCommand),
-    Workload(workload::WorkloadCommand),
-    CheckHistory(check_history::CheckHistory),
-    Completions(completions::Completions),
-    Man(man::Man),
+    Bench(testing::bench::BenchCommand),
+    Workload(testing::workload::WorkloadCommand),
+    CheckHistory(testing::check_history::CheckHistory),
+    Completions(help::completions::Completions),
+    Man(help::man::Man),
 }
 
 /// Runs the command that the process was started with and gives its exit code.
@@ -175,13 +116,14 @@ pub fn run() -> ExitCode {
     // This comes first, because parsing the command line already allocates.
     let has_disabled_huge_pages = crate::host::memory::disable_huge_pages();
     let variables = std::env::vars_os().collect();
-    let mut definition = environment::normalized(help::arranged(Cli::command(), None), &variables);
-    let matches = definition.try_get_matches_from_mut(etcd::command_line(std::env::args_os().collect()));
+    let mut definition = support::environment::normalized(help::arranged(Cli::command(), None), &variables);
+    let matches = definition.try_get_matches_from_mut(server::etcd::command_line(std::env::args_os().collect()));
     if matches.as_ref().is_ok_and(|matches| matches.value_source("token") == Some(ValueSource::CommandLine)) {
         return Failure::usage("--token would expose the token in the process list; use QUORATE_TOKEN or --token-file")
             .report();
     }
-    let warnings = matches.as_ref().map(|matches| warnings::of_arguments(&definition, matches)).unwrap_or_default();
+    let warnings =
+        matches.as_ref().map(|matches| support::warnings::of_arguments(&definition, matches)).unwrap_or_default();
     let declared = Cli::command();
     let sources =
         matches.as_ref().map(|matches| context::Sources::new(&declared, matches, &variables)).unwrap_or_default();
@@ -194,7 +136,7 @@ pub fn run() -> ExitCode {
         crate::host::memory::restore_huge_pages();
     }
     cli.global.set_sources(sources);
-    match dispatch(cli, &variables, &environment::unknown(&declared, &variables), warnings) {
+    match dispatch(cli, &variables, &support::environment::unknown(&declared, &variables), warnings) {
         Ok(code) => code,
         Err(failure) => failure.report(),
     }
@@ -203,7 +145,7 @@ pub fn run() -> ExitCode {
 /// `unknown` are the unrecognized `QUORATE_*` variables. `warnings` are about the arguments.
 fn dispatch(
     cli: Cli,
-    variables: &environment::Variables,
+    variables: &support::environment::Variables,
     unknown: &[String],
     warnings: Vec<String>,
 ) -> Result<ExitCode, Failure> {
@@ -275,9 +217,9 @@ fn prepare_process(command: &Command) -> Result<(), Failure> {
     let creates_node =
         matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_) | Command::Node(_));
     if serves || creates_node || matches!(command, Command::Backup(_) | Command::Auth(_)) {
-        permissions::restrict_new_files();
+        support::permissions::restrict_new_files();
     }
-    if serves { hangup::survive() } else { Ok(()) }
+    if serves { server::hangup::survive() } else { Ok(()) }
 }
 
 /// Passes on the exit code of the command that `lock` or `elect` ran.

@@ -3,8 +3,8 @@
 use clap::{Arg, Command, CommandFactory as _};
 
 use super::Cli;
+use super::help::hints::HINTS;
 use super::help::{COMMON_OPTIONS, GROUPS, arranged};
-use super::hints::HINTS;
 use crate::test_support::pages;
 
 /// Every visible command with its full name, parents first. Only the root has the global options.

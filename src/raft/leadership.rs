@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::Timers;
 use super::election::detector::FailureDetector;
-use super::membership_change::Roster;
-use super::quorum::witness_of;
+use super::membership::change::Roster;
+use super::membership::quorum::witness_of;
 use super::types::{LeaderId, StoredMembership, TypeConfig, Vote};
 use crate::clock::{self, Instant};
 use crate::latest_value;

@@ -23,7 +23,7 @@ openraft::declare_raft_types!(
         NodeId = NodeId,
         Node = Member,
         Term = Term,
-        MembershipEdit = super::membership_step::MembershipStep,
+        MembershipEdit = super::membership::step::MembershipStep,
         AsyncRuntime = super::runtime::HostRuntime,
 );
 

@@ -5,20 +5,28 @@
 //! with a new command kind (`Operation::kind`). `machine` applies commands, `rejection` lists the rejections, and
 //! `txn_limits` limits the shape of a transaction.
 
+pub(super) mod batch;
+pub(super) mod copies;
+pub(super) mod cost;
+pub(super) mod log_entry;
+pub(super) mod nesting;
+pub(super) mod rejection;
+mod replica_fault;
+pub(super) mod txn_limits;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::backup_targets::TargetChange;
-use super::caller::Principal;
+use super::access::caller::Principal;
+use super::access::users::UserChange;
+use super::internal::backup_targets::TargetChange;
+use super::internal::mirrors::MirrorChange;
+use super::internal::quotas::QuotaChange;
 use super::level::Level;
-use super::mirrors::MirrorChange;
-use super::nesting;
-use super::quotas::QuotaChange;
-use super::record::{Record, RecordMeta};
-use super::rejection::Rejection;
-use super::users::UserChange;
+use super::mvcc::record::{Record, RecordMeta};
 use crate::codec::shared;
 use crate::types::{InternalRevision, Key, LeaseId, Revision, Selector, Term, WallTime};
+use rejection::Rejection;
 
 /// One client command, as stored in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

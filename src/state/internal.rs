@@ -8,17 +8,25 @@
 //! A client cannot address an [`InternalKey`]. One applied marker covers both spaces, so a replay never sees a record
 //! from its future. Old versions are removed as soon as they have no reader (`compaction`).
 
+pub(super) mod backup_directories;
+pub(super) mod backup_targets;
+pub(super) mod internal_keys;
+pub(super) mod leases;
+pub(super) mod mirrors;
+pub(super) mod quotas;
+pub(super) mod responses;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::backup_targets::Targets;
-use super::internal_keys::{InternalChanges, InternalKey, RecordKey, TARGET, revision_of};
-use super::record::{Change, VersionedRecord};
-use super::scan::{ChangeScan, LiveScan};
-use super::schema::{Applied, stored_key};
-use super::space::RecordSpace;
+use super::mvcc::record::{Change, VersionedRecord};
+use super::mvcc::scan::{ChangeScan, LiveScan};
+use super::mvcc::schema::{Applied, stored_key};
+use super::mvcc::space::RecordSpace;
 use crate::storage::{Error, Order};
 use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId, Revision};
+use backup_targets::Targets;
+use internal_keys::{InternalChanges, InternalKey, RecordKey, TARGET, revision_of};
 
 /// The key prefix of internal records in the engine.
 pub(super) const SECTION: &[u8] = &[0, 0];

@@ -2,7 +2,7 @@
 //!
 //! The leader runs them. After a failover, the new leader continues from the replicated progress. A mirror applies each
 //! source revision whole and in order. If the source is a different cluster than before, or has lost data, the mirror
-//! stops and deletes nothing. A feed delivers each change at least once. `state::mirrors` applies each change only once
+//! stops and deletes nothing. A feed delivers each change at least once. `state::internal::mirrors` applies each change only once
 //! and keeps mirrored keys read-only. A mirror can also copy the source's users (`user_task`).
 
 mod checks;

@@ -1,4 +1,4 @@
-//! Copies the users, roles and tokens of a mirror's source, one pass at a time. `state::users` decides what changes.
+//! Copies the users, roles and tokens of a mirror's source, one pass at a time. `state::access::users` decides what changes.
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use crate::surface::public_members;
 use crate::{Finding, Mention, Source};
 
 /// The files that need an item which a library has deprecated, and how many times (docs/internals/upstream.md).
-const LIBRARY_DEPRECATIONS: [(&str, usize); 2] = [("src/backup/seal.rs", 2), ("src/tls/crypto.rs", 1)];
+const LIBRARY_DEPRECATIONS: [(&str, usize); 2] = [("src/backup/format/seal.rs", 2), ("src/tls/crypto.rs", 1)];
 
 impl Source {
     /// Whether the mention is a glob re-export from `compat`, which only keeps old public paths working.

@@ -14,7 +14,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/cli/ archive failure secret_file",
     "src/cli/ browse kv",
     "src/cli/ connect context/file context/select fields",
-    "src/cli/doctor/ diagnosis upgrade",
+    "src/cli/cluster/doctor/ diagnosis upgrade",
     "src/client/ call credentials kv users",
     "src/config/ backup settings values verify",
     "src/listener/ accept connection/tracked http2",

@@ -50,7 +50,7 @@ fn a_direct_write_to_the_terminal_is_detected() {
         ("io::stdout().is_terminal();", 0),
         ("command.stderr(stderr);", 0),
     ] {
-        let source = Source::new("src/cli/auth.rs", &format!("fn f() {{ {code} }}"));
+        let source = Source::new("src/cli/access/auth.rs", &format!("fn f() {{ {code} }}"));
         assert_eq!(direct_writes(&source).len(), findings, "{code}");
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::backup::manifest::Object;
+use crate::backup::format::manifest::Object;
 use crate::types::{LogPosition, WallTime};
 
 /// The approximate maximum size of a merged object.
@@ -73,8 +73,8 @@ impl MergeGroup<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::layout::Kind;
-    use crate::backup::manifest::{ManifestPosition, Sha};
+    use crate::backup::format::layout::Kind;
+    use crate::backup::format::manifest::{ManifestPosition, Sha};
     use crate::types::{LogIndex, NodeId, Term};
 
     const MINUTE: Duration = Duration::from_secs(60);

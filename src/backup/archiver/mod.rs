@@ -35,12 +35,12 @@ pub use status::{
 use self::jobs::JobContext;
 use self::rollback::RollbackCheck;
 use self::worker::{MissingObject, Worker};
-use super::catalogue::{Catalogue, CatalogueError};
-use super::probe::{self, ProbeError, SKEW_MILLIS_MAX};
-use super::repository::{Repository, StoreError};
-use super::required::RequiredObjects;
+use super::format::catalogue::{Catalogue, CatalogueError};
+use super::maintain::required::RequiredObjects;
 use super::settings::TargetSettings;
-use super::transfer::StoreDataError;
+use super::store::probe::{self, ProbeError, SKEW_MILLIS_MAX};
+use super::store::repository::{Repository, StoreError};
+use super::store::transfer::StoreDataError;
 use crate::clock;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::ClusterId;

@@ -10,8 +10,8 @@ use super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::source::{AppliedState, LogSource};
 use super::status::{ArchivedPosition, Gap, UploadStats};
 use super::worker::{MaxByPosition as _, Worker, full_status};
-use crate::backup::catalogue::{Catalogue, CatalogueError};
-use crate::backup::manifest::Object;
+use crate::backup::format::catalogue::{Catalogue, CatalogueError};
+use crate::backup::format::manifest::Object;
 use crate::clock;
 use crate::types::{LogPosition, Revision, WallTime};
 

@@ -11,9 +11,9 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 
 use super::source::LogSource;
-use crate::backup::catalogue::Catalogue;
-use crate::backup::manifest::Object;
-use crate::backup::point_in_time;
+use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::manifest::Object;
+use crate::backup::restore::point_in_time;
 use crate::host;
 use crate::types::LogPosition;
 

@@ -3,8 +3,8 @@
 use std::any::Any;
 use std::path::PathBuf;
 
-use crate::backup::segment::StateMark;
-use crate::backup::transfer::ContentOpener;
+use crate::backup::format::segment::StateMark;
+use crate::backup::store::transfer::ContentOpener;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
 use crate::types::{LogIndex, LogPosition};

@@ -19,11 +19,11 @@ use super::jobs::{Job, JobContext, LogUpload};
 use super::merging;
 use super::source::LogSource;
 use super::status::{ArchiveLoss, ArchivedPosition, ArchiverHandle, ArchiverStatus, SnapshotStatus};
-use crate::backup::catalogue::{Catalogue, CatalogueError};
-use crate::backup::layout::Kind;
-use crate::backup::manifest::Object;
-use crate::backup::marker;
-use crate::backup::required::RequiredObjects;
+use crate::backup::format::catalogue::{Catalogue, CatalogueError};
+use crate::backup::format::layout::Kind;
+use crate::backup::format::manifest::Object;
+use crate::backup::format::marker;
+use crate::backup::maintain::required::RequiredObjects;
 use crate::clock::{self, Instant};
 use crate::types::{LogPosition, Revision, WallTime};
 

@@ -22,7 +22,7 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
-use crate::backup::repository::{PARTS_MAX, Repository};
+use crate::backup::store::repository::{PARTS_MAX, Repository};
 
 /// A fault to inject.
 #[derive(Debug, Clone, PartialEq, Eq)]

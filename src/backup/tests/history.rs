@@ -9,13 +9,13 @@ use bytes::Bytes;
 use object_store::memory::InMemory;
 use proptest::prelude::*;
 
-use crate::backup::catalogue::Catalogue;
-use crate::backup::manifest::Object;
-use crate::backup::plan::RestorePoint;
-use crate::backup::repository::Repository;
-use crate::backup::seal::Recipients;
-use crate::backup::segment::StateMark;
-use crate::backup::transfer::{store_entries, store_snapshot};
+use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::manifest::Object;
+use crate::backup::format::seal::Recipients;
+use crate::backup::format::segment::StateMark;
+use crate::backup::restore::plan::RestorePoint;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::transfer::{store_entries, store_snapshot};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, SnapshotMeta};
 use crate::state::{

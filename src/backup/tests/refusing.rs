@@ -11,9 +11,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::backup::probe::{ProbeError, probe};
-use crate::backup::repository::{Repository, StoreError};
-use crate::backup::target::{self, Options};
+use crate::backup::store::probe::{ProbeError, probe};
+use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::target::{self, Options};
 
 /// The test timeout, which is longer than a client retries an unavailable store.
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -23,11 +23,11 @@ use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::segment::StateMark;
 use crate::cli::Failure;
-use crate::cli::archive::{self, fetch, restore_failure};
-use crate::cli::connect::Global;
 use crate::cli::failure::Exit;
-use crate::cli::fields::{self, Field};
-use crate::cli::restore::PointArgs;
+use crate::cli::recovery::archive::{self, fetch, restore_failure};
+use crate::cli::recovery::restore::PointArgs;
+use crate::cli::support::connect::Global;
+use crate::cli::support::fields::{self, Field};
 use crate::client::{self, Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{

@@ -14,9 +14,9 @@ use crate::backup::repository::directory::{DirectoryId, ID_FILE};
 use crate::backup::target::{folder_of, redacted};
 use crate::backup::{marker, probe};
 use crate::cli::Failure;
-use crate::cli::archive::StoreArgs;
-use crate::cli::connect::Global;
 use crate::cli::output::Format;
+use crate::cli::recovery::archive::StoreArgs;
+use crate::cli::support::connect::Global;
 use crate::wire::BackupInfo;
 use crate::{clock, host};
 

@@ -12,10 +12,11 @@ use crate::backup::manifest::Object;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::transfer;
-use crate::cli::archive::{self, ClusterArg, KeyArgs, StoreArgs};
-use crate::cli::connect::Global;
+use crate::cli::Failure;
 use crate::cli::output::Format;
-use crate::cli::{Failure, fields};
+use crate::cli::recovery::archive::{self, ClusterArg, KeyArgs, StoreArgs};
+use crate::cli::support::connect::Global;
+use crate::cli::support::fields;
 
 /// Generate and check the keys of encrypted archives
 #[derive(Debug, clap::Subcommand)]

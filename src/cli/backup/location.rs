@@ -9,8 +9,8 @@ use crate::backup::layout::cluster_name;
 use crate::backup::repository::Repository;
 use crate::backup::target::{Options, folder_of};
 use crate::cli::Failure;
-use crate::cli::archive::{self, ClusterArg, StoreArgs};
-use crate::cli::connect::Global;
+use crate::cli::recovery::archive::{self, ClusterArg, StoreArgs};
+use crate::cli::support::connect::Global;
 use crate::types::ClusterId;
 use crate::wire::BackupInfo;
 

@@ -16,7 +16,7 @@ mod targets;
 mod verify;
 
 use super::Failure;
-use super::connect::Global;
+use super::support::connect::Global;
 
 /// Manage off-site backups: targets, status, verification and retention
 #[derive(Debug, clap::Subcommand)]

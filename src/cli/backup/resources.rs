@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::cli::Failure;
 use crate::cli::failure::{self, Exit};
-use crate::cli::fields::size;
+use crate::cli::support::fields::size;
 use crate::host::memory;
 use crate::raft::lower_thread_priority;
 

@@ -11,11 +11,11 @@ use crate::backup::manifest::Object;
 use crate::backup::plan;
 use crate::backup::report::{self, ReportKind, StoredReport};
 use crate::backup::repository::Repository;
-use crate::cli::archive::{self, ClusterArchive, ClusterArg, ReadableArchive, StoreArgs};
-use crate::cli::connect::Global;
 use crate::cli::failure::Exit;
-use crate::cli::fields::{self, Field, size, time};
 use crate::cli::output::Format;
+use crate::cli::recovery::archive::{self, ClusterArchive, ClusterArg, ReadableArchive, StoreArgs};
+use crate::cli::support::connect::Global;
+use crate::cli::support::fields::{self, Field, size, time};
 use crate::cli::{Failure, Output};
 use crate::types::{ClusterId, Revision, WallTime};
 

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use crate::cli::Failure;
-use crate::cli::connect::Global;
 use crate::cli::output::{Format, heading, known};
+use crate::cli::support::connect::Global;
 use crate::clock;
 use crate::config::{Span, wait};
 use crate::wire::{ArchivingFailureInfo, BackupInfo};

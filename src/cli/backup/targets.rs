@@ -8,8 +8,8 @@
 use serde_json::{Map, Number, Value};
 
 use crate::cli::Failure;
-use crate::cli::connect::Global;
 use crate::cli::output::Format;
+use crate::cli::support::connect::Global;
 use crate::client::BackupChangeOptions;
 use crate::wire::{BackupChangeReply, StoreInfo};
 

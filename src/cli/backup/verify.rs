@@ -10,11 +10,11 @@ use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::verify::{self, Level, Report, Severity, VerifyError, VerifyOptions};
 use crate::cli::Failure;
-use crate::cli::archive;
-use crate::cli::connect::Global;
 use crate::cli::failure::Exit;
-use crate::cli::fields::{self, Field, size};
 use crate::cli::output::Format;
+use crate::cli::recovery::archive;
+use crate::cli::support::connect::Global;
+use crate::cli::support::fields::{self, Field, size};
 use crate::clock;
 use crate::types::ClusterId;
 

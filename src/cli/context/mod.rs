@@ -11,10 +11,11 @@ use serde_json::{Value, json};
 
 use self::file::{Context, Contexts};
 pub(super) use self::select::{Source, Sources, for_cluster, foreign_endpoint, has_endpoint, resolve};
-use super::connect::Global;
+use super::Failure;
 use super::failure::note;
 use super::output::{Format, heading};
-use super::{Failure, fields, secret_file};
+use super::support::connect::Global;
+use super::support::{fields, secret_file};
 use crate::config::Span;
 use crate::types::Name;
 

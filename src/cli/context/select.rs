@@ -12,8 +12,8 @@ use clap::{Arg, ArgMatches, Command};
 
 use super::file::{self, Context, Contexts};
 use crate::cli::Failure;
-use crate::cli::connection::Connection;
-use crate::cli::environment::Variables;
+use crate::cli::support::connection::Connection;
+use crate::cli::support::environment::Variables;
 use crate::codec::secret::unquote;
 use crate::config::{paths, wait};
 use crate::types::{InvalidValue, Name, UserName};

@@ -1,7 +1,7 @@
 //! Copies this node's audit log to every backup target, next to the archive.
 //!
 //! Each record is copied once, in order, within minutes. A copy is never replaced or deleted, not even by retention.
-//! `cli::audit` reads the copies.
+//! `cli::access::audit` reads the copies.
 
 use std::future::pending;
 use std::io::Write as _;

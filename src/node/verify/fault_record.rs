@@ -1,4 +1,4 @@
-//! Has the cluster record that a replica was wrong, once that replica has stopped serving (`state::replica_fault`).
+//! Has the cluster record that a replica was wrong, once that replica has stopped serving (`state::command::replica_fault`).
 //!
 //! A quarantined member reports itself. The others report a member that differed and no longer answers. The state
 //! machine ignores all but the first report.

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::raft::replication::messages::Placement;
+use crate::raft::peer::messages::Placement;
 use crate::raft::types::LogId;
 use crate::state::Outcome;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::RTT_MIN;
-use crate::raft::quorum::{is_quorum, voters};
-use crate::raft::replication::contacts::Contacts;
+use crate::raft::health::contacts::Contacts;
+use crate::raft::membership::quorum::{is_quorum, voters};
 use crate::raft::types::StoredMembership;
 use crate::types::{Member, NodeId};
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::detector::FailureDetector;
 use crate::clock::{self, Instant};
-use crate::raft::replication::wire::VoteRequest;
+use crate::raft::peer::wire::VoteRequest;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{TypeConfig, Vote};
 

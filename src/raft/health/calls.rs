@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::report::{HealthReport, for_new_connections, has_successor};
-use crate::raft::quorum::{is_quorum, witness_of};
-use crate::raft::replication::contacts::Contacts;
+use crate::raft::health::contacts::Contacts;
+use crate::raft::membership::quorum::{is_quorum, witness_of};
 use crate::raft::types::StoredMembership;
 use crate::types::NodeId;
 

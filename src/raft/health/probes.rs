@@ -9,9 +9,9 @@ use futures::future::{join, join_all};
 
 use crate::clock;
 use crate::raft::leadership::{Leader, Leadership};
-use crate::raft::quorum::{data_members, is_voter};
-use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::peers::{PeerError, Peers};
+use crate::raft::membership::quorum::{data_members, is_voter};
+use crate::raft::peer::messages::{Request, Response};
+use crate::raft::peer::peers::{PeerError, Peers};
 use crate::raft::store::state_store::StateAccess;
 use crate::state::Level;
 use crate::types::{Member, NodeId};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::quorum::is_quorum;
+use crate::raft::membership::quorum::is_quorum;
 use crate::raft::types::{LeaderId, StoredMembership};
 use crate::types::NodeId;
 

@@ -27,7 +27,7 @@ use self::sender::RoundSender;
 use self::sizes::{payload_bytes, reply_weight};
 use super::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
 use super::early_commit::Origin;
-use super::leader_probe::LeaderProbe;
+use super::health::leader_probe::LeaderProbe;
 use super::leadership::{Leader, Leadership};
 use super::log_store::{LogProgress, LogStore};
 use super::metrics::ProposerMetrics;

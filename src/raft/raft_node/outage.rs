@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::RaftNode;
 use crate::clock::{self, Instant};
-use crate::raft::leader_probe::LeaderProbe;
+use crate::raft::health::leader_probe::LeaderProbe;
 use crate::raft::leadership::Leader;
 use crate::transport::BoxFuture;
 use crate::types::NodeId;

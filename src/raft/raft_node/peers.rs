@@ -1,7 +1,7 @@
 //! What this node has learned about other members: new addresses, rejected messages and lost entries.
 
 use super::RaftNode;
-use crate::raft::replication::lost_entries::LostEntries;
+use crate::raft::rollback::lost_entries::LostEntries;
 use crate::types::{ClusterId, NodeId};
 
 impl RaftNode {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use openraft::{Instant as _, RaftMetrics, ServerState};
 
-use crate::raft::quorum::data_members;
+use crate::raft::membership::quorum::data_members;
 use crate::raft::types::TypeConfig;
 use crate::types::{LogPosition, Member, NodeId, Term};
 

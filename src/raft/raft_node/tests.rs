@@ -26,10 +26,10 @@ use tempfile::TempDir;
 use super::*;
 use crate::raft::config::{RaftConfig, Timers};
 use crate::raft::log_store::LogConfig;
+use crate::raft::peer::address_book::AddressBook;
+use crate::raft::peer::compression::MessageCompressor;
+use crate::raft::peer::peers::Peers;
 use crate::raft::proposer::ProposeError;
-use crate::raft::replication::address_book::AddressBook;
-use crate::raft::replication::compression::MessageCompressor;
-use crate::raft::replication::peers::Peers;
 use crate::state::command::{Command, Operation};
 use crate::state::{Outcome, Principal, Txn, TxnOp};
 use crate::telemetry::Metrics;
@@ -93,7 +93,7 @@ impl CallGate {
 
 /// Whether this is a health probe, or only keeps a connection open. A gate ignores those.
 fn is_periodic(channel: Channel, message: &[u8]) -> bool {
-    use crate::raft::replication::messages::{Envelope, Form, HEAD_BYTES, Request, form};
+    use crate::raft::peer::messages::{Envelope, Form, HEAD_BYTES, Request, form};
     form(message) == Some(Form::Plain)
         && match postcard::from_bytes::<(Envelope, Request)>(&message[HEAD_BYTES..]) {
             Ok((_, Request::Health { .. })) => true,

@@ -8,9 +8,9 @@ use futures::future::join_all;
 
 use super::RaftNode;
 use crate::clock;
-use crate::raft::membership_change::Roster;
-use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::peers::{Peers, unexpected};
+use crate::raft::membership::change::Roster;
+use crate::raft::peer::messages::{Request, Response};
+use crate::raft::peer::peers::{Peers, unexpected};
 use crate::raft::types::LogId;
 use crate::raft::witness::objects::WitnessStores;
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};

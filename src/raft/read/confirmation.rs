@@ -29,9 +29,9 @@ use openraft::error::Fatal;
 
 use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
 use crate::clock;
-use crate::raft::quorum;
-use crate::raft::replication::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
-use crate::raft::replication::peers::{PeerError, unexpected};
+use crate::raft::membership::quorum;
+use crate::raft::peer::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
+use crate::raft::peer::peers::{PeerError, unexpected};
 use crate::raft::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::transport::Channel;
 use crate::types::{LogIndex, Member, NodeId};

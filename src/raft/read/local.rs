@@ -11,7 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use super::LEASE;
 use crate::clock::Uptime;
 use crate::latest_value;
-use crate::raft::replication::messages::ReadGrant;
+use crate::raft::peer::messages::ReadGrant;
 use crate::raft::types::Vote;
 
 /// This node's last grant. Clones share their state.

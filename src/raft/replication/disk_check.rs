@@ -9,7 +9,7 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 
-use super::server::PeerServer;
+use crate::raft::peer::server::PeerServer;
 use crate::raft::types::{Entry, TypeConfig};
 use crate::replica::space::{data_dir_of, no_space};
 
@@ -24,7 +24,7 @@ fn logged_bytes(entry: &Entry) -> u64 {
 }
 
 impl PeerServer {
-    pub(super) async fn check_disk_space(&self, append: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+    pub(in crate::raft) async fn check_disk_space(&self, append: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let disk = &self.state.snapshots.disk;
         self.leadership.note_checkpoint_wait(disk.is_checkpoint_waiting());
         if append.entries.is_empty() {

@@ -13,7 +13,7 @@ use crate::raft::types::TypeConfig;
 type Raft = openraft::Raft<TypeConfig, StateStore>;
 
 /// Handles an append without entries.
-pub(super) async fn respond(
+pub(in crate::raft) async fn respond(
     raft: &Raft,
     heartbeat: AppendEntriesRequest<TypeConfig>,
 ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {

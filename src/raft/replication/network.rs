@@ -21,18 +21,18 @@ use openraft::raft::{
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::time::timeout;
 
-use super::lost_entries::AckTracker;
-use super::messages::{Request, Response};
-use super::peers::{PeerError, Peers, unexpected};
 use super::pipeline;
-use super::rejections::Rejections;
 use super::snapshot_transfer::{self, OutgoingTransfers};
 use super::voter_logs::VoterLogs;
-use super::wire;
 use crate::clock::{self, Instant};
 use crate::raft::election::votes::VoteGate;
 use crate::raft::log_store::LogProgress;
+use crate::raft::peer::messages::{Request, Response};
+use crate::raft::peer::peers::{PeerError, Peers, unexpected};
+use crate::raft::peer::rejections::Rejections;
+use crate::raft::peer::wire;
 use crate::raft::read::lease::ReadLease;
+use crate::raft::rollback::lost_entries::AckTracker;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::raft::witness::adapter::{self, WitnessClient};
 use crate::replica::snapshot_store::SnapshotHandle;
@@ -144,7 +144,7 @@ impl PeerClient {
     }
 
     /// Records the response to an append.
-    pub(super) fn responded(&self, took: Duration) {
+    pub(in crate::raft) fn responded(&self, took: Duration) {
         self.was_stranded.store(false, Ordering::Relaxed);
         self.peers.contacts.responded(self.target, took);
     }

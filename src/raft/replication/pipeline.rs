@@ -15,12 +15,12 @@ use futures::{Stream, StreamExt, stream};
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
-use super::lost_entries::PendingAppend;
-use super::messages::{Request, Response, decode_conflict_hint};
 use super::network::{PeerClient, last_of};
-use super::peers::{PeerError, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
 use crate::raft::pacing::{PAUSE_MIN, RoundSpacing};
+use crate::raft::peer::messages::{Request, Response, decode_conflict_hint};
+use crate::raft::peer::peers::{PeerError, parse_response, transmission_time, unexpected};
+use crate::raft::rollback::lost_entries::PendingAppend;
 use crate::raft::types::{LogId, Responses, TypeConfig};
 use crate::transport::{Channel, Pipe};
 
@@ -202,13 +202,13 @@ mod tests {
     use openraft::error::RPCError;
     use parking_lot::Mutex;
 
-    use super::super::wire::AppendResponse;
     use super::*;
-    use crate::raft::replication::address_book::{AddressBook, MemberLocation};
-    use crate::raft::replication::compression::{MessageCompressor, MessageDecompressor};
-    use crate::raft::replication::messages::{Form, decode_request, encode_response, form};
+    use crate::raft::peer::address_book::{AddressBook, MemberLocation};
+    use crate::raft::peer::compression::{MessageCompressor, MessageDecompressor};
+    use crate::raft::peer::messages::{Form, decode_request, encode_response, form};
+    use crate::raft::peer::peers::Peers;
+    use crate::raft::peer::wire::AppendResponse;
     use crate::raft::replication::network::NetworkFactory;
-    use crate::raft::replication::peers::Peers;
     use crate::raft::replication::snapshot_transfer::{LogHolds, OutgoingTransfers, TransferMetrics};
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
     use crate::replica::clocks::Clocks;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use openraft::raft::SnapshotResponse;
 use tokio::sync::OwnedMutexGuard;
 
-use super::messages::{Request, Response, SnapshotOffer, SnapshotPart};
-use super::server::PeerServer;
 use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
 use crate::host;
 use crate::host::background;
+use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart};
+use crate::raft::peer::server::PeerServer;
 use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
@@ -27,7 +27,7 @@ impl PeerServer {
         self.state.applied().borrow().position >= offered
     }
 
-    pub(super) async fn begin_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
+    pub(in crate::raft) async fn begin_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
         if self.has_applied(&offer) {
             return Ok(Response::SnapshotProgress { received: offer.file_bytes });
         }
@@ -37,7 +37,7 @@ impl PeerServer {
         Ok(Response::SnapshotProgress { received })
     }
 
-    pub(super) async fn begin_snapshot_stream(&self, offer: SnapshotOffer) -> io::Result<Response> {
+    pub(in crate::raft) async fn begin_snapshot_stream(&self, offer: SnapshotOffer) -> io::Result<Response> {
         // Locked first, so that an installation in progress is awaited and not repeated.
         let mut receiver = self.receiver.lock().await;
         if self.has_applied(&offer) {
@@ -64,7 +64,7 @@ impl PeerServer {
         self.leadership.note_disk_check(if fits { Ok(()) } else { Err(reject(snapshots, offer.meta.last_log_id)) })
     }
 
-    pub(super) async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
+    pub(in crate::raft) async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
         self.leadership.heard();
         let snapshots = &self.state.snapshots;
         let mut receiver = self.receiver.lock().await;
@@ -79,7 +79,7 @@ impl PeerServer {
 
     /// When this returns, the snapshot's state is durable here, which the leader relies on. The log is synced because
     /// this node may have reached that state through entries that are applied but not yet flushed.
-    pub(super) async fn install_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
+    pub(in crate::raft) async fn install_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
         let response = self.adopt_snapshot(offer).await?;
         self.log.sync().await.map_err(io::Error::other)?;
         Ok(Response::SnapshotInstalled(response))

@@ -13,8 +13,8 @@ use std::time::Duration;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteResponse};
 use parking_lot::Mutex;
 
-use super::wire::VoteRequest;
 use crate::clock::{self, Instant};
+use crate::raft::peer::wire::VoteRequest;
 use crate::raft::types::{LeaderId, LogId, TypeConfig};
 use crate::types::NodeId;
 
@@ -38,7 +38,7 @@ struct GrantedVote {
 
 impl VoterLogs {
     /// Records the response to a real vote request. After a pre-vote, the voter still follows the old leader.
-    pub(super) fn record(&self, voter: NodeId, request: &VoteRequest, response: &VoteResponse<TypeConfig>) {
+    pub(in crate::raft) fn record(&self, voter: NodeId, request: &VoteRequest, response: &VoteResponse<TypeConfig>) {
         let (Some(candidates_last), Some(last)) = (request.last_log_id, response.last_log_id) else { return };
         // If two logs end in entries of the same leader, the shorter is a prefix of the longer.
         let is_prefix = last.leader_id == candidates_last.leader_id && last <= candidates_last;
@@ -54,12 +54,12 @@ impl VoterLogs {
     }
 
     /// Whether the log position from a recent vote of `voter` is still available.
-    pub(super) fn has(&self, voter: NodeId) -> bool {
+    pub(in crate::raft) fn has(&self, voter: NodeId) -> bool {
         self.votes.lock().get(&voter).is_some_and(|vote| vote.received_at.elapsed() < EVIDENCE_AGE_MAX)
     }
 
     /// The response to a step of the search, as far as the vote of `voter` shows it.
-    pub(super) fn respond(
+    pub(in crate::raft) fn respond(
         &self,
         voter: NodeId,
         request: &AppendEntriesRequest<TypeConfig>,

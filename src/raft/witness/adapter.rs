@@ -12,7 +12,7 @@ use openraft::error::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
 
 use super::state::{Engagement, WitnessState};
-use crate::raft::replication::wire::VoteRequest;
+use crate::raft::peer::wire::VoteRequest;
 use crate::raft::types::{LeaderId, LogId, Responses, TypeConfig};
 use crate::types::NodeId;
 

@@ -14,7 +14,7 @@ use super::series::{Series, Version};
 use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::leadership::Leader;
-use crate::raft::quorum::{is_voter, voters};
+use crate::raft::membership::quorum::{is_voter, voters};
 use crate::raft::types::{LeaderId, LogId, Vote};
 use crate::types::{NodeId, Term};
 

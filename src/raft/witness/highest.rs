@@ -13,9 +13,9 @@ use super::series::Series;
 use crate::host;
 use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
-use crate::raft::quorum::voters;
-use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::peers::PeerError;
+use crate::raft::membership::quorum::voters;
+use crate::raft::peer::messages::{Request, Response};
+use crate::raft::peer::peers::PeerError;
 use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 

@@ -17,7 +17,7 @@ use super::state::{Engagement, StopPhase, WitnessState};
 use crate::clock;
 use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
-use crate::raft::quorum::voters;
+use crate::raft::membership::quorum::voters;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
 use crate::types::NodeId;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::raft::config::{TICK, Timers};
-use crate::raft::quorum::{is_quorum, voters};
+use crate::raft::membership::quorum::{is_quorum, voters};
 use crate::raft::suspension::Suspension;
 use crate::raft::types::{LogId, StoredMembership};
 use crate::types::NodeId;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::quorum::witness_of;
+use crate::raft::membership::quorum::witness_of;
 use crate::raft::types::{LeaderId, LogId, StoredMembership};
 use crate::types::{LogIndex, LogPosition, Member, NodeId, Term};
 

@@ -13,7 +13,7 @@ use super::rollback::Rollback;
 use super::series::Series;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::replication::wire::VoteRequest;
+use crate::raft::peer::wire::VoteRequest;
 use crate::raft::types::{LeaderId, LogId, StoredMembership};
 use crate::types::{LogPosition, NodeId};
 

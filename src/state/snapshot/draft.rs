@@ -24,9 +24,9 @@ use super::totals::{RecordOrder, RecordTotals};
 use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
-use crate::state::backup_targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
-use crate::state::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
-use crate::state::rows::{FILE_VALUE_BYTES_MIN, ShallowRecord};
+use crate::state::internal::backup_targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
+use crate::state::internal::quotas::ENCODED_BYTES_MAX as QUOTAS_BYTES_MAX;
+use crate::state::mvcc::rows::{FILE_VALUE_BYTES_MIN, ShallowRecord};
 use crate::state::{Change, VersionedRecord};
 use crate::types::Revision;
 

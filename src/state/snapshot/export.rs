@@ -12,7 +12,7 @@ use super::references::resolve;
 use super::writer::{RecordEncoder, compressor};
 use super::{SnapshotError, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
-use crate::state::rows::LocatedRecord;
+use crate::state::mvcc::rows::LocatedRecord;
 use crate::storage::SharedValues;
 
 /// The compression of an export is estimated from this many samples, each the start of one value.

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use crate::state::rows::{FileRef, ShallowRecord};
+use crate::state::mvcc::rows::{FileRef, ShallowRecord};
 use crate::state::{Change, VersionedRecord};
 use crate::storage::Location;
 use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING};

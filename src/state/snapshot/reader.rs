@@ -29,7 +29,7 @@ use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
 use crate::encryption::{DataFile, FILE_MAGIC};
 use crate::host::io_fault;
-use crate::state::rows::{LocatedRecord, ShallowRecord};
+use crate::state::mvcc::rows::{LocatedRecord, ShallowRecord};
 use crate::state::{Level, LostValues, VersionedRecord};
 use crate::storage::SharedValues;
 

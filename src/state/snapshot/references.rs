@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::SnapshotMeta;
 use crate::state::VersionedRecord;
-use crate::state::rows::ShallowRecord;
-use crate::state::schema::owner;
+use crate::state::mvcc::rows::ShallowRecord;
+use crate::state::mvcc::schema::owner;
 use crate::storage::{Error, SharedValues};
 use crate::types::LogIndex;
 

@@ -19,9 +19,10 @@ use super::format::put_shallow;
 use super::references::{ValueFolder, resolve};
 use super::writer::{RecordEncoder, failed, write_verified};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
-use crate::state::rows::{ExternalValue, ShallowRecord};
-use crate::state::store::Store;
-use crate::state::{Level, PinnedState, StateReader, history};
+use crate::state::mvcc::history;
+use crate::state::mvcc::rows::{ExternalValue, ShallowRecord};
+use crate::state::mvcc::store::Store;
+use crate::state::{Level, PinnedState, StateReader};
 use crate::storage::{Error, Location, SharedValues, Values};
 
 fn shareable_bytes(store: &Store, level: Level) -> u64 {

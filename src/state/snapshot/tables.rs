@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::state::internal_keys::LEASE;
-use crate::state::{Change, Lease, Users, VersionedRecord, users};
+use crate::state::access::users;
+use crate::state::internal::internal_keys::LEASE;
+use crate::state::{Change, Lease, Users, VersionedRecord};
 use crate::storage::Error;
 use crate::types::LeaseId;
 

@@ -4,8 +4,8 @@
 //! Internal records come last, and count only for order and hash.
 
 use super::SnapshotMeta;
-use crate::state::backup_targets::ExtendedState;
-use crate::state::machine::may_lack_newest_record;
+use crate::state::apply::machine::may_lack_newest_record;
+use crate::state::internal::backup_targets::ExtendedState;
 use crate::state::{Change, VersionedRecord};
 use crate::types::{Key, Revision};
 

@@ -23,7 +23,7 @@ use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::codec::framed;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
-use crate::state::rows::ShallowRecord;
+use crate::state::mvcc::rows::ShallowRecord;
 use crate::state::{Level, VersionedRecord};
 
 /// Bytes handed to the operating system at once.

@@ -5,8 +5,8 @@ mod etcd_rules;
 
 use bytes::Bytes;
 
-use super::super::authorize::CLAIM_VALUE_BYTES_MAX;
-use super::super::responses::{RESPONSES_MAX, RETENTION_MS};
+use super::super::access::authorize::CLAIM_VALUE_BYTES_MAX;
+use super::super::internal::responses::{RESPONSES_MAX, RETENTION_MS};
 use super::super::*;
 use super::harness::{Harness, key, put_op};
 use crate::state::command::{Command, Operation};

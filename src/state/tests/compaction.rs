@@ -146,7 +146,7 @@ fn compaction_counts_as_running_only_while_it_can_make_progress() {
     let copy = harness.machine.pin();
     assert!(!reader.is_removing_versions());
     drop(copy);
-    let scrub_step = crate::state::compaction::CompactionHold::begin_brief(&reader.store);
+    let scrub_step = crate::state::disk::compaction::CompactionHold::begin_brief(&reader.store);
     assert!(reader.is_removing_versions());
     drop(scrub_step);
     harness.compact().unwrap();

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::super::scan::LiveScan;
+use super::super::mvcc::scan::LiveScan;
 use super::super::*;
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
 use crate::state::command::Operation;

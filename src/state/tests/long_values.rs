@@ -6,8 +6,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::super::rows::{FILE_VALUE_BYTES_MIN, decode_file_ref};
-use super::super::schema::{StorageKey, decode_record_key};
+use super::super::mvcc::rows::{FILE_VALUE_BYTES_MIN, decode_file_ref};
+use super::super::mvcc::schema::{StorageKey, decode_record_key};
+use super::super::mvcc::{schema, version_chain};
 use super::super::*;
 use super::harness::{Entry, Harness, delete, key, operation, put, records};
 use crate::state::command::{Command, Operation};

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::super::rows::PART_BYTES;
+use super::super::mvcc::rows::PART_BYTES;
 use super::super::*;
 use super::harness::{Entry, Harness, command, declared, hash_of, key, operation, records};
 use super::naive::{Leases, Map, Naive, select};

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::super::txn::KEYS_MAX;
+use super::super::apply::txn::KEYS_MAX;
 use super::super::*;
 use super::harness::key;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};

@@ -1,7 +1,7 @@
 //! Reads that happen before a write is proposed: its ranges at past revisions, and the size of its response.
 
-use super::super::responses::RESPONSE_BYTES_MAX;
-use super::super::txn::KEYS_MAX;
+use super::super::apply::txn::KEYS_MAX;
+use super::super::internal::responses::RESPONSE_BYTES_MAX;
 use super::super::*;
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
 use crate::state::command::{Command, Operation};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::harness::{Harness, declare, delete, forget, operation, put};
 use crate::state::command::Operation;
-use crate::state::schema::StorageKey;
+use crate::state::mvcc::schema::StorageKey;
 use crate::state::{Level, Slice, SliceEntry, ViewError};
 use crate::storage::{Engine, Error, Order, Scan, Write};
 use crate::types::Revision;

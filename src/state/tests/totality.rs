@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use self::commands::Generator;
+use super::super::command::txn_limits::STORABLE_BYTES_MAX;
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
-use super::super::txn_limits::STORABLE_BYTES_MAX;
 use super::super::*;
 use super::harness::{Entry, Harness, command, operation, position, put, put_op, records};
 use crate::encryption::Keyring;

@@ -2,9 +2,9 @@
 
 use super::super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::*;
-use crate::backup::layout::{Layout, REPOSITORY, cluster_name};
-use crate::backup::marker;
-use crate::backup::transfer::store_entries;
+use crate::backup::format::layout::{Layout, REPOSITORY, cluster_name};
+use crate::backup::format::marker;
+use crate::backup::store::transfer::store_entries;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_archive_is_started_again() {

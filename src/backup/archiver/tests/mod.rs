@@ -22,11 +22,11 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::backup::faults::{Fault, Faults};
-use crate::backup::layout::Kind;
-use crate::backup::manifest::Object;
-use crate::backup::seal::{Identities, OpenReader, Recipients};
-use crate::backup::segment::{SegmentReader, StateMark};
-use crate::backup::target;
+use crate::backup::format::layout::Kind;
+use crate::backup::format::manifest::Object;
+use crate::backup::format::seal::{Identities, OpenReader, Recipients};
+use crate::backup::format::segment::{SegmentReader, StateMark};
+use crate::backup::store::target;
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, SnapshotMeta};
 use crate::state::{Batch, LogContent, LogEntry, PinnedState, Principal, StateConfig, StateMachine, Txn, TxnOp};
@@ -208,7 +208,7 @@ async fn unpacked(repository: &Repository, object: &Object, keys: &Identities) -
     let sealed = repository.get(&object.name, usize::MAX).await.unwrap();
     assert_eq!(sealed.len() as u64, object.bytes);
     let mut plain = Vec::new();
-    let encrypted = crate::backup::layout::is_encrypted(&object.name);
+    let encrypted = crate::backup::format::layout::is_encrypted(&object.name);
     OpenReader::new(&sealed[..], encrypted, keys).unwrap().read_to_end(&mut plain).unwrap();
     plain
 }

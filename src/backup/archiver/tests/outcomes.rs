@@ -2,7 +2,7 @@
 
 use super::super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::*;
-use crate::backup::transfer::{store_entries, store_snapshot};
+use crate::backup::store::transfer::{store_entries, store_snapshot};
 
 /// A worker whose archive ends at entry 9, for a node with thirty entries.
 pub(super) async fn worker<'a>(

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::raft::election::votes::PROMISE;
-use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::wire::VoteRequest;
+use crate::raft::peer::messages::{Request, Response};
+use crate::raft::peer::wire::VoteRequest;
 use crate::raft::types::{LogId, Vote};
 use crate::state::RequestId;
 

@@ -3,8 +3,8 @@
 use openraft::raft::AppendEntriesRequest;
 
 use super::*;
-use crate::raft::replication::messages::{Request, Response};
-use crate::raft::replication::wire::AppendResponse;
+use crate::raft::peer::messages::{Request, Response};
+use crate::raft::peer::wire::AppendResponse;
 use crate::raft::types::{Entry, LogId, Payload, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

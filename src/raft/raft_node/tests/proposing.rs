@@ -1,8 +1,8 @@
 //! Tests of the proposer: batching, limits, deadlines, forwarding, quorum loss and leader changes.
 
 use super::*;
+use crate::raft::peer::messages::{ForwardRefusal, Request, Response};
 use crate::raft::proposer::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
-use crate::raft::replication::messages::{ForwardRefusal, Request, Response};
 use crate::state::Batch;
 use crate::types::LogIndex;
 

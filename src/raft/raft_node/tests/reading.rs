@@ -1,7 +1,7 @@
 //! Tests of read barriers: linearizability, the number of rounds, and errors.
 
 use super::*;
-use crate::raft::replication::messages::{Request, Response};
+use crate::raft::peer::messages::{Request, Response};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_reads_are_batched_into_few_read_index_requests() {

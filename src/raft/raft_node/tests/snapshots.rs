@@ -4,7 +4,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::*;
 use crate::raft::log_store::{LogMedium, MemoryLog};
-use crate::raft::replication::messages::{Request, Response, SnapshotOffer};
+use crate::raft::peer::messages::{Request, Response, SnapshotOffer};
 use crate::raft::types::Vote;
 use crate::replica::retention::IDLE_AFTER;
 use crate::state::{Level, snapshot};

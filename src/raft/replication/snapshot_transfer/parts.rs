@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::window::Window;
 use crate::clock::{self, Instant};
-use crate::raft::replication::messages::Response;
-use crate::raft::replication::peers::{PeerError, parse_response, unexpected};
+use crate::raft::peer::messages::Response;
+use crate::raft::peer::peers::{PeerError, parse_response, unexpected};
 use crate::transport::Pipe;
 
 /// The timeout for one part, and for the announcement.

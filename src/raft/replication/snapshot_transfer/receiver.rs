@@ -13,7 +13,7 @@ use super::TransferMetrics;
 use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
-use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
+use crate::raft::peer::messages::{SnapshotOffer, SnapshotPart};
 use crate::raft::types::LeaderId;
 use crate::replica::preload::{Preload, PreloadedState, Preloader};
 use crate::replica::snapshot_store::Fingerprint;

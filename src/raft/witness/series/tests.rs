@@ -391,7 +391,7 @@ async fn a_running_member_finds_the_fence_although_objects_were_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn votes_wait_for_a_slow_first_read_and_for_retries_but_not_for_a_store_that_keeps_failing() {
-    use crate::raft::replication::wire::VoteRequest;
+    use crate::raft::peer::wire::VoteRequest;
     use crate::raft::witness::state::WitnessState;
     let refuses = |series: &Arc<Series>, leadership_transfer| {
         let state = WitnessState::default();

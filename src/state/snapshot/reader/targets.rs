@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::SnapshotReader;
 use crate::state::Change;
-use crate::state::internal_keys::TARGET;
+use crate::state::internal::internal_keys::TARGET;
 use crate::state::snapshot::SnapshotError;
 use crate::state::snapshot::format::{Records, SECTION_END, SECTION_INTERNAL};
 use crate::state::snapshot::references::resolve;

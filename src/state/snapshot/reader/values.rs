@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::SnapshotReader;
-use crate::state::lost_values::{LostValues, placeholder};
-use crate::state::rows::{FileRef, ShallowRecord};
-use crate::state::schema::owner;
+use crate::state::disk::lost_values::{LostValues, placeholder};
+use crate::state::mvcc::rows::{FileRef, ShallowRecord};
+use crate::state::mvcc::schema::owner;
 use crate::state::snapshot::SnapshotError;
 use crate::state::snapshot::references::resolve;
 use crate::state::{Change, VersionedRecord, WantedValue, WantedValues};

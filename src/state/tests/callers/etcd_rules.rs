@@ -1,7 +1,7 @@
 //! What format level 10 adds for etcd's clients: shared leases, extended tokens, names, and certificate-only root.
 
 use super::*;
-use crate::state::authorize::SHARED_REVOKE_KEYS_MAX;
+use crate::state::access::authorize::SHARED_REVOKE_KEYS_MAX;
 
 impl Cluster {
     fn sharing_user(&mut self, name: &str, grants: &[&str]) -> Principal {

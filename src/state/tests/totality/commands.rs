@@ -6,8 +6,8 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::state::access::users::{CopyBatch, CopyChange, CopyStep, EntryValue, UserCopy};
 use crate::state::command::{Command, Operation};
-use crate::state::users::{CopyBatch, CopyChange, CopyStep, EntryValue, UserCopy};
 use crate::state::*;
 use crate::types::limits::{
     JSON_INTEGER_MAX, KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX,

@@ -1,0 +1,230 @@
+//! Handlers for backup targets and alarms: `/v1/backups` and `GET /v1/alarms`. Any node serves them for the whole
+//! cluster.
+
+use axum::body::Body;
+use axum::response::Response;
+use http::StatusCode;
+
+use super::members;
+use crate::api::context::Api;
+use crate::api::request::body;
+use crate::api::request::call::{Call, json};
+use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::node::{BackupChange, BackupChangeOptions};
+use crate::service::Request;
+use crate::wire::{
+    AlarmInfo, AlarmsAndFault, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
+    BackupsReply, Invalid, Problem,
+};
+
+const PATH_PREFIX: &str = "/v1/backups/";
+
+const RUN_SUFFIX: &str = "/run";
+
+/// The largest body that a request to start a backup may have. The body is ignored.
+const BODY_BYTES_MAX: usize = 1_024;
+
+/// List backup targets
+///
+/// As known to this node and the members that it is in contact with. Shows how far each archive reaches, how much data
+/// would be lost, and why a node fails to archive.
+#[utoipa::path(get, path = "/v1/backups", tag = "operations", responses(
+    (status = 200, description = "all backup targets", body = BackupsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let backups = api.service().backups.list(&call.caller).await?.into_iter().map(BackupInfo::from).collect();
+    json(StatusCode::OK, &BackupsReply { backups })
+}
+
+/// Get a backup target
+#[utoipa::path(get, path = "/v1/backups/{name}", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the backup target"),
+), responses(
+    (status = 200, description = "the backup target", body = BackupInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    json(StatusCode::OK, &BackupInfo::from(api.service().backups.get(&call.caller, name(call)).await?))
+}
+
+/// Get the restorable windows of an archive
+///
+/// A member that has the target reads the manifests in the object store. The response also has the arguments that `quorate
+/// restore` needs. It is served without a quorum too.
+#[utoipa::path(get, path = "/v1/backups/{name}/windows", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the backup target"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the windows and the full snapshots", body = BackupWindowsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no member could read the archive in time",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_windows(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let name = name(call).strip_suffix("/windows").unwrap_or_default();
+    let windows = api.service().backups.archive_windows(call.request(api, name)?).await?;
+    json(StatusCode::OK, &BackupWindowsReply::new(name, windows))
+}
+
+/// Add a backup target
+///
+/// Equivalent to a `[[backup]]` block in the configuration of every node, but stored in the cluster. The body refers to
+/// credentials and never contains them. The node first tests the object store. This initializes an empty location as a
+/// repository, even with `dry_run`. A cluster restored from a backup does not archive to the target automatically.
+#[utoipa::path(post, path = "/v1/backups", tag = "operations", params(
+    ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
+    ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
+        respond"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), request_body(content = BackupDeclaration), responses(
+    BodyErrorResponses,
+    (status = 200, description = "with dry_run: the result of the test", body = BackupChangeReply),
+    (status = 201, description = "the target was added; all members archive to it or are ready to", body = BackupChangeReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, or a \
+        member does not respond", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
+    let options = options(call, true)?;
+    let example = "{\"name\": \"main\", \"url\": \"s3://bucket/prefix\"}";
+    let block = members::read(api, call, body, example).await?;
+    change(api, call, BackupChange::Add(block), options, StatusCode::CREATED).await
+}
+
+/// Change a backup target
+///
+/// Only for targets added through the API. Given fields replace the current values, `null` restores the default, and
+/// `{}` changes nothing. The result is tested like a new target. In a cluster restored from a backup, any change, even
+/// `{}`, resumes archiving into a folder of this cluster.
+#[utoipa::path(patch, path = "/v1/backups/{name}", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the backup target"),
+    ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
+    ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
+        respond"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), request_body(content = BackupDeclaration), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the target was changed; with dry_run, the result of the test", body = BackupChangeReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: as for POST; or the target is defined in the configuration, or was \
+        changed concurrently", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
+    let options = options(call, true)?;
+    let name = name(call).to_owned();
+    let patch = members::read(api, call, body, "{\"full\": \"0 4 * * *\"}").await?;
+    change(api, call, BackupChange::Update(name, patch), options, StatusCode::OK).await
+}
+
+/// Remove a backup target
+///
+/// Only for targets added through the API. Archiving stops; the archive is kept.
+#[utoipa::path(delete, path = "/v1/backups/{name}", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the backup target"),
+    ("force" = Option<bool>, Query, description = "proceed even if a member does not respond"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the target was removed", body = BackupChangeReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the target is defined in the configuration, or a member does not respond", body = Problem, content_type = "application/problem+json"),
+    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome; 404 then means that the \
+        removal succeeded", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn delete_backup(api: &Api, call: &mut Call) -> Result<Response, Failure> {
+    let options = options(call, false)?;
+    let name = name(call).to_owned();
+    change(api, call, BackupChange::Remove(name), options, StatusCode::OK).await
+}
+
+/// The name of the backup target in the request path.
+fn name(call: &Call) -> &str {
+    call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default()
+}
+
+fn options(call: &Call, allows_dry_run: bool) -> Result<BackupChangeOptions, Invalid> {
+    let known: &[&'static str] = if allows_dry_run { &["dry_run", "force"] } else { &["force"] };
+    let query = call.query(known)?;
+    call.reject_idempotency_key()?;
+    let flag = |name| Ok::<_, Invalid>(query.flag(name)?.unwrap_or(false));
+    Ok(BackupChangeOptions { dry_run: allows_dry_run && flag("dry_run")?, force: flag("force")? })
+}
+
+async fn change(
+    api: &Api,
+    call: &Call,
+    mut change: BackupChange,
+    options: BackupChangeOptions,
+    success: StatusCode,
+) -> Result<Response, Failure> {
+    let warnings = match &mut change {
+        BackupChange::Add(block) | BackupChange::Update(_, block) => crate::wire::spelling::normalize_backup(block),
+        BackupChange::Remove(_) => Vec::new(),
+    };
+    let changed = api.service().backups.change_backups(call.request(api, (change, options))?).await?;
+    let status = if options.dry_run { StatusCode::OK } else { success };
+    let mut reply = BackupChangeReply::of(changed, options.dry_run);
+    reply.warnings.extend(warnings);
+    json(status, &reply)
+}
+
+/// Start a full backup
+///
+/// In addition to the schedule. The node that archives takes a snapshot and uploads it in the background. `GET` shows
+/// when it is complete.
+#[utoipa::path(post, path = "/v1/backups/{name}/run", tag = "operations", params(
+    ("name" = String, Path, description = "the name of the backup target"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 202, description = "the full backup was requested", body = BackupRunReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 408, description = "bad_request: the body arrived too slowly", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no node can currently archive to this target", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "value_too_large", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    let deadline = call.deadline(api)?;
+    body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
+    let path = call.head.uri.path();
+    let name = path.strip_prefix(PATH_PREFIX).and_then(|rest| rest.strip_suffix(RUN_SUFFIX)).unwrap_or_default();
+    let node =
+        api.service().backups.run_backup(Request { caller: call.caller.clone(), deadline, operation: name }).await?;
+    json(StatusCode::ACCEPTED, &BackupRunReply { name: name.to_owned(), node: node.get() })
+}
+
+/// List alarms
+///
+/// The alarms of all members, each with a recommended action.
+#[utoipa::path(get, path = "/v1/alarms", tag = "operations", responses(
+    (status = 200, description = "all active alarms", body = AlarmsAndFault),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let (alarms, silent) = api.service().monitoring.alarms(&call.caller).await?;
+    let alarms = alarms.iter().map(|raised| AlarmInfo::of(raised.member, &raised.member_name, &raised.alarm)).collect();
+    let monitoring = &api.service().monitoring;
+    let fault_revision = monitoring.fault_revision();
+    let membership_index = monitoring.membership_index();
+    let next_revision = monitoring.revision_after_skip();
+    json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision, membership_index, next_revision })
+}

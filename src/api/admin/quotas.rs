@@ -1,0 +1,160 @@
+//! Handlers for `/v1/quotas` (the whole store) and `/v1/quotas/{prefix}`. A prefix is decoded like a key.
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use http::StatusCode;
+
+use crate::api::context::Api;
+use crate::api::request::body;
+use crate::api::request::call::{Call, json};
+use crate::api::request::path::key_in;
+use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::service::{Request, SetQuota};
+use crate::wire::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
+
+const PATH_PREFIX: &str = "/v1/quotas/";
+
+/// An example body, for error messages.
+const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
+
+/// List quotas and total usage
+///
+/// Usage is the bytes of key and value of every existing key. If the whole store has no quota, its usage is counted for
+/// this request, which takes about a second per million keys.
+#[utoipa::path(get, path = "/v1/quotas", tag = "keys", params(
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the usage of the whole store, and all quotas", body = QuotasReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready: also where counting takes longer than the deadline",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let (quotas, stored_bytes) = api.service().quotas.list(call.request(api, ())?).await?;
+    let unlimited = || QuotaInfo { prefix: Bytes::new(), limit_bytes: None, used_bytes: stored_bytes, counting: false };
+    let total = quotas.get(b"").map_or_else(unlimited, Into::into);
+    json(StatusCode::OK, &QuotasReply { total, quotas: quotas.iter().map(Into::into).collect() })
+}
+
+/// Set the quota of the whole store
+///
+/// Works like a quota on a prefix.
+#[utoipa::path(put, path = "/v1/quotas", tag = "keys", params(
+    ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), request_body(content = SetQuotaRequest), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the quota is set", body = QuotaInfo),
+    (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
+        respond",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn put_total_quota(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
+    set(api, call, body, Bytes::new()).await
+}
+
+/// Remove the quota of the whole store
+#[utoipa::path(delete, path = "/v1/quotas", tag = "keys", params(
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the quota was removed; its last status", body = QuotaInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn delete_total_quota(api: &Api, call: &mut Call) -> Result<Response, Failure> {
+    remove(api, call, Bytes::new()).await
+}
+
+/// Get a quota
+#[utoipa::path(get, path = "/v1/quotas/{prefix}", tag = "keys", params(
+    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the limit and the usage", body = QuotaInfo),
+    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let quota = api.service().quotas.get(call.request(api, prefix(call)?)?).await?;
+    json(StatusCode::OK, &QuotaInfo::from(quota))
+}
+
+/// Set the quota of a prefix
+///
+/// A write that would raise the bytes of keys and values under the prefix above the limit is rejected entirely, with
+/// 507 quota_exceeded. Other writes are unaffected. Quotas can be nested, and each is enforced. Existing keys are
+/// counted while writes continue, and the response waits for the count until its deadline. Unless it is forced, a limit
+/// below the usage is rejected, or removed again if the count ends after the deadline. A cluster below format level 3
+/// is raised to it; after that, no member can be downgraded to a version without it.
+#[utoipa::path(put, path = "/v1/quotas/{prefix}", tag = "keys", params(
+    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
+    ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), request_body(content = SetQuotaRequest), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the quota is set", body = QuotaInfo),
+    (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
+    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
+        respond",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn put_quota(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
+    let prefix = prefix(call)?;
+    set(api, call, body, prefix).await
+}
+
+/// Remove a quota
+#[utoipa::path(delete, path = "/v1/quotas/{prefix}", tag = "keys", params(
+    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the quota was removed; its last status", body = QuotaInfo),
+    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn delete_quota(api: &Api, call: &mut Call) -> Result<Response, Failure> {
+    let prefix = prefix(call)?;
+    remove(api, call, prefix).await
+}
+
+/// The prefix in the path.
+fn prefix(call: &Call) -> Result<Bytes, Invalid> {
+    match call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default() {
+        "" => Err(Invalid::key("the prefix is empty; the quota of the whole store is at /v1/quotas, without a slash")),
+        raw => Ok(key_in(raw)?.into_bytes()),
+    }
+}
+
+async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Response, Failure> {
+    let force = call.query(&["force"])?.flag("force")?.unwrap_or(false);
+    call.reject_idempotency_key()?;
+    let deadline = call.deadline(api)?;
+    let buffered = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
+    let SetQuotaRequest { limit_bytes } = body::object(&buffered.bytes, EXAMPLE)?;
+    let operation = SetQuota { prefix, limit_bytes, force };
+    let quota = api.service().quotas.set(Request { caller: call.caller.clone(), deadline, operation }).await?;
+    let status = if quota.used_bytes.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
+    json(status, &QuotaInfo::from(quota))
+}
+
+async fn remove(api: &Api, call: &Call, prefix: Bytes) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    json(StatusCode::OK, &QuotaInfo::from(api.service().quotas.remove(call.request(api, prefix)?).await?))
+}

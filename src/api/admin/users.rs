@@ -1,0 +1,466 @@
+//! Handlers for `/v1/auth`: users, roles and tokens.
+//!
+//! A token's secret is returned once, to the caller that requested it. Authorization and validation are in
+//! `service::users`.
+
+use axum::body::Body;
+use axum::response::Response;
+use http::{HeaderValue, StatusCode, header};
+
+use crate::api::context::Api;
+use crate::api::request::body;
+use crate::api::request::call::{Call, json};
+use crate::api::request::path;
+use crate::api::response::counted::counted_json;
+use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::service::{AccessPatch, CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
+use crate::state::{Token, User, UserExport};
+use crate::wire::{
+    AuthReply, EnableAuthRequest, Invalid, MirroredPrefix, NewTokenReply, NewTokenRequest, PermissionsReply, Problem,
+    RoleDetails, RoleDetailsReply, RolePatch, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply,
+    UserExportPart, UserExportReply, UserExportRequest, UserInfo, UserPatch, UsersReply,
+};
+
+const USERS: &str = "/v1/auth/users/";
+const ROLES: &str = "/v1/auth/roles/";
+pub(super) const TOKENS: &str = "/v1/auth/tokens/";
+
+/// The largest body of a role. Only a few prefixes of the maximum length fit.
+const ROLE_BYTES_MAX: usize = 256 * 1024;
+
+/// The largest request for an export, and the size at which its response takes no more parts.
+const EXPORT_REQUEST_BYTES_MAX: usize = 16 * 1024;
+const EXPORT_BYTES_MAX: usize = 1024 * 1024;
+
+/// The part of the request path after `folder`: a user name, role name or token id.
+fn name<'a>(call: &'a Call, folder: &str) -> &'a str {
+    call.head.uri.path().strip_prefix(folder).unwrap_or_default()
+}
+
+fn user_name(call: &Call) -> Result<String, Invalid> {
+    decoded_name(call, USERS, "user")
+}
+
+fn role_name(call: &Call) -> Result<String, Invalid> {
+    decoded_name(call, ROLES, "role")
+}
+
+/// The name in the path, percent-decoded.
+fn decoded_name(call: &Call, folder: &str, kind: &str) -> Result<String, Invalid> {
+    let decoded = path::decode(name(call, folder).as_bytes(), false).ok();
+    let name = decoded.and_then(|bytes| String::from_utf8(bytes.into_owned()).ok());
+    name.ok_or_else(|| {
+        Invalid::request(format!("the {kind} name in the path must be percent-encoded UTF-8; write % as %25"))
+    })
+}
+
+/// A response with a new token, which caches must not store.
+fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) -> Result<Response, Failure> {
+    let NewToken { id, text, token: Token { user, expires, .. } } = new;
+    let expires_unix_ms = expires.map(|expires| expires.get());
+    let mut response = json(status, &NewTokenReply { id, user, token: text, expires_unix_ms, other_administrators })?;
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+/// Get the authentication status and the caller
+#[utoipa::path(get, path = "/v1/auth", tag = "users", responses(
+    (status = 200, description = "the current state on this node", body = AuthReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let account = api.service().users.account(call.request(api, ())?).await?;
+    json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
+}
+
+/// Get the caller's permissions
+///
+/// Returns the permissions of all roles of the caller, and the prefixes among them that a mirror makes read-only. Every
+/// user may ask. While authentication is disabled, every caller has all permissions.
+#[utoipa::path(get, path = "/v1/auth/permissions", tag = "users", responses(
+    (status = 200, description = "the current state on this node", body = PermissionsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_permissions(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let Permissions { account, is_admin, grants, mirrored } =
+        api.service().users.permissions(call.request(api, ())?).await?;
+    let RoleDetails { rights, ranges, .. } = RoleDetails::new("", &grants);
+    let reply = PermissionsReply {
+        enabled: account.auth_enabled,
+        user: account.user,
+        roles: account.roles,
+        admin: is_admin,
+        rights,
+        ranges,
+        mirrored: mirrored.into_iter().map(|prefix| MirroredPrefix { prefix }).collect(),
+        value_bytes_max: api.config().value_bytes_max as u64,
+    };
+    counted_json(api, call, &reply)
+}
+
+/// Enable authentication
+///
+/// Creates the first administrator in the same step and returns that user's token, so nobody is locked out. Of two
+/// concurrent requests, one is rejected. Requires format level 5; a cluster below that level is raised to it.
+#[utoipa::path(post, path = "/v1/auth/enable", tag = "users", request_body(content = EnableAuthRequest), responses(
+    BodyErrorResponses,
+    (status = 201, description = "authentication is enabled; the token is shown only this once", body = NewTokenReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is already enabled, or a member does not support it or \
+        does not respond",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    let EnableAuthRequest { user, token } = body::read_json(api, call, body, "{\"user\": \"root\"}").await?;
+    let (new, other_administrators) =
+        api.service().users.enable_auth(call.request(api, EnableAuth { user, token })?).await?;
+    secret(StatusCode::CREATED, new, other_administrators)
+}
+
+/// Disable authentication
+///
+/// Users, roles and tokens are kept, and apply again when authentication is enabled.
+#[utoipa::path(post, path = "/v1/auth/disable", tag = "users", responses(
+    (status = 200, description = "authentication is disabled", body = AuthReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let account = api.service().users.disable_auth(call.request(api, ())?).await?;
+    json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
+}
+
+/// Sign in with a password to get a token
+#[utoipa::path(post, path = "/v1/auth/sign-in", tag = "users", request_body(content = SignInRequest), responses(
+    BodyErrorResponses,
+    (status = 201, description = "the token is shown this once", body = NewTokenReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 401, description = "unauthenticated: unknown user or wrong password",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn sign_in(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    let example = "{\"user\": \"ada\", \"password\": \"...\"}";
+    let SignInRequest { user, password, ttl_seconds } = body::read_json(api, call, body, example).await?;
+    let new = api.service().users.sign_in(call.request(api, SignIn { user, password, ttl_seconds })?).await?;
+    secret(StatusCode::CREATED, new, Vec::new())
+}
+
+fn user_info(name: &str, user: &User) -> UserInfo {
+    UserInfo { name: name.to_owned(), roles: user.roles.clone(), has_password: user.password.is_some() }
+}
+
+/// List users
+#[utoipa::path(get, path = "/v1/auth/users", tag = "users", responses(
+    (status = 200, description = "sorted by name", body = UsersReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let users = api.service().users.list(call.request(api, ())?).await?;
+    json(StatusCode::OK, &UsersReply { users: users.iter().map(|(name, user)| user_info(name, user)).collect() })
+}
+
+/// Get a user
+#[utoipa::path(get, path = "/v1/auth/users/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the user name, percent-encoded"),
+), responses(
+    (status = 200, description = "the current state on this node", body = UserInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let name = user_name(call)?;
+    let name = name.as_str();
+    json(StatusCode::OK, &user_info(name, &api.service().users.get(call.request(api, name)?).await?))
+}
+
+/// Create or change a user
+///
+/// A name of the form `claim:CLAIM=VALUE` is a claim mapping: every JWT whose claim has that value gets its roles. A
+/// name with more than 64 characters, or with others than a-z, A-Z, 0-9, '.', '_' and '-', requires format level 9.
+#[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the user name, percent-encoded: 1 to 255 bytes without spaces"),
+), request_body(content = SetUserRequest), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the state after the change", body = UserInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found: a role", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no administrator would be left, or the format level is too low",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    let SetUserRequest { roles, password } = body::read_json(api, call, body, "{\"roles\": [\"reader\"]}").await?;
+    let name = user_name(call)?;
+    let name = name.as_str();
+    let user = api.service().users.set_user(call.request(api, SetUser { name, roles, password })?).await?;
+    json(StatusCode::OK, &user_info(name, &user))
+}
+
+/// Grant and revoke roles of a user
+///
+/// The change is atomic, and keeps the roles that it does not name. Concurrent changes therefore never overwrite
+/// each other. Requires format level 10.
+#[utoipa::path(patch, path = "/v1/auth/users/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the user name, percent-encoded"),
+), request_body(content = UserPatch), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the state after the change", body = UserInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the user lacks one of the roles to revoke, the user to create exists, \
+        no administrator would be left, or the format level is too low",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn patch_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    let UserPatch { grant, revoke, password, create } =
+        body::read_json(api, call, body, r#"{"grant": ["reader"]}"#).await?;
+    let name = user_name(call)?;
+    let patch = AccessPatch { name: &name, create, grant, revoke };
+    let user = api.service().users.patch_user(call.request(api, (patch, password))?).await?;
+    json(StatusCode::OK, &user_info(&name, &user))
+}
+
+/// Delete a user and its tokens
+#[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the user name, percent-encoded"),
+), responses(
+    (status = 200, description = "deleted; its last state", body = UserInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no administrator would be left",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let name = user_name(call)?;
+    let name = name.as_str();
+    json(StatusCode::OK, &user_info(name, &api.service().users.remove_user(call.request(api, name)?).await?))
+}
+
+/// List roles
+#[utoipa::path(get, path = "/v1/auth/roles", tag = "users", responses(
+    (status = 200, description = "sorted by name", body = RoleDetailsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let roles = api.service().users.roles(call.request(api, ())?).await?;
+    json(
+        StatusCode::OK,
+        &RoleDetailsReply { roles: roles.iter().map(|(name, grants)| RoleDetails::new(name, grants)).collect() },
+    )
+}
+
+/// Get a role
+#[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the role name, percent-encoded"),
+), responses(
+    (status = 200, description = "the current state on this node", body = RoleDetails),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let name: &str = &role_name(call)?;
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.role(call.request(api, name)?).await?))
+}
+
+/// Create or change a role
+///
+/// The change applies at once to all users with the role, and to their open watches. It replaces both `rights` and
+/// `ranges`. Permissions on single keys and ranges require format level 9.
+#[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the role name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
+), request_body(content = RoleRights), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the state after the change", body = RoleDetails),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    let buffered = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
+    let rights: RoleRights =
+        body::object(&buffered.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
+    let name: &str = &role_name(call)?;
+    let grants = rights.into_grants();
+    json(
+        StatusCode::OK,
+        &RoleDetails::new(name, &api.service().users.set_role(call.request(api, (name, grants))?).await?),
+    )
+}
+
+/// Grant and revoke permissions of a role
+///
+/// The change is atomic, and keeps the permissions that it does not name. Concurrent changes therefore never overwrite
+/// each other. Requires format level 10.
+#[utoipa::path(patch, path = "/v1/auth/roles/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the role name, percent-encoded"),
+), request_body(content = RolePatch), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the state after the change", body = RoleDetails),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the role lacks one of the permissions to revoke, the role to create exists, \
+        or the format level is too low",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn patch_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    let buffered = body::read_audited(api, call, body, 2 * ROLE_BYTES_MAX).await?;
+    let RolePatch { grant, revoke, create } =
+        body::object(&buffered.bytes, r#"{"grant": {"rights": [{"right": "read", "prefix": "config/"}]}}"#)?;
+    let name: &str = &role_name(call)?;
+    let patch = AccessPatch { name, create, grant: grant.into_grants(), revoke: revoke.into_grants() };
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.patch_role(call.request(api, patch)?).await?))
+}
+
+/// Delete a role and remove it from its users
+#[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
+    ("name" = String, Path, description = "the role name, percent-encoded"),
+), responses(
+    (status = 200, description = "deleted; its last state", body = RoleDetails),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn delete_role(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let name: &str = &role_name(call)?;
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.remove_role(call.request(api, name)?).await?))
+}
+
+fn token_info(id: String, token: Token) -> TokenInfo {
+    let Token { user, note, expires, .. } = token;
+    TokenInfo { id, user, note, expires_unix_ms: expires.map(|expires| expires.get()) }
+}
+
+/// List tokens
+///
+/// Your own; an administrator sees all.
+#[utoipa::path(get, path = "/v1/auth/tokens", tag = "users", responses(
+    (status = 200, description = "the tokens, without their secrets", body = TokensReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let tokens = api.service().users.tokens(call.request(api, ())?).await?;
+    json(StatusCode::OK, &TokensReply { tokens: tokens.into_iter().map(|(id, token)| token_info(id, token)).collect() })
+}
+
+/// Create a token
+///
+/// A user can create tokens for itself, which expire no later than the token of the request. An administrator can
+/// create tokens for any user.
+#[utoipa::path(post, path = "/v1/auth/tokens", tag = "users", request_body(content = NewTokenRequest), responses(
+    BodyErrorResponses,
+    (status = 201, description = "the token is shown this once", body = NewTokenReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found: the user", body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    let NewTokenRequest { user, ttl_seconds, note } = body::read_json(api, call, body, "{\"user\": \"ada\"}").await?;
+    let new = api.service().users.create_token(call.request(api, CreateToken { user, ttl_seconds, note })?).await?;
+    secret(StatusCode::CREATED, new, Vec::new())
+}
+
+/// Revoke a token
+///
+/// A user can revoke its own tokens. An administrator can revoke any token.
+#[utoipa::path(delete, path = "/v1/auth/tokens/{id}", tag = "users", params(
+    ("id" = String, Path, description = "the token id, which is also part of the token"),
+), responses(
+    (status = 200, description = "the token was revoked", body = TokenInfo),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no administrator would be left who can sign in",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn delete_token(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let id = name(call, TOKENS);
+    json(StatusCode::OK, &token_info(id.to_owned(), api.service().users.revoke_token(call.request(api, id)?).await?))
+}
+
+/// Get the version of all users, roles and tokens
+///
+/// A mirror that copies users polls this. The response has no parts, so it reveals no hash and is not audited.
+#[utoipa::path(get, path = "/v1/auth/export", tag = "users", responses(
+    (status = 200, description = "the version, by a linearizable read", body = UserExportReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled, or the format level is below 12",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_export_version(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    export(api, call, None).await
+}
+
+/// Export users, roles and tokens with their hashes
+///
+/// For a mirror that copies users. It needs an administrator, and is audited. A response has about 1 MiB of the parts
+/// that the caller lacks; the caller repeats the request until it has all parts of one version.
+#[utoipa::path(post, path = "/v1/auth/export", tag = "users", request_body(content = UserExportRequest), responses(
+    BodyErrorResponses,
+    (status = 200, description = "the version and some parts, by a linearizable read", body = UserExportReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled, or the format level is below 12",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn export_users(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
+    call.query(&[])?;
+    call.reject_idempotency_key()?;
+    // The digests would only fill the audit log.
+    let buffered = body::read(body, EXPORT_REQUEST_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
+    let UserExportRequest { known } = body::object(&buffered.bytes, "{\"known\": []}")?;
+    export(api, call, Some(known)).await
+}
+
+async fn export(api: &Api, call: &Call, known: Option<Vec<String>>) -> Result<Response, Failure> {
+    let exported = api.service().users.export(call.request(api, ())?).await?;
+    let parts = known.map(|known| exported.export.changed_parts(&known, EXPORT_BYTES_MAX)).unwrap_or_default();
+    let reply = UserExportReply {
+        format: UserExport::FORMAT,
+        cluster_id: exported.cluster.get(),
+        copied_from: exported.copied_from.iter().map(|cluster| cluster.get()).collect(),
+        version: exported.export.version(),
+        parts: parts.iter().map(|(index, data)| UserExportPart::new(*index, data)).collect(),
+    };
+    let mut response = counted_json(api, call, &reply)?;
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}

@@ -1,0 +1,5 @@
+//! The handlers for leases, locks and elections.
+
+pub(super) mod leases;
+pub(super) mod lock_list;
+pub(super) mod locks;

@@ -1,0 +1,76 @@
+//! `GET /v1/digest`: a hash of a key range, to compare two stores without transferring them.
+//!
+//! Equal keys and values give the same hash, whatever their revisions and the server version.
+
+use axum::response::Response;
+use http::StatusCode;
+
+use super::kv::selector_of;
+use crate::api::context::Api;
+use crate::api::request::call::{Call, json};
+use crate::api::request::freshness;
+use crate::api::response::problem::Failure;
+use crate::node::{DigestScope, ReadError};
+use crate::types::limits::KEY_BYTES_MAX;
+use crate::types::{self, KeyRange};
+use crate::wire::{ConfirmedDigest, DigestReply, Problem, Selector};
+
+const PARAMETERS: &[&str] =
+    &["prefix", "start", "end", "skip", "limit", "confirm", "consistency", "max_staleness", "min_revision", "revision"];
+
+/// The most keys that one digest covers, and the default.
+const KEYS_MAX: u64 = 100_000;
+const KEYS_DEFAULT: u64 = 10_000;
+
+/// Hash a range of keys
+///
+/// One hash of the first keys of a range and their values, at one revision. Two clusters with the same keys and values
+/// return the same hash. Revisions, versions and leases are ignored. To continue, set `start` to `last` followed by a
+/// zero byte.
+#[utoipa::path(get, path = "/v1/digest", tag = "keys", params(
+    ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
+    ("start" = Option<String>, Query, description = "the inclusive lower bound"),
+    ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
+    ("skip" = Option<u64>, Query, description = "ignore this many leading bytes of each key, to compare keys under \
+        different prefixes"),
+    ("limit" = Option<u64>, Query, description = "maximum number of keys, 1 to 100,000; 10,000 by default. Fewer may \
+        be read if values are large"),
+    ("confirm" = Option<bool>, Query, description = "respond with 503 unless a majority of the voters has the same \
+        hash; false by default"),
+    ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
+    ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
+    ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
+    ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
+    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
+    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+), responses(
+    (status = 200, description = "the digest", body = DigestReply),
+    (status = 400, description = "bad_request, invalid_range",
+        body = Problem, content_type = "application/problem+json"),
+    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready, stale_beyond_bound",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(in crate::api) async fn get_digest(api: &Api, call: &mut Call) -> Result<Response, Failure> {
+    let query = call.query(PARAMETERS)?;
+    let freshness = freshness::parse(&query, call.prefers("local"))?;
+    let range = match selector_of(&query, false)?.map(Selector::into_state).transpose()? {
+        Some(types::Selector::Range(range)) => range,
+        Some(types::Selector::Key(key)) => KeyRange::single(&key),
+        None => KeyRange::all(),
+    };
+    let skip = query.number("skip", 0..=KEY_BYTES_MAX as u64)?.unwrap_or_default() as usize;
+    let limit = query.number("limit", 1..=KEYS_MAX)?.unwrap_or(KEYS_DEFAULT) as usize;
+    let confirms = query.flag("confirm")?.unwrap_or(false);
+    let deadline = call.deadline(api)?;
+    let view = call.read(api, freshness, Some((&range).into())).await?;
+    let revision = view.revision();
+    let scope = DigestScope { at: revision, range, skip, keys: limit };
+    let read = move || Ok((scope.read(&view).map_err(ReadError::from)?, scope));
+    let (digest, scope) = api.service().scan::<_, Failure>(Some(deadline), read).await?;
+    let confirmed = match confirms {
+        true => Some(Box::pin(api.service().maintenance.confirm_digest(scope, &digest, deadline)).await?),
+        false => None,
+    };
+    json(StatusCode::OK, &ConfirmedDigest { reply: DigestReply::from_state(revision, digest), confirmed })
+}

@@ -1,0 +1,8 @@
+//! Restores the state at a point of an archive: plans, downloads and replays it.
+
+pub(crate) mod catch_up;
+pub(crate) mod mismatches;
+pub mod plan;
+pub mod point_in_time;
+pub mod rebuild;
+pub mod stage;

@@ -1,0 +1,183 @@
+//! `doctor`: collects latencies, fsync times and clocks from the members, and prints a diagnosis.
+//!
+//! Each member is asked directly, at an `--endpoint` or at its advertised URL. An unknown value is a dash or `null`.
+//! Nothing is changed.
+
+mod bundle;
+mod diagnosis;
+mod expiry;
+mod production;
+mod report;
+mod standby;
+mod upgrade;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use self::diagnosis::{Diagnosis, MemberReport};
+use self::expiry::CertificateExpiry;
+use crate::cli::Failure;
+use crate::cli::output::{Format, Output, heading};
+use crate::cli::support::connect::Global;
+use crate::cli::support::fields::time;
+use crate::clock;
+use crate::wire::ClusterReply;
+
+/// Diagnose the cluster: network latency, disks, clocks and zones
+///
+/// Each member reports its round-trip times to the others, its fsync time, its clock and its Raft timers. COMMIT is the
+/// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
+/// member's clock minus this machine's, with the margin of error. With TLS, it shows when each member's certificate and
+/// its CA expire. Warnings do not change the exit code.
+///
+/// With the admin permission, it also checks the backup targets and --local-reads, and COMMIT includes the members
+/// that have that flag. It then checks for each mirror that the source's applications could use this cluster after a
+/// switchover or a failover.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate doctor --output json\n  quorate doctor --bundle support.tar.gz")]
+pub(in crate::cli) struct Doctor {
+    /// Write a support bundle to this new .tar.gz file instead; '-' is standard output
+    ///
+    /// The bundle has the status, metrics, alarms and settings of every member, and the diagnosis. It has no tokens,
+    /// passwords, private keys or stored values. A request that fails is recorded in the bundle, and the others go on.
+    /// The command takes at most about three times --timeout, and fails only if no node reports its status
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+}
+
+impl Doctor {
+    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        if let Some(path) = &self.bundle {
+            return Box::pin(bundle::run(global, path)).await;
+        }
+        let client = global.client()?;
+        let overview = client.cluster_overview().await?.value;
+        let reports = collect_reports(global, &overview.cluster).await?;
+        // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
+        let is_admin = |report: &MemberReport| {
+            report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some()
+        };
+        let is_admin = reports.values().any(is_admin);
+        let backups = if is_admin { Box::pin(client.backups()).await.ok() } else { None };
+        let mut diagnosis = report::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
+        if is_admin {
+            Box::pin(standby::check(&client, &mut diagnosis)).await;
+        }
+        let mut out = global.out();
+        match out.format {
+            Format::Json => out.json(&diagnosis)?,
+            Format::Text => show(&mut out, &diagnosis)?,
+        }
+        out.finish()
+    }
+}
+
+/// The status of each node that responds at an endpoint or at a member's URL, by that URL.
+async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<String, MemberReport>, Failure> {
+    let mut found = fetch_reports(global, global.endpoints()?.iter()).await?;
+    let of_cluster = found.values().filter(|report| report.status.cluster_id == cluster.cluster_id);
+    let responded: Vec<u64> = of_cluster.map(|report| report.status.id).collect();
+    let missing = cluster.members.iter().filter(|member| !responded.contains(&member.id));
+    let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
+    found.extend(fetch_reports(global, urls).await?);
+    Ok(found)
+}
+
+async fn fetch_reports(
+    global: &Global,
+    urls: impl Iterator<Item = &String>,
+) -> Result<BTreeMap<String, MemberReport>, Failure> {
+    let clients: Vec<_> =
+        urls.map(|url| global.client_once(url).map(|client| (url, client))).collect::<Result<_, _>>()?;
+    let requests = clients.iter().map(|(url, client)| async move {
+        // The first request opens the connection, so that the second measures only a round trip.
+        client.status().await.ok()?;
+        let sent = clock::now();
+        let sent_wall = clock::wall();
+        let status = client.status().await.ok()?.value;
+        let took = sent.elapsed();
+        let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
+        // A denied request would appear in the audit log.
+        let is_admin = client.permissions().await.is_ok_and(|response| response.value.admin);
+        let text = if is_admin { client.document("/v1/settings", |_| Ok(())).await.ok() } else { None };
+        let settings = text.and_then(|text| serde_json::from_str(&text).ok());
+        let metrics = client.document("/metrics", |_| Ok(())).await.unwrap_or_default();
+        let expiry = CertificateExpiry::from_metrics(&metrics);
+        Some(((*url).clone(), MemberReport { status, settings, expiry, local_time, clock_error: took / 2 }))
+    });
+    Ok(join_all(requests).await.into_iter().flatten().collect())
+}
+
+fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
+    let mut rows = vec![["NAME", "ROLE", "ZONE", "FSYNC", "CLOCK", "COMMIT", "VERSION"].map(str::to_owned).to_vec()];
+    for member in &diagnosis.members {
+        let clock = member.clock_offset_ms.zip(member.clock_error_ms);
+        rows.push(vec![
+            member.name.clone(),
+            member.role.to_owned(),
+            dash(Some(member.zone.clone()).filter(|zone| !zone.is_empty())),
+            millis(member.fsync_ms),
+            dash(clock.map(|(offset, error)| format!("{offset:+.0} ± {error:.0} ms"))),
+            millis(member.commit_ms),
+            dash(member.version.clone()),
+        ]);
+    }
+    out.table(&rows)?;
+    out.line("")?;
+    let mut rows = vec![vec!["RTT TO".to_owned()]];
+    rows[0].extend(diagnosis.members.iter().map(|member| member.name.clone()));
+    for (from, times) in diagnosis.members.iter().zip(&diagnosis.rtt_ms) {
+        let mut row = vec![from.name.clone()];
+        row.extend(times.iter().map(|time| millis(*time)));
+        rows.push(row);
+    }
+    out.table(&rows)?;
+    out.line("")?;
+    show_expiries(out, diagnosis)?;
+    if let Some(timers) = &diagnosis.timers {
+        out.line(&format!(
+            "timers: heartbeat {} ms, election {} to {} ms; suitable for round trips of up to {} ms",
+            timers.heartbeat_ms,
+            timers.election_min_ms,
+            timers.election_max_ms,
+            diagnosis::suitable_rtt(timers).as_millis()
+        ))?;
+    }
+    if let Some(witness) = &diagnosis.witness {
+        out.line(witness)?;
+    }
+    for mirror in &diagnosis.mirrors {
+        out.line(&mirror.summary)?;
+    }
+    for warning in &diagnosis.warnings {
+        out.line(&format!("warning: {}", warning.text))?;
+    }
+    if diagnosis.warnings.is_empty() {
+        out.line("no warnings")?;
+    }
+    Ok(())
+}
+
+/// Shows nothing for a cluster without TLS.
+fn show_expiries(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
+    if diagnosis.members.iter().all(|member| member.expiry == CertificateExpiry::default()) {
+        return Ok(());
+    }
+    let mut rows = vec![heading(&["NAME", "CERTIFICATE EXPIRES", "CA EXPIRES"])];
+    for member in &diagnosis.members {
+        rows.push(vec![member.name.clone(), dash(member.expiry.node.map(time)), dash(member.expiry.ca.map(time))]);
+    }
+    out.table(&rows)?;
+    out.line("")
+}
+
+fn dash(value: Option<String>) -> String {
+    value.unwrap_or_else(|| "-".to_owned())
+}
+
+fn millis(value: Option<f64>) -> String {
+    dash(value.map(|value| format!("{value:.1} ms")))
+}

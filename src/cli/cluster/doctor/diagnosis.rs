@@ -1,0 +1,422 @@
+//! Computes the estimates and warnings of `doctor` from what the members reported.
+//!
+//! It makes no requests. A result that depends on an unknown value is unknown. Commit estimates count only the network
+//! and the disks; the rest is a fraction of a millisecond without load.
+
+mod certificates;
+mod local_reads;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::expiry::CertificateExpiry;
+use super::upgrade;
+use crate::cli::server::etcd_data::quoted;
+use crate::node::{SecuritySettings, advised_rtt};
+use crate::types::redact_url;
+use crate::wire::{
+    ClusterReply, CopiedCounts, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource,
+};
+
+/// The minimum election timeout should be at least this many round trips.
+const ELECTION_PER_RTT: u64 = 10;
+
+/// Larger clock differences cause a warning: timestamps shown to clients, and leases after a failover, are off by as
+/// much. No guarantee depends on the clocks agreeing.
+const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
+
+/// The status that a member reported, and when.
+pub(super) struct MemberReport {
+    pub(super) status: StatusReply,
+    /// `None` without the admin permission.
+    pub(super) settings: Option<SettingsReport>,
+    pub(super) expiry: CertificateExpiry,
+    /// This machine's time since the Unix epoch, halfway between the request and the response.
+    pub(super) local_time: Duration,
+    /// Half the request's duration, which bounds the error of the clock offset.
+    pub(super) clock_error: Duration,
+}
+
+/// The state of the cluster, as far as its members reported it.
+#[derive(Debug, Serialize)]
+pub(super) struct Diagnosis {
+    cluster_id: u64,
+    term: u64,
+    leader: Option<u64>,
+    pub(super) members: Vec<MemberDiagnosis>,
+    /// Round-trip times in milliseconds: a row for each member that measures, in the order of `members`.
+    pub(super) rtt_ms: Vec<Vec<Option<f64>>>,
+    /// The Raft timers, if all members that responded use the same ones.
+    pub(super) timers: Option<Timers>,
+    /// The status of the witness, as a sentence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) witness: Option<String>,
+    /// The mirrors that were checked as standbys.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) mirrors: Vec<MirrorDiagnosis>,
+    pub(super) warnings: Vec<Warning>,
+}
+
+/// Whether a mirror copies users.
+#[derive(Debug, Serialize)]
+pub(super) struct MirrorDiagnosis {
+    pub(super) name: String,
+    /// `null` unless it does.
+    pub(super) copied: Option<CopiedCounts>,
+    /// The same as a sentence.
+    #[serde(skip)]
+    pub(super) summary: String,
+}
+
+/// The diagnosis of one member.
+#[derive(Debug, Serialize)]
+pub(super) struct MemberDiagnosis {
+    id: u64,
+    pub(super) name: String,
+    pub(super) role: &'static str,
+    pub(super) zone: String,
+    /// Whether the member responded.
+    answers: bool,
+    pub(super) version: Option<String>,
+    pub(super) fsync_ms: Option<f64>,
+    /// The member's clock minus this machine's, and the margin of error.
+    pub(super) clock_offset_ms: Option<f64>,
+    pub(super) clock_error_ms: Option<f64>,
+    /// How long a write takes if this member leads; `null` for learners and where too little is known.
+    pub(super) commit_ms: Option<f64>,
+    #[serde(flatten)]
+    pub(super) expiry: CertificateExpiry,
+}
+
+/// The name of the alarm for disabled authentication, and the code of its warning.
+const OPEN_ACCESS: &str = "open_access";
+
+/// The same for a node of another cluster.
+const OTHER_CLUSTER: &str = "other_cluster";
+
+/// A problem that needs the operator's attention.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Warning {
+    /// A stable identifier for scripts.
+    pub(super) code: &'static str,
+    /// The message for the operator.
+    pub(super) text: String,
+}
+
+/// Diagnoses a cluster from the reports of the nodes at these URLs, which may belong to other clusters.
+pub(super) fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>) -> Diagnosis {
+    let mut members = BTreeMap::new();
+    let mut warnings = Vec::new();
+    for (url, report) in nodes {
+        let status = &report.status;
+        if status.cluster_id == cluster.cluster_id {
+            members.insert(status.id, report);
+        } else if status.cluster_id != 0 {
+            let text = format!(
+                "{} at {} belongs to cluster {}, not to cluster {}, so clients see two different stores; see \
+                 docs/runbooks.md#two-clusters-share-addresses",
+                status.name,
+                redact_url(&url),
+                status.cluster_id,
+                cluster.cluster_id
+            );
+            warnings.push(Warning { code: OTHER_CLUSTER, text });
+        }
+    }
+    let mut diagnosis = diagnose(cluster, &members);
+    diagnosis.warnings.splice(..0, warnings);
+    diagnosis
+}
+
+fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
+    let members = &cluster.members;
+    let rtt_ms: Vec<Vec<_>> =
+        members.iter().map(|from| members.iter().map(|to| measured_rtt(reports, from.id, to.id)).collect()).collect();
+    let diagnoses: Vec<MemberDiagnosis> =
+        members.iter().map(|member| diagnose_member(cluster, reports, member)).collect();
+    let mut timers: Vec<Timers> = Vec::new();
+    for report in reports.values() {
+        if !timers.contains(&report.status.timers) {
+            timers.push(report.status.timers);
+        }
+    }
+    let mut warnings = Vec::new();
+    warn_of_unreachable(&mut warnings, cluster, &diagnoses);
+    warn_of_voters(&mut warnings, cluster);
+    warn_of_timers(&mut warnings, cluster, reports, &timers);
+    warn_of_clocks(&mut warnings, &diagnoses);
+    warnings.extend(upgrade::warning(cluster, reports));
+    warnings.extend(local_reads::warning(cluster, reports));
+    let mut alarms = reports.values().flat_map(|report| &report.status.alarms);
+    if let Some(alarm) = alarms.find(|alarm| alarm.name == OPEN_ACCESS) {
+        let text = format!("{}: {}; {}", alarm.node, alarm.detail, alarm.action);
+        warnings.push(Warning { code: OPEN_ACCESS, text });
+    }
+    warn_of_alarms(&mut warnings, reports);
+    warnings.extend(certificates::warnings(reports));
+    warnings.extend(security_warning(reports));
+    warnings.extend(reports.values().filter_map(etcd_warning));
+    Diagnosis {
+        cluster_id: cluster.cluster_id,
+        term: cluster.term,
+        leader: cluster.leader,
+        members: diagnoses,
+        rtt_ms,
+        timers: Some(timers).filter(|timers| timers.len() == 1).and_then(|timers| timers.first().copied()),
+        witness: None,
+        mirrors: Vec::new(),
+        warnings,
+    }
+}
+
+fn diagnose_member(
+    cluster: &ClusterReply,
+    reports: &BTreeMap<u64, MemberReport>,
+    member: &MemberInfo,
+) -> MemberDiagnosis {
+    let report = reports.get(&member.id);
+    let offset = report.and_then(|report| {
+        let theirs = report.status.time_unix_ms? as f64;
+        Some(theirs - report.local_time.as_secs_f64() * 1e3)
+    });
+    // Add 1 ms, because members report their time in whole milliseconds.
+    let error = report.map(|report| report.clock_error.as_secs_f64() * 1e3 + 1.0);
+    let role = match member.role {
+        MemberRole::Voter if cluster.leader == Some(member.id) => "leader",
+        MemberRole::Voter => "voter",
+        MemberRole::Learner => "learner",
+    };
+    MemberDiagnosis {
+        id: member.id,
+        name: member.name.clone(),
+        role,
+        zone: member.zone.clone(),
+        answers: report.is_some(),
+        version: upgrade::program(member, report).map(|program| program.version),
+        fsync_ms: report.and_then(|report| report.status.fsync_ms),
+        clock_offset_ms: offset,
+        clock_error_ms: error.filter(|_| offset.is_some()),
+        commit_ms: commit_ms(cluster, reports, member),
+        expiry: report.map(|report| report.expiry).unwrap_or_default(),
+    }
+}
+
+/// The round-trip time that one member has measured to another.
+fn measured_rtt(reports: &BTreeMap<u64, MemberReport>, from: u64, to: u64) -> Option<f64> {
+    let peers = &reports.get(&from)?.status.peers;
+    peers.iter().find(|peer| peer.id == to)?.rtt_ms
+}
+
+/// The round-trip time between two members, whichever has measured it.
+fn rtt_between(reports: &BTreeMap<u64, MemberReport>, one: u64, other: u64) -> Option<f64> {
+    measured_rtt(reports, one, other).or_else(|| measured_rtt(reports, other, one))
+}
+
+/// Estimates the commit latency with this voter as leader: the time until a majority, including it, has fsynced.
+fn commit_ms(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, leader: &MemberInfo) -> Option<f64> {
+    if leader.role != MemberRole::Voter {
+        return None;
+    }
+    let fsync = |id: u64| reports.get(&id).and_then(|report| report.status.fsync_ms);
+    // With several voters, a commit also waits for each member with local reads.
+    let readers = local_reads::readers(cluster, reports);
+    let readers = readers.filter_map(|reader| Some(rtt_between(reports, leader.id, reader.id)? + fsync(reader.id)?));
+    let own = fsync(leader.id)?;
+    let voters = voters(cluster);
+    let mut others: Vec<f64> = voters
+        .iter()
+        .filter(|voter| voter.id != leader.id)
+        .filter_map(|voter| Some(rtt_between(reports, leader.id, voter.id)? + fsync(voter.id)?))
+        .collect();
+    others.sort_by(f64::total_cmp);
+    match majority(voters.len()) - 1 {
+        0 => Some(own),
+        needed => others.get(needed - 1).map(|slowest| readers.fold(slowest.max(own), f64::max)),
+    }
+}
+
+fn voters(cluster: &ClusterReply) -> Vec<&MemberInfo> {
+    cluster.members.iter().filter(|member| member.role == MemberRole::Voter).collect()
+}
+
+fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+fn warn_of_unreachable(warnings: &mut Vec<Warning>, cluster: &ClusterReply, diagnoses: &[MemberDiagnosis]) {
+    if cluster.view == ViewSource::Local {
+        let text = "no leader answers; this is the local view of the node that was asked".to_owned();
+        warnings.push(Warning { code: "no_leader", text });
+    }
+    for (member, diagnosis) in cluster.members.iter().zip(diagnoses).filter(|(_, diagnosis)| !diagnosis.answers) {
+        let name = &diagnosis.name;
+        let text = match member.client_url.as_str() {
+            "" => format!("{name} can't be asked, because its client URL is unknown; add it to --endpoint"),
+            url => format!("{name} does not answer at {url} from here; values that depend on it are unknown"),
+        };
+        warnings.push(Warning { code: "no_answer", text });
+    }
+    for member in cluster.members.iter().filter(|member| !member.reachable) {
+        let text = format!("{} can't be reached by the other members", member.name);
+        warnings.push(Warning { code: "unreachable", text });
+    }
+}
+
+fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberReport>) {
+    let meanings =
+        [("replica_quarantined", "is quarantined, and serves nothing"), ("replica_mismatch", "has found a difference")];
+    for status in reports.values().map(|report| &report.status) {
+        for (code, meaning) in
+            meanings.into_iter().filter(|(code, _)| status.alarms.iter().any(|one| one.name == *code))
+        {
+            warnings.push(Warning { code, text: format!("{} {meaning}; see 'quorate verify --status'", status.name) });
+        }
+        for code in [
+            OTHER_CLUSTER,
+            "member_forgot",
+            "certificate_rejected",
+            "backup_broken",
+            "disk_stalled",
+            "encryption_key_unavailable",
+            "log_missing",
+            "witness_engaged",
+            "witness_unreachable",
+        ] {
+            for alarm in status.alarms.iter().filter(|alarm| alarm.name == code) {
+                warnings.push(Warning { code, text: format!("{}: {}; {}", status.name, alarm.detail, alarm.action) });
+            }
+        }
+    }
+}
+
+/// Members of an earlier release are missing from the alarm, so their settings are compared here.
+fn security_warning(reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+    let mut members = BTreeMap::new();
+    for report in reports.values() {
+        let settings = report.settings.as_ref().map(|reply| SecuritySettings::of(&reply.settings));
+        members.insert(report.status.name.clone(), settings.unwrap_or_default());
+    }
+    let code = SecuritySettings::ALARM;
+    let alarm = reports.values().flat_map(|report| &report.status.alarms).find(|alarm| alarm.name == code);
+    let detail = SecuritySettings::differences(&members, false).or_else(|| Some(alarm?.detail.clone()))?;
+    let text = format!("the members' security settings differ: {detail}; {}", SecuritySettings::ACTION);
+    Some(Warning { code, text })
+}
+
+fn etcd_warning(report: &MemberReport) -> Option<Warning> {
+    let name = &report.status.name;
+    let dir = report.settings.as_ref()?.unretired_etcd_dir.as_ref()?;
+    let dir = quoted(dir.as_ref());
+    let text = format!(
+        "etcd can still start on {name}, and would lack all writes since the migration; run this there: quorate \
+         migrate --retire-etcd --from {dir}"
+    );
+    Some(Warning { code: "etcd_not_retired", text })
+}
+
+fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
+    let voters = voters(cluster);
+    let has_witness = cluster.quorum.voters > voters.len() as u64;
+    let count = voters.len() + usize::from(has_witness);
+    let needed = majority(count);
+    if count > 0 && count.is_multiple_of(2) {
+        let text = match count {
+            _ if has_witness => {
+                "a witness is for 2 or 4 voters; add a voter, or run 'quorate member remove witness'".to_owned()
+            }
+            2 => "2 voters tolerate no failure; use one or three, or add a witness".to_owned(),
+            _ => format!(
+                "{count} voters tolerate the loss of {}, no more than {} voters would; add a voter, or make one a learner",
+                count - needed,
+                count - 1
+            ),
+        };
+        warnings.push(Warning { code: "even_voters", text });
+    }
+    let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
+    for voter in voters.iter().filter(|voter| !voter.zone.is_empty()) {
+        *zones.entry(&voter.zone).or_default() += 1;
+    }
+    if zones.len() == 2 && zones.values().sum::<usize>() == count {
+        let text = "the voters are in two zones; with one or two in each and a bucket as the witness, either zone can \
+                    fail: see 'quorate member add --help'";
+        warnings.push(Warning { code: "witness_advised", text: text.to_owned() });
+    }
+    for (zone, inside) in zones {
+        let warning = if inside >= needed {
+            let text =
+                format!("{inside} of {count} voters, a majority, are in {zone}: if it fails, the quorum is lost");
+            Some(Warning { code: "majority_in_one_zone", text })
+        } else if count - inside < needed {
+            let text =
+                format!("if {zone} fails, {} of {count} voters are left, and the quorum is {needed}", count - inside);
+            Some(Warning { code: "zone_loses_quorum", text })
+        } else {
+            None
+        };
+        warnings.extend(warning.filter(|_| count > 1));
+    }
+}
+
+/// The timers of a node that reports this minimum election timeout.
+fn timers_with(election_min_ms: u64) -> crate::raft::Timers {
+    crate::raft::Timers::for_rtt(Duration::from_millis(election_min_ms / ELECTION_PER_RTT))
+}
+
+/// The longest round trip that a node's timers are meant for.
+pub(super) fn suitable_rtt(timers: &Timers) -> Duration {
+    let reported = Duration::from_millis(timers.election_min_ms);
+    let current = timers_with(timers.election_min_ms);
+    // Only an older release has shorter timers, and its timeouts do not follow the measured round trip.
+    if reported < current.election_min {
+        return Duration::from_millis(timers.election_min_ms / ELECTION_PER_RTT);
+    }
+    current.suitable_rtt()
+}
+
+fn warn_of_timers(
+    warnings: &mut Vec<Warning>,
+    cluster: &ClusterReply,
+    reports: &BTreeMap<u64, MemberReport>,
+    timers: &[Timers],
+) {
+    if timers.len() > 1 {
+        let text = "the members have different timers; start all with the same --rtt".to_owned();
+        warnings.push(Warning { code: "timers_differ", text });
+    }
+    let members = &cluster.members;
+    let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (from, to)));
+    let times = pairs.filter_map(|(from, to)| Some((measured_rtt(reports, from.id, to.id)?, from, to)));
+    let Some((rtt, from, to)) = times.max_by(|(one, ..), (other, ..)| one.total_cmp(other)) else { return };
+    let Some(shortest) = timers.iter().map(|timers| timers.election_min_ms).min() else { return };
+    let tolerated = timers_with(shortest).rtt_max();
+    if rtt > tolerated.as_secs_f64() * 1e3 {
+        let advised = humantime::format_duration(advised_rtt(Duration::from_secs_f64(rtt / 1e3)));
+        let text = format!(
+            "the minimum election timeout of {shortest} ms is below {ELECTION_PER_RTT} round trips of {rtt:.1} ms from {} to {}; \
+             start all nodes with --rtt {advised}",
+            from.name, to.name
+        );
+        warnings.push(Warning { code: "timers_too_short", text });
+    }
+}
+
+/// Warns if two members' clocks differ too much even after the measurement error. This machine's clock is not compared,
+/// because it may be the wrong one.
+fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis]) {
+    let clock = |diagnosis: &MemberDiagnosis| Some((diagnosis.clock_offset_ms?, diagnosis.clock_error_ms?));
+    let known = || diagnoses.iter().filter_map(|diagnosis| Some((diagnosis, clock(diagnosis)?)));
+    let fastest = known().max_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));
+    let slowest = known().min_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));
+    let (Some((fast, (most, one_error))), Some((slow, (least, other_error)))) = (fastest, slowest) else { return };
+    let apart = most - least;
+    if apart - one_error - other_error > CLOCK_OFFSET_MAX_MS {
+        let text = format!("the clocks of {} and {} are {apart:.0} ms apart; check NTP", fast.name, slow.name);
+        warnings.push(Warning { code: "clocks_differ", text });
+    }
+}
+
+#[cfg(test)]
+mod tests;

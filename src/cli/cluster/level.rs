@@ -1,0 +1,122 @@
+//! `level show`, `level raise` and `compact`: the cluster's format level, and compaction of history.
+
+use crate::cli::Failure;
+use crate::cli::output::Format;
+use crate::cli::support::connect::Global;
+use crate::types::Revision;
+use crate::wire::{CompactReply, FormatInfo, LevelReply, StatusReply};
+
+/// Show or raise the format level, for rolling upgrades and downgrades
+///
+/// The format level determines which data formats the members write. Two versions can run in one cluster during a
+/// rolling upgrade, because no member writes a format that another can't read. Once all members support the next level,
+/// the leader raises it automatically after a day. Until then, every member can be downgraded.
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "Example:\n  quorate level show\n  quorate level raise")]
+pub(in crate::cli) enum LevelCommand {
+    Show(LevelShow),
+    Raise(LevelRaise),
+}
+
+/// Show the current and newest format levels, and which members block an upgrade
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate level show --output json")]
+pub(in crate::cli) struct LevelShow {}
+
+/// Raise the format level now
+///
+/// After this, no member can be downgraded to a version that does not support the level.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate level raise")]
+pub(in crate::cli) struct LevelRaise {
+    /// The new level [default: the newest that the contacted node supports]
+    #[arg(value_name = "LEVEL")]
+    to: Option<u8>,
+}
+
+/// Compact the history before a revision
+///
+/// Versions of keys that were superseded before the revision are removed, and can no longer be read. Current values are
+/// kept. The leader also compacts automatically, as set by 'quorate serve --history'.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate compact 120000")]
+pub(in crate::cli) struct Compact {
+    /// The oldest revision that stays readable; 'quorate status' shows the latest
+    #[arg(value_name = "REVISION")]
+    revision: u64,
+}
+
+impl LevelCommand {
+    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        match self {
+            Self::Show(LevelShow {}) => show(global).await,
+            Self::Raise(LevelRaise { to }) => raise(global, to).await,
+        }
+    }
+}
+
+async fn format(global: &Global) -> Result<FormatInfo, Failure> {
+    let status = global.client()?.status().await?.value;
+    if !status.has_state() {
+        let name = &status.name;
+        return Err(Failure::unavailable(format!(
+            "{name} is starting, and does not know the format level yet; try again, or use another --endpoint"
+        )));
+    }
+    format_of(&status)
+}
+
+fn format_of(status: &StatusReply) -> Result<FormatInfo, Failure> {
+    let older = || format!("{} runs a version without format levels; choose a newer node with --endpoint", status.name);
+    status.format.clone().ok_or_else(|| Failure::usage(older()))
+}
+
+/// A one-line status of the format level.
+pub(in crate::cli) fn describe(FormatInfo { level, newest, held_back_by }: &FormatInfo) -> String {
+    let more = match &held_back_by[..] {
+        _ if level >= newest => "the newest".to_owned(),
+        [] => format!(
+            "all members support {newest}; a new cluster enables it at once, and an upgraded one after a day or with \
+             'quorate level raise'"
+        ),
+        reasons => format!("{newest} is held back: {}", reasons.join(", ")),
+    };
+    format!("format level {level}; {more}")
+}
+
+async fn show(global: &Global) -> Result<(), Failure> {
+    let format = format(global).await?;
+    let mut out = global.out();
+    match out.format {
+        Format::Json => out.json(&format)?,
+        Format::Text => out.text(&format!("{}\n", describe(&format)))?,
+    }
+    out.finish()
+}
+
+async fn raise(global: &Global, to: Option<u8>) -> Result<(), Failure> {
+    let to = match to {
+        Some(to) => to,
+        None => format_of(&global.client()?.status().await?.value)?.newest,
+    };
+    let LevelReply { level } = global.client()?.raise_level(to).await?.value;
+    let mut out = global.out();
+    match out.format {
+        Format::Json => out.json(&LevelReply { level })?,
+        Format::Text => out.text(&format!("format level {level}\n"))?,
+    }
+    out.finish()
+}
+
+impl Compact {
+    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let reply = global.client()?.compact(Revision::new(self.revision)).await?.value;
+        let CompactReply { compacted_revision } = reply;
+        let mut out = global.out();
+        match out.format {
+            Format::Json => out.json(&reply)?,
+            Format::Text => out.text(&format!("history begins at revision {compacted_revision}\n"))?,
+        }
+        out.finish()
+    }
+}

@@ -1,0 +1,14 @@
+//! The commands that set up, inspect and change a cluster and its nodes.
+
+pub(super) mod alarms;
+pub(super) mod doctor;
+pub(super) mod events;
+pub(super) mod init;
+pub(super) mod leader;
+pub(super) mod level;
+pub(super) mod member;
+pub(super) mod node;
+pub(super) mod quota;
+pub(super) mod status;
+pub(super) mod verify;
+mod witness;

@@ -1,0 +1,201 @@
+//! `node recover`: its flags, the confirmation of its plan, and its result.
+
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use super::machine::{ConfigArg, Machine};
+use super::report::{self, Report};
+use crate::backup::plan::RestorePoint;
+use crate::backup::seal::Identities;
+use crate::cli::recovery::archive::{ClusterArg, StoreArgs};
+use crate::cli::recovery::next_steps;
+use crate::cli::recovery::recover::report_salvage;
+use crate::cli::recovery::restore::PointArgs;
+use crate::cli::server::etcd_data::quoted;
+use crate::cli::support::connect::Global;
+use crate::cli::support::environment::Variables;
+use crate::cli::support::fields::time;
+use crate::cli::support::{prompt, secret_file};
+use crate::cli::{Failure, client_command, terminal};
+use crate::encryption::KeySource;
+use crate::recovery::{self, ArchiveAccess, Error, Outcome, Plan, Request, Site, WitnessChoice};
+
+/// Make this node the only member of a new cluster, after a lost quorum, lost disks or a mistake
+///
+/// The command takes the newest data that this node and the archives have. With --to-time, --to-revision or --to-index
+/// it takes that point from an archive instead. It shows a plan, and asks for confirmation. Then it moves the old data
+/// aside, starts the service, checks the result, and prints the command for the other nodes.
+///
+/// It refuses if the quorum is not lost, if a running member has newer data, or if another node is recovered already.
+/// The exit code is 1 too while the old cluster still serves on other nodes.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  \
+    quorate node recover --identity backup.key --fence-witness\n  \
+    quorate node recover --identity backup.key --fence-witness --to-time 2026-11-20T09:30:00Z\n  \
+    quorate node recover --identity - --rehearse /var/tmp/rehearsal --yes <backup.key")]
+pub(in crate::cli) struct Recover {
+    #[command(flatten)]
+    config: ConfigArg,
+    /// File with the archive's private key, or - for standard input; can be repeated
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
+    #[command(flatten)]
+    point: PointArgs,
+    /// Make the old cluster's witness, if it has one, refuse all elections, so that its other site can't serve
+    #[arg(long, group = "witness")]
+    fence_witness: bool,
+    /// Recover without a fence, because the witness's store is gone too; make sure that the other site can't start
+    #[arg(long, group = "witness")]
+    keep_witness: bool,
+    /// Recover into this directory, which is new or a copy of a node's; the node, witness and archives stay unchanged
+    #[arg(long, value_name = "DIR")]
+    rehearse: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArg,
+    /// Also consider this repository; can be repeated
+    #[arg(long, value_name = "URL")]
+    archive: Vec<String>,
+    /// Do not use this backup target, and lose the writes that only it has; can be repeated
+    #[arg(long, value_name = "NAME")]
+    ignore_archive: Vec<String>,
+    #[command(flatten)]
+    store: StoreArgs,
+    /// Proceed although some values are corrupt: delete their keys, and list them
+    #[arg(long)]
+    salvage: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Recover {
+    pub(super) fn run(self, global: &Global, variables: &Variables) -> Result<ExitCode, Failure> {
+        let machine = Machine::find(&self.config, variables)?;
+        // The node's user may be unable to read these files.
+        let request = self.request()?;
+        let rehearsal = self.rehearse.as_ref().map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
+        rehearsal.iter().try_for_each(|dir| Site::check_rehearsal_dir(&machine.config.data_dir, dir))?;
+        let mut site = machine.enter(rehearsal.as_ref().unwrap_or(&machine.config.data_dir))?;
+        if let Some(dir) = &rehearsal {
+            site = site.for_rehearsal(dir);
+        }
+        let confirm = |plan: &Plan| self.confirm(&report::plan(plan, &site));
+        let outcome = client_command(async { Ok(Box::pin(recovery::recover(&site, &request, &confirm)).await?) })?;
+        describe(outcome, request.point, &site, &machine).print(global)
+    }
+
+    fn request(&self) -> Result<Request, Failure> {
+        let witness = if self.keep_witness || self.rehearse.is_some() {
+            WitnessChoice::Keep
+        } else if self.fence_witness {
+            WitnessChoice::Fence
+        } else {
+            WitnessChoice::Unstated
+        };
+        let mut identities = Identities::default();
+        for file in &self.identity {
+            identities.add(read_identities(file)?);
+        }
+        Ok(Request {
+            point: self.point.target(),
+            cluster: self.cluster.id().map(str::to_owned),
+            witness,
+            may_salvage: self.salvage,
+            access: ArchiveAccess {
+                given: self.archive.clone(),
+                ignored: self.ignore_archive.clone(),
+                identities,
+                options: recovery::check_options(self.store.options()?)?,
+                is_disabled: false,
+            },
+        })
+    }
+
+    /// Uses standard error, because a script may read standard output.
+    fn confirm(&self, plan: &str) -> Result<(), Error> {
+        let show = |text: &str| terminal::write_stderr(text).map_err(|error| Error::usage(error.to_string()));
+        show(plan)?;
+        if self.yes {
+            return Ok(());
+        }
+        if !io::stdin().is_terminal() {
+            return Err(Error::usage(
+                "standard input is not a terminal, so nothing was changed; to proceed, give --yes",
+            ));
+        }
+        show("To proceed, type yes: ")?;
+        prompt::confirmed(&mut io::stdin().lock()).map_err(|failure| Error::refused(failure.to_string()))
+    }
+}
+
+fn read_identities(file: &Path) -> Result<Identities, Failure> {
+    let read = if file != Path::new("-") {
+        secret_file::require("--identity", Some(file))?;
+        Identities::from_file(file)
+    } else if io::stdin().is_terminal() {
+        Identities::from_stream(prompt::password("The archive's private key: ")?.as_bytes(), "standard input")
+    } else {
+        Identities::from_stream(io::stdin().lock(), "standard input")
+    };
+    read.map_err(|error| Failure::usage(error.to_string()))
+}
+
+fn describe(outcome: Outcome, point: RestorePoint, site: &Site<'_>, machine: &Machine) -> Report {
+    let Outcome { cluster, created, last_write_at, salvage, has_fenced, check } = outcome;
+    let mut report = Report::new(cluster, created.is_some());
+    created.iter().for_each(next_steps::warn_of_clock);
+    let made = created.as_ref().and_then(|created| created.made.as_ref());
+    let aside = created.as_ref().and_then(|created| created.aside.as_ref()).map(|path| path.display().to_string());
+    report.lines.push(match (made, point) {
+        (Some(made), _) => format!(
+            "Recovered: {} keys, as of revision {}{}.",
+            made.keys,
+            made.revision_before,
+            last_write_at.map(|at| format!(", last written at {}", time(at))).unwrap_or_default()
+        ),
+        (None, RestorePoint::Latest) => "Recovered: earlier, so nothing was changed.".to_owned(),
+        (None, point) => format!("Recovered: earlier, to {point}, so nothing was changed."),
+    });
+    report.lines.extend(aside.iter().map(|aside| format!("Old data:  {aside}; remove it when you no longer need it.")));
+    let deleted = salvage.iter().flat_map(|salvage| &salvage.deleted_keys);
+    report.lines.extend(deleted.map(|key| format!("Deleted:   {key}")));
+    report.fields.extend([
+        ("keys", json!(made.map(|made| made.keys))),
+        ("revision_before", json!(made.map(|made| made.revision_before.get()))),
+        ("last_write_at", json!(last_write_at.map(time))),
+        ("old_data", json!(aside)),
+        ("witness_fenced", json!(has_fenced)),
+    ]);
+    report.fields.extend(report_salvage(salvage));
+    match check {
+        _ if site.is_rehearsal => {
+            let place = format!("To look at the data on {}, run:", site.member.client_url);
+            report.set_next(&place, rehearsal_command(site, machine));
+        }
+        Some(check) => report.add_check(&check, &site.member.peer_addr),
+        None => report.set_manual_start(machine),
+    }
+    report
+}
+
+/// Starts the rehearsal without the configuration file, so that it reaches neither the members nor the archives.
+fn rehearsal_command(site: &Site<'_>, machine: &Machine) -> String {
+    let key = match &machine.config.encryption_key {
+        None => String::new(),
+        Some(KeySource::File(path)) => format!(" --encryption-key-from {}", quoted(path)),
+        Some(KeySource::Variable(name)) => format!(" --encryption-key-from env:{name}"),
+        // The command may contain a token.
+        Some(KeySource::Command(_)) => " --encryption-key-from \"${SOURCE:?as in the configuration}\"".to_owned(),
+    };
+    let serve = machine.command(&format!(
+        "serve --name {} --data-dir {} --client-addr {} --peer-addr {}{key}",
+        site.member.name,
+        quoted(&site.data_dir),
+        site.member.client_url.trim_start_matches("http://"),
+        site.member.peer_addr
+    ));
+    format!("env -u QUORATE_CONFIG {serve}")
+}

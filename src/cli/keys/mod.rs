@@ -1,0 +1,12 @@
+//! The commands that read, write and watch keys, leases and locks.
+
+pub(super) mod browse;
+pub(super) mod changes;
+pub(super) mod kv;
+pub(super) mod lease;
+pub(super) mod lock;
+pub(super) mod txn;
+pub(super) mod undo;
+pub(super) mod undo_scope;
+pub(super) mod usage;
+pub(super) mod watch;

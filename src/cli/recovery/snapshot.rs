@@ -1,0 +1,163 @@
+//! `snapshot save`, `inspect` and `verify`.
+//!
+//! `inspect` and `verify` need no cluster. A corrupt file is exit code 4.
+
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+
+use super::snapshot_file::{failure, warn_if_stale};
+use crate::cli::Failure;
+use crate::cli::output::Format;
+use crate::cli::support::connect::Global;
+use crate::cli::support::encryption_key::EncryptionArg;
+use crate::cli::support::interrupt::interruptible;
+use crate::cli::transfer::snapshot_to_etcd::ToEtcd;
+use crate::state::snapshot::{self, SnapshotMeta};
+
+/// Save, inspect, verify and convert snapshot files
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "Example:\n  quorate snapshot save backup.snapshot && quorate snapshot verify backup.snapshot")]
+pub(in crate::cli) enum SnapshotCommand {
+    Save(Save),
+    Inspect(Inspect),
+    Verify(Verify),
+    ToEtcd(Box<ToEtcd>),
+}
+
+/// Save a snapshot of the current state to a file
+///
+/// The file gets its name only after it is complete and its digest is checked. An existing file is replaced. A snapshot
+/// on standard output is complete only if the exit code is 0.
+///
+/// The first endpoint that has a quorum is used. If there is none, the command saves the highest revision that it can
+/// reach, and warns that the snapshot may be stale. With authentication, a member without a quorum refuses.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  quorate snapshot save backup.snapshot\n  \
+                        set -o pipefail; quorate snapshot save - | gzip > backup.snapshot.gz")]
+pub(in crate::cli) struct Save {
+    /// The file; '-' is standard output
+    file: PathBuf,
+}
+
+/// Show a snapshot file's metadata, without reading all of it
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate snapshot inspect backup.snapshot --output json")]
+pub(in crate::cli) struct Inspect {
+    /// The file; '-' is standard input
+    file: PathBuf,
+    #[command(flatten)]
+    encryption: EncryptionArg,
+}
+
+/// Read a whole snapshot file, and check that it is not corrupt
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate snapshot verify backup.snapshot && echo sound")]
+pub(in crate::cli) struct Verify {
+    /// The file; '-' is standard input
+    file: PathBuf,
+    #[command(flatten)]
+    encryption: EncryptionArg,
+}
+
+impl SnapshotCommand {
+    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let fields = match self {
+            Self::ToEtcd(command) => return interruptible(command.run(global)).await,
+            Self::Save(Save { file }) if file.as_os_str() == "-" => return pipe(global).await,
+            Self::Save(Save { file }) => {
+                let (saved, may_be_stale) = global.client()?.save_snapshot_with_staleness(&file).await?;
+                warn_if_stale(may_be_stale, saved.revision);
+                vec![
+                    ("file", json!(file.display().to_string())),
+                    ("revision", json!(saved.revision.get())),
+                    ("file_bytes", json!(saved.bytes)),
+                    ("sha256", json!(hex(&saved.sha256))),
+                    ("may_be_stale", json!(may_be_stale)),
+                ]
+            }
+            Self::Inspect(Inspect { file, encryption }) => {
+                encryption.unlock_existing(&file)?;
+                let meta = snapshot::inspect(source(&file)?).map_err(|error| failure(&file, &error))?;
+                meta_fields(&meta)
+            }
+            Self::Verify(Verify { file, encryption }) => {
+                encryption.unlock_existing(&file)?;
+                let summary = snapshot::verify(source(&file)?).map_err(|error| failure(&file, &error))?;
+                let mut fields = meta_fields(&summary.meta);
+                fields.extend([
+                    ("records", json!(summary.records)),
+                    ("keys", json!(summary.keys)),
+                    ("file_bytes", json!(summary.file_bytes)),
+                    ("sha256", json!(hex(&summary.sha256))),
+                ]);
+                fields
+            }
+        };
+        let mut out = global.out();
+        match out.format {
+            Format::Json => {
+                let object: serde_json::Map<_, _> =
+                    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+                out.json(&object)?;
+            }
+            Format::Text => {
+                let rows: Vec<_> = fields.iter().map(|(name, value)| vec![format!("{name}:"), plain(value)]).collect();
+                out.table(&rows)?;
+            }
+        }
+        out.finish()
+    }
+}
+
+/// Streams a snapshot to standard output.
+async fn pipe(global: &Global) -> Result<(), Failure> {
+    if io::stdout().is_terminal() {
+        return Err(Failure::usage("refusing to write a snapshot to a terminal; give a file name, or use a pipe"));
+    }
+    let mut download = global.client()?.snapshot().await?;
+    warn_if_stale(download.may_be_stale, download.revision);
+    let mut out = global.out();
+    while let Some(chunk) = download.chunk().await? {
+        out.raw(&chunk)?;
+    }
+    out.finish()
+}
+
+/// The path to read; `-` is standard input.
+fn source(file: &Path) -> Result<&Path, Failure> {
+    match file.as_os_str() == "-" {
+        true if io::stdin().is_terminal() => {
+            Err(Failure::usage("standard input is a terminal; give a file name, or use a pipe"))
+        }
+        true => Ok(Path::new("/dev/stdin")),
+        false => Ok(file),
+    }
+}
+
+fn meta_fields(meta: &SnapshotMeta) -> Vec<(&'static str, Value)> {
+    let created = UNIX_EPOCH + Duration::from_millis(meta.created_at.get());
+    vec![
+        ("cluster_id", json!(meta.cluster_id.get())),
+        ("revision", json!(meta.revision.get())),
+        ("compacted_revision", json!(meta.compacted.get())),
+        ("term", json!(meta.position.map(|position| position.term.get()))),
+        ("index", json!(meta.position.map(|position| position.index.get()))),
+        ("state_hash", json!(format!("{:032x}", meta.hash))),
+        ("created_at", json!(humantime::format_rfc3339_seconds(created).to_string())),
+    ]
+}
+
+fn plain(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

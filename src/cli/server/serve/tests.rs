@@ -1,0 +1,102 @@
+//! Generates the table of settings in `docs/reference/configuration.md`, and checks that the documented defaults are
+//! the real ones.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use clap::{Arg, Args as _, Command};
+
+use super::Serve;
+use crate::config::{NodeSettings, ResolvedConfig};
+use crate::node::AdvertisedLocation;
+use crate::test_support::pages;
+
+const EMPTY_CELL: &str = "–";
+
+fn options() -> Vec<Arg> {
+    Serve::augment_args(Command::new("serve")).get_arguments().cloned().collect()
+}
+
+/// The default and the description of an option, parsed from its help.
+fn help_of(option: &Arg) -> (String, String) {
+    let help = option.get_long_help().or_else(|| option.get_help());
+    split_help(&help.map(ToString::to_string).unwrap_or_default())
+}
+
+fn split_help(text: &str) -> (String, String) {
+    let (first, more) = text.split_once("\n\n").unwrap_or((text, ""));
+    let with_default = first.strip_suffix(']').and_then(|first| first.rsplit_once(" [default: "));
+    let (first, default) = with_default.unwrap_or((first, "none"));
+    let meaning = if more.is_empty() { first.to_owned() } else { format!("{first}. {more}") };
+    (default.to_owned(), meaning)
+}
+
+/// The keys that have no flag, each with its doc comment.
+fn file_only_keys() -> Vec<(String, String)> {
+    let source = syn::parse_file(include_str!("../../../config/settings.rs")).unwrap();
+    let settings = source.items.iter().find_map(|item| match item {
+        syn::Item::Macro(item) if item.mac.path.is_ident("settings") => item.mac.parse_body::<syn::ItemStruct>().ok(),
+        _ => None,
+    });
+    let settings = settings.unwrap();
+    let file_only = settings.fields.iter().filter(|field| field.attrs.iter().any(is_arg_skip));
+    file_only.map(|field| (field.ident.as_ref().unwrap().to_string(), documentation(&field.attrs))).collect()
+}
+
+fn is_arg_skip(attribute: &syn::Attribute) -> bool {
+    matches!(&attribute.meta, syn::Meta::List(list) if list.path.is_ident("arg") && list.tokens.to_string() == "skip")
+}
+
+fn documentation(attributes: &[syn::Attribute]) -> String {
+    let line = |attribute: &syn::Attribute| match &attribute.meta {
+        syn::Meta::NameValue(pair) if pair.path.is_ident("doc") => match &pair.value {
+            syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(text), .. }) => Some(text.value().trim().to_owned()),
+            _ => None,
+        },
+        _ => None,
+    };
+    attributes.iter().filter_map(line).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn generated_docs_are_current_for_settings() {
+    let code = |text: &str| format!("`{text}`");
+    let file = NodeSettings::augment_args(Command::new("file"));
+    let of_option = |option: &Arg| {
+        let id = option.get_id().as_str();
+        let variable = option.get_env().and_then(OsStr::to_str).unwrap_or(EMPTY_CELL);
+        let is_key = file.get_arguments().any(|key| key.get_id().as_str() == id);
+        let key = if is_key { code(id) } else { EMPTY_CELL.to_owned() };
+        let (default, meaning) = help_of(option);
+        vec![format!("`--{}`", option.get_long().unwrap_or(id)), code(variable), key, default, meaning]
+    };
+    let of_key = |(key, text): (String, String)| {
+        let (default, meaning) = split_help(&text);
+        vec![EMPTY_CELL.to_owned(), EMPTY_CELL.to_owned(), code(&key), default, meaning]
+    };
+    let rows: Vec<Vec<String>> =
+        options().iter().map(of_option).chain(file_only_keys().into_iter().map(of_key)).collect();
+    pages::check("reference/configuration.md", &["flag", "environment", "key in the file", "default", "meaning"], rows);
+}
+
+#[test]
+fn the_documented_defaults_are_the_real_ones() {
+    let resolved = |line: &str| {
+        let text = format!("name = 'n1'\ndata_dir = '/data'\n{line}");
+        let settings = NodeSettings::from_toml(&text, Path::new("node.toml")).ok()?;
+        // Ignore `advertised`: it records an explicit value even if that equals the default.
+        Some(ResolvedConfig { advertised: AdvertisedLocation::default(), ..ResolvedConfig::resolve(settings).ok()? })
+    };
+    let mut compared = 0;
+    for option in options() {
+        let key = option.get_id().as_str();
+        let (default, _) = help_of(&option);
+        let given = resolved(&format!("{key} = '{default}'")).or_else(|| resolved(&format!("{key} = {default}")));
+        // Defaults that are described in words don't parse, except for `sync_files`, which accepts any text as a path.
+        if default != "none" && key != "sync_files" && given.is_some() {
+            assert_eq!(given, resolved(""), "{key}");
+            compared += 1;
+        }
+    }
+    assert!(compared > 10, "{compared}");
+}

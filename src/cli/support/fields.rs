@@ -1,0 +1,53 @@
+//! Results that are a list of named fields, printed as aligned lines or as one JSON object.
+//!
+//! Both forms use the same names. Times are RFC 3339 in UTC.
+
+use serde_json::{Map, Value};
+
+use super::connect::Global;
+use crate::backup::plan::rfc3339;
+use crate::cli::Failure;
+use crate::cli::output::Format;
+use crate::types::{WallTime, escape};
+
+/// A field's name and value.
+pub(in crate::cli) type Field = (&'static str, Value);
+
+/// The fields as a JSON object.
+pub(in crate::cli) fn object(fields: impl IntoIterator<Item = Field>) -> Map<String, Value> {
+    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// The fields as aligned lines. `plain` formats values other than strings and null.
+pub(in crate::cli) fn lines(fields: &[Field], plain: impl Fn(&Value) -> String) -> String {
+    let width = fields.iter().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
+    let line = |(name, value): &Field| {
+        let value = match value {
+            Value::Null => "-".to_owned(),
+            Value::String(text) => escape::inline(text).into_owned(),
+            other => plain(other),
+        };
+        format!("{:<width$}  {value}\n", format!("{name}:"))
+    };
+    fields.iter().map(line).collect()
+}
+
+/// Prints the fields as a command's whole output.
+pub(in crate::cli) fn print(global: &Global, fields: Vec<Field>) -> Result<(), Failure> {
+    let mut out = global.out();
+    match out.format {
+        Format::Json => out.json(&object(fields))?,
+        Format::Text => out.text(&lines(&fields, Value::to_string))?,
+    }
+    out.finish()
+}
+
+/// Formats a time as RFC 3339 in UTC.
+pub(in crate::cli) fn time(at: WallTime) -> String {
+    rfc3339(at)
+}
+
+/// Formats a size with a binary unit.
+pub(in crate::cli) fn size(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().iec().to_string()
+}

@@ -1,0 +1,281 @@
+//! `bench`: runs a benchmark, with progress on standard error and a report on standard output.
+//!
+//! The report is printed even if requests failed. The exit code is 3 if no request succeeded.
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::cli::Failure;
+use crate::cli::help::version;
+use crate::cli::output::Format;
+use crate::cli::support::connect::{Global, ensure_file_limit};
+use crate::cli::terminal;
+use crate::config::{Size, Span, wait};
+use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Protocol, Report};
+
+/// Benchmark throughput and latency
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s")]
+pub(in crate::cli) enum BenchCommand {
+    Put(PutLoad),
+    Get(GetLoad),
+    Stale(StaleLoad),
+    Mixed(MixedLoad),
+    Txn(TxnLoad),
+    Watch(WatchLoad),
+    EchoServer(EchoServer),
+}
+
+/// Benchmark writes
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s --value-size 256")]
+pub(in crate::cli) struct PutLoad {
+    #[command(flatten)]
+    load: Load,
+}
+
+/// Benchmark linearizable reads
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate bench get --clients 64 --duration 10s --keys 20000")]
+pub(in crate::cli) struct GetLoad {
+    #[command(flatten)]
+    load: Load,
+}
+
+/// Benchmark stale reads, which each node serves from its local state
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate bench stale --clients 64 --duration 10s --output json")]
+pub(in crate::cli) struct StaleLoad {
+    #[command(flatten)]
+    load: Load,
+}
+
+/// Benchmark a mix of linearizable reads and writes
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate bench mixed --reads-per-write 9 --rate 5000")]
+pub(in crate::cli) struct MixedLoad {
+    /// Average number of reads per write
+    #[arg(long, value_name = "COUNT", default_value_t = 9)]
+    reads_per_write: u32,
+    #[command(flatten)]
+    load: Load,
+}
+
+/// Benchmark transactions with one comparison, one write and one read
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate bench txn --clients 16 --duration 10s")]
+pub(in crate::cli) struct TxnLoad {
+    #[command(flatten)]
+    load: Load,
+}
+
+/// Benchmark the delivery of writes to watchers
+///
+/// Each event that a watcher receives counts as a read. Its latency is measured from the start of the write.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate bench watch --watchers 1000 --clients 8 --rate 100")]
+pub(in crate::cli) struct WatchLoad {
+    /// Number of watchers; each has its own connection and watches all keys
+    #[arg(long, value_name = "COUNT", default_value_t = 100)]
+    watchers: usize,
+    #[command(flatten)]
+    load: Load,
+}
+
+/// Serve fixed responses, to find the maximum throughput of this machine with 'bench get'
+#[derive(Debug, clap::Args)]
+#[command(hide = true, after_help = "Example:\n  quorate bench echo-server --listen 127.0.0.1:7400")]
+pub(in crate::cli) struct EchoServer {
+    /// Listen address; port 0 picks a free port and prints it
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
+    listen: String,
+}
+
+/// The options that all benchmarks share.
+#[derive(Debug, clap::Args)]
+struct Load {
+    /// Number of concurrent clients; each sends one request at a time
+    #[arg(long, value_name = "COUNT", default_value_t = 64)]
+    clients: usize,
+    /// Duration of the benchmark
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = wait)]
+    duration: Span,
+    /// Number of distinct keys
+    #[arg(long, value_name = "COUNT", default_value_t = 10_000)]
+    keys: u64,
+    /// Size of each value
+    #[arg(long, value_name = "SIZE", default_value = "256")]
+    value_size: Size,
+    /// Total requests per second of all clients [default: unlimited]
+    #[arg(long, value_name = "RATE")]
+    rate: Option<u64>,
+    /// Prefix of all keys
+    #[arg(long, value_name = "TEXT", default_value = "bench/")]
+    key_prefix: String,
+    /// Random seed for keys and values
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    seed: u64,
+    /// Retry immediately, ignoring the Retry-After header
+    #[arg(long)]
+    ignore_retry_after: bool,
+    /// Do not write the keys before reading them
+    #[arg(long)]
+    no_preload: bool,
+    /// Protocol of the endpoints
+    #[arg(long, value_name = "PROTOCOL", value_enum, default_value_t = ProtocolName::Quorate, hide = true)]
+    protocol: ProtocolName,
+}
+
+/// The API to benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum ProtocolName {
+    /// Quorate's HTTP API
+    Quorate,
+    /// etcd's JSON gateway, for comparison
+    EtcdGateway,
+}
+
+impl BenchCommand {
+    pub(in crate::cli) fn run(self, global: &Global) -> Result<(), Failure> {
+        match self {
+            Self::Put(put) => put.load.run(Kind::Put, global),
+            Self::Get(get) => get.load.run(Kind::Get, global),
+            Self::Stale(stale) => stale.load.run(Kind::Stale, global),
+            Self::Mixed(mixed) => mixed.load.run(Kind::Mixed { reads_per_write: mixed.reads_per_write }, global),
+            Self::Txn(txn) => txn.load.run(Kind::Txn, global),
+            Self::Watch(watch) => {
+                ensure_file_limit(watch.watchers + watch.load.clients)?;
+                watch.load.run(Kind::Watch { watchers: watch.watchers }, global)
+            }
+            Self::EchoServer(server) => server.run(global),
+        }
+    }
+}
+
+impl Load {
+    fn run(self, kind: Kind, global: &Global) -> Result<(), Failure> {
+        ensure_file_limit(self.clients)?;
+        let config = LoadConfig {
+            endpoints: global.endpoints()?.to_vec(),
+            kind,
+            clients: self.clients,
+            duration: self.duration.0,
+            keys: self.keys,
+            value_size: usize::try_from(self.value_size.0).unwrap_or(usize::MAX),
+            rate: self.rate,
+            key_prefix: self.key_prefix,
+            seed: self.seed,
+            heed_retry_after: !self.ignore_retry_after,
+            timeout: global.connection()?.timeout,
+            preload: !self.no_preload,
+            protocol: match self.protocol {
+                ProtocolName::Quorate => Protocol::Quorate,
+                ProtocolName::EtcdGateway => Protocol::EtcdGateway,
+            },
+        };
+        let line = progress_line(config.duration);
+        let report = workload::run_with(&global.access()?, &config, &mut |progress| show(&line, progress));
+        line.finish_and_clear();
+        let report = report.map_err(|error| match error {
+            workload::Error::Usage(message) => Failure::usage(message),
+            other => Failure::unavailable(other.to_string()),
+        })?;
+        let mut out = global.out();
+        // A script may parse both streams as the JSON report.
+        if report.operations > 0 && (matches!(out.format, Format::Text) || std::io::stderr().is_terminal()) {
+            version::warn_if_unoptimized();
+        }
+        match out.format {
+            Format::Json => out.json(&report)?,
+            Format::Text => out.text(&text_of(&report))?,
+        }
+        out.finish()?;
+        if report.operations == 0 {
+            return Err(Failure::unavailable("no request succeeded"));
+        }
+        Ok(())
+    }
+}
+
+/// A progress bar. It is hidden if standard error is not a terminal.
+fn progress_line(duration: Duration) -> ProgressBar {
+    let line = ProgressBar::new(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+    // An invalid template only leaves the default style.
+    if let Ok(style) = ProgressStyle::with_template("{bar:20} {elapsed:>4}  {msg}") {
+        line.set_style(style);
+    }
+    terminal::set_status(&line, "starting");
+    line
+}
+
+fn show(line: &ProgressBar, progress: &Progress) {
+    line.set_position(u64::try_from(progress.elapsed.as_millis()).unwrap_or(u64::MAX));
+    terminal::set_status(
+        line,
+        format!(
+            "{:.0}/s  p50 {}  p99 {}  errors {}",
+            progress.rate_per_second,
+            milliseconds(progress.p50_us),
+            milliseconds(progress.p99_us),
+            progress.errors
+        ),
+    );
+}
+
+fn text_of(report: &Report) -> String {
+    let mut text = format!(
+        "{}: {} clients, {} keys, {}-byte values, {:.1} s\n",
+        report.kind, report.clients, report.keys, report.value_size, report.elapsed_seconds
+    );
+    text += &format!(
+        "  rate     {:.0}/s, {} done ({} reads, {} acknowledged writes)\n",
+        report.rate_per_second, report.operations, report.reads, report.writes_acknowledged
+    );
+    if report.reads > 0 && report.writes_acknowledged > 0 {
+        text += &latency_line("reads", report.read_latency_us);
+        text += &latency_line("writes", report.write_latency_us);
+    } else {
+        text += &latency_line("latency", report.latency_us);
+    }
+    text += &format!(
+        "  failed   {} refused, {} unavailable, {} unknown\n",
+        report.refused, report.unavailable, report.unknown
+    );
+    text += &latency_line("refusals", report.refusal_latency_us);
+    for (kind, count) in &report.errors {
+        text += &format!("           {kind} {count}\n");
+    }
+    text
+}
+
+fn latency_line(name: &str, latency: Option<Latency>) -> String {
+    let Some(latency) = latency else { return String::new() };
+    format!(
+        "  {name:<8} p50 {}, p90 {}, p99 {}, p99.9 {}, max {}\n",
+        milliseconds(latency.p50),
+        milliseconds(latency.p90),
+        milliseconds(latency.p99),
+        milliseconds(latency.p999),
+        milliseconds(latency.max)
+    )
+}
+
+fn milliseconds(microseconds: u64) -> String {
+    format!("{}.{:02} ms", microseconds / 1000, microseconds % 1000 / 10)
+}
+
+impl EchoServer {
+    fn run(self, global: &Global) -> Result<(), Failure> {
+        crate::cli::client_command(async {
+            let refused = |error| Failure::usage(format!("can't listen on {}: {error}", self.listen));
+            let listener = tokio::net::TcpListener::bind(&self.listen).await.map_err(refused)?;
+            let address = listener.local_addr().map_err(refused)?;
+            let mut out = global.out();
+            out.line(&format!("http://{address}"))?;
+            out.finish()?;
+            workload::serve_echo(listener).await.map_err(|error| Failure::unavailable(error.to_string()))
+        })
+    }
+}

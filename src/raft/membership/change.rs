@@ -1,0 +1,163 @@
+//! Membership changes, on the leader's side. `node::membership` decides whether a change is safe.
+//!
+//! The caller gives the complete target: all members and all voters. If the voters are unchanged, that takes one
+//! entry. Otherwise it uses joint consensus (Ongaro's thesis §4.3). A leader that fails between the two steps leaves a
+//! joint membership, and requesting the same target again completes it.
+//!
+//! A change applies only to the membership that the caller has seen. Success, rejection and an unknown outcome are
+//! distinct results.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::Precondition;
+
+use tokio_util::task::TaskTracker;
+
+use super::quorum::{data_members, is_voter};
+use super::step::MembershipStep;
+use crate::clock::Instant;
+use crate::raft::read::grants::Grants;
+use crate::raft::store::state_store::StateStore;
+use crate::raft::types::{LogId, StoredMembership, TypeConfig};
+use crate::types::{LogPosition, Member, NodeId};
+
+/// The membership at one moment: all members, and which of them vote.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Roster {
+    /// The log entry that set it; `None` before the first.
+    pub position: Option<LogPosition>,
+    /// Whether that entry is known to be committed.
+    pub committed: bool,
+    /// All members, voters and learners. A witness is no member: it is only among the voters.
+    pub members: BTreeMap<NodeId, Member>,
+    /// The voters; in a joint membership, those of the new configuration.
+    pub voters: BTreeSet<NodeId>,
+    /// In a joint membership, the voters of the old configuration. A majority of them is still required.
+    pub leaving_voters: Option<BTreeSet<NodeId>>,
+}
+
+impl Roster {
+    pub(in crate::raft) fn of(effective: &StoredMembership, committed: &StoredMembership) -> Self {
+        let membership = effective.membership();
+        let mut configs = membership.get_joint_config().iter().rev().cloned();
+        Self {
+            position: effective.log_id().map(Into::into),
+            committed: effective.log_id() == committed.log_id(),
+            members: data_members(effective).map(|(id, member)| (*id, member.clone())).collect(),
+            voters: configs.next().unwrap_or_default(),
+            leaving_voters: configs.next(),
+        }
+    }
+
+    /// Whether no membership change is in progress: this membership is committed and not joint.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.committed && self.leaving_voters.is_none()
+    }
+}
+
+/// Why a membership change failed, or has an unknown outcome.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// This node is not the leader, or is transferring its leadership.
+    #[error("this node is not the leader")]
+    NotLeader,
+    /// Another change is in progress, or the membership has changed since the caller read it.
+    #[error("another membership change is in progress")]
+    Busy,
+    /// The change may or may not take effect.
+    #[error("{0}")]
+    Unknown(String),
+    /// openraft rejects the change as invalid.
+    #[error("{0}")]
+    Refused(String),
+}
+
+type WriteFailure = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
+
+/// Changes the membership, if it is still the one set at `seen`. Waits for the commit until `deadline`, and
+/// returns its position.
+pub(in crate::raft) async fn change(
+    raft: &openraft::Raft<TypeConfig, StateStore>,
+    tasks: &TaskTracker,
+    grants: &Grants,
+    seen: Option<LogPosition>,
+    mut members: BTreeMap<NodeId, Member>,
+    voters: BTreeSet<NodeId>,
+    deadline: Instant,
+) -> Result<Option<LogPosition>, ChangeError> {
+    let mut goal = (members.clone(), voters.clone());
+    goal.0.retain(|_, member| !member.is_witness());
+    // A witness that loses its vote stays as an idle learner until the next change.
+    let current = raft.server_metrics().borrow_watched().membership_config.clone();
+    let witness = current.membership().nodes().find(|(id, member)| member.is_witness() && is_voter(&current, **id));
+    members.extend(witness.map(|(id, member)| (*id, member.clone())));
+    let step = MembershipStep { members, voters };
+    let after = |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
+    let begun = || ChangeError::Unknown("the change was started, and the next leader continues it".into());
+    // In a separate task, because cancelling it between two steps would leave a joint membership.
+    let changing = raft.clone();
+    let grants = grants.clone();
+    let steps = tasks.spawn(async move {
+        // Grants rest on the promises of the present voters.
+        let _pause = grants.pause().await;
+        let first = changing.change_membership_if(step.clone(), true, after(seen.map(LogId::from))).await;
+        let first = first.map_err(to_change_error)?;
+        if first.membership.is_some_and(|membership| membership.get_joint_config().len() == 1) {
+            return Ok(first.log_id);
+        }
+        let second = changing.change_membership_if(step, true, after(Some(first.log_id))).await;
+        second.map(|second| second.log_id).map_err(|_| begun())
+    });
+    match tokio::time::timeout_at(deadline, steps).await {
+        Ok(Ok(Ok(entry))) => Ok(Some(entry.into())),
+        Ok(Ok(Err(error))) => {
+            // A step that has failed may be in the log nevertheless.
+            let now = roster(raft);
+            Err(if now.position != seen && (now.members, now.voters) == goal { begun() } else { error })
+        }
+        Ok(Err(_)) => Err(ChangeError::Unknown("this node stopped during the change".into())),
+        Err(_) => Err(ChangeError::Unknown("the change was not committed within the deadline".into())),
+    }
+}
+
+/// The newest membership in this node's log, committed or not.
+fn roster(raft: &openraft::Raft<TypeConfig, StateStore>) -> Roster {
+    let metrics = raft.server_metrics();
+    let metrics = metrics.borrow_watched();
+    Roster::of(&metrics.membership_config, &metrics.committed_membership_config)
+}
+
+/// Writes an empty entry and returns its index once it is committed. No other caller ever gets that number.
+pub(in crate::raft) async fn fresh_index(
+    raft: &openraft::Raft<TypeConfig, StateStore>,
+    deadline: Instant,
+) -> Result<u64, ChangeError> {
+    match tokio::time::timeout_at(deadline, raft.write_blank()).await {
+        Ok(Ok(written)) => Ok(written.log_id.index),
+        Ok(Err(error)) => Err(match to_change_error(error) {
+            // It does not matter whether the blank entry was committed.
+            ChangeError::Unknown(_) => ChangeError::NotLeader,
+            error => error,
+        }),
+        Err(_) => Err(ChangeError::Busy),
+    }
+}
+
+fn to_change_error(error: WriteFailure) -> ChangeError {
+    let error = match error {
+        RaftError::APIError(error) => error,
+        RaftError::Fatal(_) => return ChangeError::Unknown("this node stopped during the change".into()),
+    };
+    match error {
+        ClientWriteError::ForwardToLeader(_) => ChangeError::NotLeader,
+        error @ ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown(error.to_string()),
+        ClientWriteError::PreconditionFailed(_)
+        | ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+        ) => ChangeError::Busy,
+        ClientWriteError::ChangeMembershipError(error) => ChangeError::Refused(error.to_string()),
+    }
+}

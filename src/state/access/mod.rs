@@ -1,0 +1,8 @@
+//! Who may do what: users, roles and tokens, and the authorization of commands.
+
+pub(super) mod authorize;
+pub(super) mod caller;
+pub(super) mod permissions;
+pub(super) mod scopes;
+mod txn_access;
+pub(super) mod users;

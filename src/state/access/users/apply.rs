@@ -1,0 +1,111 @@
+//! Executes commands that change users, and loads users, roles and tokens from internal records.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::copy_state::{COPY_MARK, COPY_STATUS, Copies, CopyStatus, CopyStep, UserCopy};
+use super::edits::{RoleRangesKey, UserEdit};
+use super::{Role, UserChange, UserTables, Users};
+use crate::state::access::caller::Principal;
+use crate::state::access::permissions::{Grant, ScopedGrant};
+use crate::state::command::rejection::{MirrorRejection, Rejection};
+use crate::state::internal;
+use crate::state::internal::internal_keys::{AUTH_ENABLED, InternalChanges, ROLE, TOKEN, USER};
+use crate::state::level::Level;
+use crate::state::mvcc::schema::Applied;
+use crate::state::mvcc::space::RecordSpace;
+use crate::storage::Error;
+use crate::types::{InternalRevision, WallTime};
+
+/// Applies a change, or rejects it and changes nothing.
+pub(in crate::state) fn apply(
+    internal: &RecordSpace,
+    applied: &mut Applied,
+    change: &UserChange,
+    caller: &Principal,
+    at: WallTime,
+) -> Result<Result<(), Rejection>, Error> {
+    let needed = if matches!(change, UserChange::Edit(_)) { change.required_level() } else { Level::USERS };
+    if applied.level < needed {
+        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
+    }
+    if let UserChange::Edit(UserEdit::Copy(copy)) = change
+        && let Err(rejection) = check_mirror(applied, copy)
+    {
+        return Ok(Err(rejection.into()));
+    }
+    let mut changes = InternalChanges::default();
+    let level = applied.level;
+    if let Err(denial) = applied.users.apply(change, caller, level, at, &mut changes) {
+        return Ok(Err(denial.into()));
+    }
+    internal::change(internal, applied, changes)?;
+    Ok(Ok(()))
+}
+
+/// Checks that the command's mirror exists, and that a batch was planned for the current state.
+fn check_mirror(applied: &Applied, UserCopy { sync, step }: &UserCopy) -> Result<(), MirrorRejection> {
+    let mirror = applied.mirrors.get(sync).ok_or_else(|| MirrorRejection::Unknown { name: sync.clone() })?;
+    if mirror.is_feed() {
+        return Err(MirrorRejection::Invalid(format!("{sync} is a feed; only a mirror can copy users")));
+    }
+    let CopyStep::Apply(batch) = step else { return Ok(()) };
+    let is_current = !mirror.is_paused
+        && mirror.progress.source == batch.upstream.first().copied()
+        && applied.users.copying_sync() == Some(sync.as_str())
+        && applied.users.copy_sequence() == batch.sequence;
+    if is_current { Ok(()) } else { Err(MirrorRejection::Moved { name: sync.clone() }) }
+}
+
+/// Ends the copying of users once its mirror is gone. The copies become writable.
+pub(in crate::state) fn stop_copying_without_mirror(
+    internal: &RecordSpace,
+    applied: &mut Applied,
+) -> Result<(), Error> {
+    if applied.users.copying_sync().is_none_or(|sync| applied.mirrors.get(sync).is_some()) {
+        return Ok(());
+    }
+    let mut changes = InternalChanges::default();
+    Arc::make_mut(&mut applied.users.0).copies.set_sync(None, &mut changes);
+    internal::change(internal, applied, changes)
+}
+
+/// The kinds of the internal records that [`from_records`] reads.
+pub(in crate::state) const RECORD_KINDS: [u8; 7] =
+    [AUTH_ENABLED, ROLE, RoleRangesKey::KIND, USER, TOKEN, COPY_STATUS, COPY_MARK];
+
+/// Returns the keys and values of the internal records of one kind.
+type RecordsOfKind<'a> = &'a dyn Fn(u8) -> Result<Vec<(Bytes, Bytes)>, Error>;
+
+/// Loads all users, roles and tokens at an internal revision.
+pub(in crate::state) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Users, Error> {
+    from_records(&|kind| internal::page(space, &[kind], None, at, usize::MAX))
+}
+
+pub(in crate::state) fn from_records(records: RecordsOfKind<'_>) -> Result<Users, Error> {
+    fn all<T: serde::de::DeserializeOwned>(found: Vec<(Bytes, Bytes)>) -> Result<BTreeMap<String, T>, Error> {
+        let named = |(key, value): (Bytes, Bytes)| {
+            let name = String::from_utf8(key[1..].to_vec());
+            let name = name.map_err(|error| Error::Damaged(format!("the name of a user, role or token: {error}")))?;
+            Ok((name, internal::decode(&value)?))
+        };
+        found.into_iter().map(named).collect()
+    }
+    let roles: BTreeMap<String, Vec<Grant>> = all(records(ROLE)?)?;
+    let mut ranges: BTreeMap<String, Vec<ScopedGrant>> = all(records(RoleRangesKey::KIND)?)?;
+    let role = |(name, grants): (String, _)| {
+        let role = Role::new(grants, ranges.remove(&name).unwrap_or_default());
+        (name, role)
+    };
+    let status: CopyStatus = all(records(COPY_STATUS)?)?.remove("").unwrap_or_default();
+    let copies = Copies::load(status, all::<bool>(records(COPY_MARK)?)?.into_keys());
+    Ok(Users(Arc::new(UserTables {
+        copies: copies.ok_or_else(|| Error::Damaged("the mark of a copied user, role or token".to_owned()))?,
+        is_on: all(records(AUTH_ENABLED)?)?.remove("").unwrap_or(false),
+        roles: roles.into_iter().map(role).collect(),
+        users: Arc::new(all(records(USER)?)?),
+        tokens: all(records(TOKEN)?)?,
+    })))
+}

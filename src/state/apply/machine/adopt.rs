@@ -1,0 +1,73 @@
+//! Builds a state from the data of another store, with that store's revisions, versions and lease ids.
+//!
+//! This is only for a state that no cluster has used yet. The changes come from no log entry, so the result must be
+//! saved as a snapshot before a node starts with it.
+
+use std::collections::BTreeMap;
+
+use super::StateMachine;
+use crate::state::internal;
+use crate::state::internal::internal_keys::{InternalChanges, InternalKey};
+use crate::state::internal::leases::{Lease, attached};
+use crate::state::internal::mirrors;
+use crate::state::mvcc::record::{Change, VersionedRecord};
+use crate::storage::Error;
+use crate::types::{Key, LeaseId, Revision};
+
+impl StateMachine {
+    /// Adds the changes of a revision, which must be above the current one. Returns the records that were added: a
+    /// delete of a key that does not exist is left out.
+    pub(crate) fn adopt_revision(
+        &mut self,
+        revision: Revision,
+        changes: BTreeMap<Key, Change>,
+    ) -> Result<Vec<VersionedRecord>, Error> {
+        let current = self.applied.revision;
+        if revision <= current {
+            return Err(Error::Damaged(format!("the source sent revision {revision} after revision {current}")));
+        }
+        let mut records = Vec::with_capacity(changes.len());
+        for (key, change) in changes {
+            if change != Change::Delete || self.store.users.find(key.as_bytes(), current)?.is_some() {
+                records.push(VersionedRecord { key, revision, sub: records.len() as u32, change });
+            }
+        }
+        if !records.is_empty() {
+            let mut boundary = self.store.boundary.lock();
+            self.applied.revision = revision;
+            self.applied.hash = self.applied.hash.wrapping_add(self.store.users.insert(records.clone()));
+            boundary.clone_from(&self.applied);
+        }
+        Ok(records)
+    }
+
+    /// Adds a lease without an owner, and attaches `keys`, whose records already have the lease's id.
+    pub(crate) fn adopt_lease(&mut self, id: LeaseId, ttl_ms: u64, keys: &[Key]) -> Result<(), Error> {
+        let mut changes = InternalChanges::default();
+        changes.set(InternalKey::Lease(id), Some(Lease { ttl_ms, ..Lease::default() }.encode()));
+        for key in keys {
+            changes.set(attached(id, key.as_bytes()), Some(key.as_bytes().clone()));
+        }
+        let mut boundary = self.store.boundary.lock();
+        internal::change(&self.store.internal, &mut self.applied, changes)?;
+        boundary.clone_from(&self.applied);
+        Ok(())
+    }
+
+    /// Makes the next change take a revision of at least `floor`. Reads and watches continue at the current one.
+    pub(crate) fn adopt_revision_floor(&mut self, floor: Revision) -> Result<(), Error> {
+        let mut boundary = self.store.boundary.lock();
+        mirrors::set_revision_floor(&self.store, &mut self.applied, floor)?;
+        boundary.clone_from(&self.applied);
+        Ok(())
+    }
+
+    /// Continues after the other store's last revision, and compacts the history before it, which is incomplete.
+    pub(crate) fn finish_adoption(&mut self, last: Revision) {
+        let revision = last.max(self.applied.revision);
+        self.applied.revision = revision;
+        self.applied.compacted = revision;
+        self.applied.timeline.forget_before(revision);
+        self.store.boundary.lock().clone_from(&self.applied);
+    }
+}

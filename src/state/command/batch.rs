@@ -1,0 +1,590 @@
+//! The versioned encoding of commands, for the log and for messages between members. A batch is encoded once.
+//!
+//! A batch uses the oldest format that can hold it, so that older binaries can read everything they can apply. Decoding
+//! distinguishes an unknown format from corruption.
+
+use std::borrow::Borrow;
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Command, Operation};
+use crate::codec::shared;
+use crate::state::access::caller::Principal;
+use crate::state::disk::value_origins::ValueOrigins;
+use crate::state::level::Level;
+use crate::storage::{LINKED_BYTES_MIN, LogOrigin};
+use crate::types::WallTime;
+
+impl Command {
+    fn oldest_format(&self) -> u8 {
+        if self.kind() == KIND_OF_LEVEL_NINE { BATCH_OF_KINDS } else { self.operation.oldest_format() }
+    }
+
+    fn kind(&self) -> u32 {
+        let kind = self.operation.kind();
+        if let Principal::Caller(_) = self.principal { kind.max(KIND_OF_LEVEL_NINE) } else { kind }
+    }
+}
+
+impl Operation {
+    /// The oldest batch format that can hold this operation.
+    fn oldest_format(&self) -> u8 {
+        match self {
+            Self::Txn(txn) if txn.is_extended() => BATCH_OF_KINDS,
+            Self::Txn(_) => BATCH_OF_TXNS,
+            Self::Target(_) => BATCH_WITH_TARGETS,
+            Self::Raise(_) | Self::Compact(_) => BATCH_WITH_COMPACTION,
+            Self::Quota(_) => BATCH_WITH_QUOTAS,
+            Self::Expire { .. }
+            | Self::Users(_)
+            | Self::Mirror(_)
+            | Self::OrderedTxn(_)
+            | Self::BackupDirectory { .. } => BATCH_OF_KINDS,
+        }
+    }
+
+    /// The command kind that a decoder must know, in batch format 5 and later. Any addition to a command needs a new
+    /// kind.
+    pub(crate) fn kind(&self) -> u32 {
+        match self {
+            Self::Txn(txn) if txn.is_extended() => 5,
+            Self::Txn(_) => 0,
+            Self::Target(_) => 1,
+            Self::Raise(_) => 2,
+            Self::Compact(_) => 3,
+            Self::Quota(_) => 4,
+            Self::Expire { .. } => 6,
+            Self::Users(crate::state::UserChange::Edit(_)) => KIND_OF_LEVEL_NINE,
+            Self::Users(_) => 7,
+            Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
+            Self::Mirror(_) => 8,
+            Self::OrderedTxn(_) => 10,
+            Self::BackupDirectory { .. } => 11,
+        }
+    }
+}
+
+/// Batch formats. A batch uses the oldest one that can hold its operations, so that older binaries can read everything
+/// they can apply. The first four are postcard of `Vec<Command>`.
+const BATCH_OF_TXNS: u8 = 1;
+const BATCH_WITH_TARGETS: u8 = 2;
+const BATCH_WITH_COMPACTION: u8 = 3;
+const BATCH_WITH_QUOTAS: u8 = 4;
+/// The number of commands, then each command with its kind and length. This distinguishes an unknown kind from
+/// corruption.
+const BATCH_OF_KINDS: u8 = 5;
+const BATCH_VERSION: u8 = BATCH_OF_KINDS;
+
+/// The kind of every command that needs [`Level::CHECKED_APPLY`], unless its operation is newer.
+const KIND_OF_LEVEL_NINE: u32 = 9;
+
+/// How many kinds of commands this program knows.
+const KINDS: u32 = 12;
+
+/// Commands that are sent and logged together, encoded once: a version byte, then postcard.
+///
+/// Kept encoded so that replication, log and network only ever copy bytes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Batch(#[serde(deserialize_with = "shared::bytes")] Bytes);
+
+/// Why a batch can't be decoded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BatchError {
+    /// Written by a newer program.
+    #[error("command format {0} is newer than the newest this binary supports ({BATCH_VERSION}); upgrade it")]
+    Newer(u8),
+    /// One of the commands was written by a newer program.
+    #[error("a command is of kind {0}, but this binary supports only kinds below {KINDS}; upgrade it")]
+    NewerKind(u32),
+    /// A command raises the format level beyond what this program supports.
+    #[error("the cluster was raised to format level {0}, but this binary supports at most level {newest}; upgrade it", newest = Level::NEWEST)]
+    NewerLevel(Level),
+    /// The bytes are not a valid batch.
+    #[error("the commands can't be decoded: {0}")]
+    Malformed(String),
+}
+
+impl BatchError {
+    /// Whether a newer program could decode it.
+    #[must_use]
+    pub fn is_newer(&self) -> bool {
+        matches!(self, Self::Newer(_) | Self::NewerKind(_) | Self::NewerLevel(_))
+    }
+}
+
+impl Batch {
+    /// Encodes commands.
+    #[must_use]
+    pub fn new(commands: &[Command]) -> Self {
+        Self::with_capacity(commands, 0)
+    }
+
+    /// Like [`Self::new`], with a buffer of `expected_bytes`. The buffer grows if necessary, at the cost of copies.
+    #[must_use]
+    pub(crate) fn with_capacity(commands: &[impl Borrow<Command> + Serialize], expected_bytes: usize) -> Self {
+        let mut out = Vec::with_capacity(expected_bytes + 64);
+        let formats = commands.iter().map(Borrow::borrow).map(Command::oldest_format);
+        let format = formats.max().unwrap_or(BATCH_OF_TXNS);
+        out.push(format);
+        let encoded =
+            if format < BATCH_OF_KINDS { postcard::to_io(commands, out) } else { encode_kinds(commands, out) };
+        // No fallback to an empty batch: it would stop every replica that applies it.
+        Self(Bytes::from(encoded.expect("plain data into a growing vector can't fail")))
+    }
+
+    /// Decodes the commands.
+    ///
+    /// # Errors
+    /// [`BatchError`] if the bytes are not a valid batch, or have a newer format.
+    pub fn commands(&self) -> Result<Vec<Command>, BatchError> {
+        shared::from(&self.0, || self.parse())
+    }
+
+    /// Like [`Self::commands`], and returns the locations of long values in the log if the batch's `origin` is known.
+    pub(crate) fn decode_logged(&self, origin: Option<LogOrigin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
+        let Some(origin) = origin else { return Ok((self.commands()?, ValueOrigins::default())) };
+        let (commands, found) = shared::with_offsets(&self.0, LINKED_BYTES_MIN, || self.parse());
+        Ok((commands?, ValueOrigins::new(&origin, found)))
+    }
+
+    fn parse(&self) -> Result<Vec<Command>, BatchError> {
+        let commands: Vec<Command> = match self.0.split_first() {
+            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => postcard::from_bytes(body)?,
+            Some((&BATCH_OF_KINDS, body)) => decode_kinds(body)?,
+            Some((&version, _)) if version > BATCH_VERSION => return Err(BatchError::Newer(version)),
+            _ => return Err(BatchError::Malformed("no version".into())),
+        };
+        for command in &commands {
+            if let Operation::Raise(level) = command.operation
+                && level > Level::NEWEST
+            {
+                return Err(BatchError::NewerLevel(level));
+            }
+        }
+        Ok(commands)
+    }
+
+    /// When the first command was proposed, without decoding the batch; `None` if it is empty. A leader gives all
+    /// commands of a batch the same time.
+    #[must_use]
+    pub fn proposed_at(&self) -> Option<WallTime> {
+        let (version, body) = self.0.split_first()?;
+        let (count, at) = match *version {
+            BATCH_OF_TXNS..=BATCH_WITH_QUOTAS => postcard::from_bytes::<(usize, WallTime)>(body).ok()?,
+            BATCH_OF_KINDS => {
+                let (count, _kind, _len, at) = postcard::from_bytes::<(usize, u32, usize, WallTime)>(body).ok()?;
+                (count, at)
+            }
+            _ => return None,
+        };
+        (count > 0).then_some(at)
+    }
+
+    /// Whether one of the commands enables authentication. Skips commands whose kind or length rules that out.
+    #[must_use]
+    pub(crate) fn enables_auth(&self) -> bool {
+        /// No valid command that enables authentication is longer.
+        const COMMAND_BYTES_MAX: usize = 1_024;
+        let users_kind = Operation::Users(crate::state::UserChange::TurnOff).kind();
+        let Some((&BATCH_OF_KINDS, body)) = self.0.split_first() else { return false };
+        let Ok((_count, mut rest)) = postcard::take_from_bytes::<usize>(body) else { return false };
+        while let Ok(((kind, len), after_head)) = postcard::take_from_bytes::<(u32, usize)>(rest) {
+            let Some((bytes, after)) = after_head.split_at_checked(len) else { return false };
+            if (kind == users_kind || kind == KIND_OF_LEVEL_NINE)
+                && len <= COMMAND_BYTES_MAX
+                && let Ok(command) = postcard::from_bytes::<Command>(bytes)
+                && matches!(&command.operation, Operation::Users(change) if change.enables_auth())
+            {
+                return true;
+            }
+            rest = after;
+        }
+        false
+    }
+
+    /// The encoded size in bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether the batch has no bytes, not even a version.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The encoded form.
+    #[must_use]
+    pub fn as_bytes(&self) -> &Bytes {
+        &self.0
+    }
+}
+
+fn encode_kinds(commands: &[impl Borrow<Command>], out: Vec<u8>) -> postcard::Result<Vec<u8>> {
+    commands.iter().try_fold(postcard::to_io(&commands.len(), out)?, |out, command| {
+        let command: &Command = command.borrow();
+        let head = (command.kind(), postcard::experimental::serialized_size(command)?);
+        postcard::to_io(command, postcard::to_io(&head, out)?)
+    })
+}
+
+fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
+    let malformed = |what: &str| BatchError::Malformed(what.into());
+    let (count, mut rest) = postcard::take_from_bytes::<usize>(body)?;
+    let mut commands = Vec::new();
+    for _ in 0..count {
+        let ((kind, len), remaining) = postcard::take_from_bytes::<(u32, usize)>(rest)?;
+        let (bytes, remaining) = remaining.split_at_checked(len).ok_or_else(|| malformed("a command is truncated"))?;
+        if kind >= KINDS {
+            return Err(BatchError::NewerKind(kind));
+        }
+        let (command, left) = postcard::take_from_bytes::<Command>(bytes)?;
+        if !left.is_empty() || command.kind() != kind {
+            return Err(malformed("a command does not match its declared kind or length"));
+        }
+        commands.push(command);
+        rest = remaining;
+    }
+    if rest.is_empty() { Ok(commands) } else { Err(malformed("trailing bytes after the last command")) }
+}
+
+impl From<postcard::Error> for BatchError {
+    fn from(error: postcard::Error) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
+/// Shows only the size, so that keys and values never reach a log line.
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+impl From<Bytes> for Batch {
+    fn from(bytes: Bytes) -> Self {
+        Self(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{
+        Compare, CompareOperator, CompareTarget, OpReply, Outcome, Principal, Query, QuotaChange, Record, RecordMeta,
+        Rejection, Reply, RequestId, SortBy, Span, TargetChange, Txn, TxnOp, TxnReply,
+    };
+    use crate::test_support::golden;
+    use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision, Selector, Term};
+
+    fn key(text: &'static str) -> Key {
+        Key::new(text).unwrap()
+    }
+
+    fn compare(target: CompareTarget, operator: CompareOperator) -> Compare {
+        Compare { key: key("k"), target, operator }
+    }
+
+    /// Commands that use every variant and field of batch format 1, with non-zero values.
+    fn commands() -> Vec<Command> {
+        let range = KeyRange::new("a", Some(Bytes::from("b"))).unwrap();
+        let open = KeyRange::new("a", None).unwrap();
+        let txn = Txn {
+            compares: vec![
+                compare(CompareTarget::Value("v".into()), CompareOperator::Equal),
+                compare(CompareTarget::Version(300), CompareOperator::NotEqual),
+                compare(CompareTarget::CreateRevision(Revision::new(2)), CompareOperator::Less),
+                compare(CompareTarget::ModRevision(Revision::new(3)), CompareOperator::Greater),
+                compare(CompareTarget::Lease(LeaseId::new(4)), CompareOperator::LessOrEqual),
+                compare(CompareTarget::Version(5), CompareOperator::GreaterOrEqual),
+            ],
+            success: vec![
+                TxnOp::Put { key: key("k"), value: "value".into(), lease: LeaseId::new(6) },
+                TxnOp::Get { selector: Selector::Key(key("k")), limit: 7, keys_only: true },
+            ],
+            failure: vec![
+                TxnOp::Delete { selector: Selector::Range(range) },
+                TxnOp::Get { selector: Selector::Range(open), limit: 1, keys_only: false },
+            ],
+        };
+        let command = |principal, request, txn| Command {
+            proposed_at: WallTime::new(1_700_000_000_000),
+            principal,
+            request,
+            operation: Operation::Txn(txn),
+        };
+        let request = RequestId { key: "id".into(), fingerprint: u128::MAX - 1 };
+        vec![
+            command(Principal::Anonymous, None, Txn::default()),
+            command(Principal::System, None, Txn::default()),
+            command(Principal::User("ada".into()), Some(request), txn),
+        ]
+    }
+
+    fn outcomes() -> Vec<Outcome> {
+        let meta = RecordMeta {
+            create_revision: Revision::new(1),
+            mod_revision: Revision::new(2),
+            version: 3,
+            lease: LeaseId::new(4),
+        };
+        let records = vec![Record { key: key("k"), value: "v".into(), meta }];
+        let responses = vec![
+            OpReply::Put { key: key("k"), meta },
+            OpReply::Get { records, count: 5, keys_only: true },
+            OpReply::Delete { deleted: 6 },
+        ];
+        vec![
+            Ok(Reply::Txn(TxnReply { succeeded: true, revision: Revision::new(7), responses })),
+            Err(Rejection::ReplyTooLarge { limit_bytes: 8 }),
+            Err(Rejection::Malformed("why".into())),
+            Err(Rejection::TooManyKeys { limit: 9 }),
+        ]
+    }
+
+    #[test]
+    fn the_bytes_of_batch_format_one_stay_readable() {
+        let outcome_bytes = postcard::to_stdvec(&outcomes()).unwrap();
+        let examples = [("batch", Batch::new(&commands()).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let stored = golden::check("commands-v1", examples);
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands()));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(outcomes()));
+    }
+
+    fn target_commands() -> Vec<Command> {
+        let command = |change| Command {
+            proposed_at: WallTime::new(1_700_000_000_000),
+            principal: Principal::Anonymous,
+            request: None,
+            operation: Operation::Target(change),
+        };
+        let name = || "off-site".to_owned();
+        vec![
+            command(TargetChange::Add { name: name(), declaration: "first".into() }),
+            command(TargetChange::Replace { name: name(), was: "first".into(), declaration: "second".into() }),
+            command(TargetChange::Remove { name: name() }),
+        ]
+    }
+
+    fn target_outcomes() -> Vec<Outcome> {
+        let name = || "off-site".to_owned();
+        vec![
+            Ok(Reply::Target),
+            Err(Rejection::TargetExists { name: name() }),
+            Err(Rejection::NoSuchTarget { name: name() }),
+            Err(Rejection::TargetChanged { name: name() }),
+            Err(Rejection::TooManyTargets { limit: 10 }),
+            Err(Rejection::TargetTooLarge { limit_bytes: 11 }),
+        ]
+    }
+
+    #[test]
+    fn the_bytes_of_batch_format_two_stay_readable() {
+        let commands: Vec<Command> = commands().into_iter().chain(target_commands()).collect();
+        let outcome_bytes = postcard::to_stdvec(&target_outcomes()).unwrap();
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let stored = golden::check("commands-v2", examples);
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(target_outcomes()));
+    }
+
+    fn maintenance_commands() -> Vec<Command> {
+        let command = |operation| Command {
+            proposed_at: WallTime::new(1_700_000_000_000),
+            principal: Principal::System,
+            request: None,
+            operation,
+        };
+        vec![command(Operation::Raise(Level::COMPACTION)), command(Operation::Compact(Revision::new(300)))]
+    }
+
+    fn maintenance_outcomes() -> Vec<Outcome> {
+        vec![
+            Err(Rejection::LevelTooLow { level: Level::FIRST, needed: Level::COMPACTION }),
+            Err(Rejection::NotWritten { requested: Revision::new(12), newest: Revision::new(11) }),
+        ]
+    }
+
+    #[test]
+    fn the_bytes_of_batch_format_three_stay_readable() {
+        let commands: Vec<Command> = target_commands().into_iter().chain(maintenance_commands()).collect();
+        let outcome_bytes = postcard::to_stdvec(&maintenance_outcomes()).unwrap();
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let stored = golden::check("commands-v3", examples);
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(maintenance_outcomes()));
+    }
+
+    fn quota_commands() -> Vec<Command> {
+        let command = |change| Command {
+            proposed_at: WallTime::new(1_700_000_000_000),
+            principal: Principal::System,
+            request: None,
+            operation: Operation::Quota(change),
+        };
+        let prefix = Bytes::from("p/");
+        let since = Revision::new(300);
+        vec![
+            command(QuotaChange::Set { prefix: prefix.clone(), limit_bytes: 1_000, force: true }),
+            command(QuotaChange::Remove { prefix: prefix.clone() }),
+            command(QuotaChange::Count { prefix, since, bytes: Some(700) }),
+        ]
+    }
+
+    fn quota_outcomes() -> Vec<Outcome> {
+        let prefix = || Bytes::from("p/");
+        vec![
+            Err(Rejection::QuotaExceeded { prefix: prefix(), limit_bytes: 9, used_bytes: 8, wanted_bytes: 10 }),
+            Err(Rejection::QuotaTooLow { prefix: prefix(), limit_bytes: 9, used_bytes: 10 }),
+            Err(Rejection::QuotaUncounted { prefix: prefix() }),
+            Err(Rejection::NoSuchQuota { prefix: prefix() }),
+            Err(Rejection::TooManyQuotas { limit: 11, limit_bytes: 12 }),
+        ]
+    }
+
+    /// Commands that use every variant and field added in batch format 5, with non-zero values.
+    fn extended_commands() -> Vec<Command> {
+        let range = Selector::Range(KeyRange::new("a", Some(Bytes::from("b"))).unwrap());
+        let every = |end, target| CompareTarget::Every { end, target: Box::new(target) };
+        let span = |min| Span { min: Revision::new(min), max: Revision::new(min + 1) };
+        let query = Query {
+            selector: range.clone(),
+            limit: 300,
+            keys_only: true,
+            revision: Revision::new(2),
+            modified: span(3),
+            created: span(5),
+            sort: SortBy::Value,
+            descending: true,
+        };
+        let txn = Txn {
+            compares: vec![
+                compare(every(Some(Bytes::from("l")), CompareTarget::Value("v".into())), CompareOperator::Equal),
+                compare(every(None, CompareTarget::Version(7)), CompareOperator::Less),
+            ],
+            success: vec![TxnOp::Query(Box::new(query)), TxnOp::Take { selector: range }],
+            failure: vec![
+                TxnOp::Update { key: key("k"), value: None, lease: Some(LeaseId::new(8)), previous: true },
+                TxnOp::Update { key: key("k"), value: Some("v".into()), lease: None, previous: false },
+                TxnOp::Grant { lease: LeaseId::new(9), ttl_ms: 300 },
+                TxnOp::Revoke { lease: LeaseId::new(10) },
+                TxnOp::PutFor { key: key("k"), value: "v".into(), lease: LeaseId::new(11), ttl_ms: 300 },
+            ],
+        };
+        let outer = Txn { success: vec![TxnOp::Txn(Box::new(txn))], ..Txn::default() };
+        vec![Command {
+            proposed_at: WallTime::new(1_700_000_000_000),
+            principal: Principal::Anonymous,
+            request: None,
+            operation: Operation::Txn(outer),
+        }]
+    }
+
+    fn expiry() -> Command {
+        let leases = vec![LeaseId::new(1), LeaseId::new(300)];
+        let operation = Operation::Expire { leases, term: Term::new(2), turn: InternalRevision::new(3) };
+        Command { principal: Principal::System, operation, ..extended_commands().remove(0) }
+    }
+
+    fn extended_outcomes() -> Vec<Outcome> {
+        let meta = RecordMeta { mod_revision: Revision::new(2), version: 3, ..RecordMeta::default() };
+        let record = || Record { key: key("k"), value: "v".into(), meta };
+        let inner = vec![
+            OpReply::Updated { key: key("k"), meta, previous: record() },
+            OpReply::Found { records: vec![record()], count: 5, more: true, keys_only: true },
+            OpReply::Taken { records: vec![record()] },
+            OpReply::Granted { lease: LeaseId::new(9) },
+            OpReply::Revoked { deleted: 300, more: true },
+        ];
+        let responses = vec![OpReply::Txn { succeeded: true, responses: inner }];
+        vec![
+            Ok(Reply::Txn(TxnReply { succeeded: true, revision: Revision::new(7), responses })),
+            Err(Rejection::Compacted { requested: Revision::new(8), oldest: Revision::new(9) }),
+            Err(Rejection::NothingToKeep { key: key("k") }),
+            Err(Rejection::TooMuchRead { limit_bytes: 10 }),
+            Err(Rejection::NoSuchLease { lease: LeaseId::new(11) }),
+            Err(Rejection::LeaseExists { lease: LeaseId::new(12) }),
+            Err(Rejection::LeaseOfKey { lease: LeaseId::new(13), key: key("k") }),
+            Err(Rejection::RequestReused { key: "r".into() }),
+            Err(Rejection::AnswerTooLarge { limit_bytes: 14 }),
+            Err(Rejection::TooManyAnswers { limit: 15 }),
+        ]
+    }
+
+    #[test]
+    fn the_bytes_of_batch_format_four_stay_readable() {
+        let commands: Vec<Command> = maintenance_commands().into_iter().chain(quota_commands()).collect();
+        let outcome_bytes = postcard::to_stdvec(&quota_outcomes()).unwrap();
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let stored = golden::check("commands-v4", examples);
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(quota_outcomes()));
+    }
+
+    #[test]
+    fn the_bytes_of_batch_format_five_stay_readable() {
+        let older =
+            commands().into_iter().chain(target_commands()).chain(maintenance_commands()).chain(quota_commands());
+        let commands: Vec<Command> = older.chain(extended_commands()).chain([expiry()]).collect();
+        let outcome_bytes = postcard::to_stdvec(&extended_outcomes()).unwrap();
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let stored = golden::check("commands-v5", examples);
+        let batch = Batch::from(Bytes::from(stored["batch"].clone()));
+        assert_eq!(batch.proposed_at(), Some(commands[0].proposed_at));
+        assert_eq!(batch.commands(), Ok(commands));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(extended_outcomes()));
+    }
+
+    #[test]
+    fn a_command_of_a_newer_program_is_distinguished_from_a_corrupt_one() {
+        let whole = Batch::new(&extended_commands()).as_bytes().to_vec();
+        let decode = |bytes: Vec<u8>| Batch::from(Bytes::from(bytes)).commands();
+        // Version, number of commands, kind, length.
+        assert_eq!(whole[..3], [5, 1, 5]);
+        let with = |at: usize, byte: u8| {
+            let mut bytes = whole.clone();
+            bytes[at] = byte;
+            decode(bytes)
+        };
+        let newer = with(2, 12).unwrap_err();
+        assert_eq!((newer.is_newer(), &newer), (true, &BatchError::NewerKind(12)));
+        assert!(newer.to_string().contains("upgrade it"), "{newer}");
+        let cut = whole[..whole.len() - 1].to_vec();
+        let longer = [&whole[..], b"x"].concat();
+        for corrupt in [with(1, 2), with(2, 0), with(3, 1), decode(cut), decode(longer)] {
+            assert!(matches!(corrupt, Err(BatchError::Malformed(_))), "{corrupt:?}");
+        }
+    }
+
+    #[test]
+    fn a_level_that_this_program_does_not_know_is_refused_before_anything_is_applied() {
+        let mut commands = maintenance_commands();
+        let level = Level::new(Level::NEWEST.get() + 1);
+        commands[0].operation = Operation::Raise(level);
+        let refused = Batch::new(&commands).commands().unwrap_err();
+        assert_eq!(refused, BatchError::NewerLevel(level));
+        assert!(refused.to_string().contains("upgrade it"), "{refused}");
+    }
+
+    #[test]
+    fn a_batch_uses_the_oldest_format_that_can_hold_it() {
+        assert_eq!(Batch::new(&commands()).as_bytes()[0], 1);
+        assert_eq!(Batch::new(&[]).as_bytes()[0], 1);
+        assert_eq!(Batch::new(&target_commands()[..1]).as_bytes()[0], 2);
+        assert_eq!(Batch::new(&maintenance_commands()[1..]).as_bytes()[0], 3);
+        assert_eq!(Batch::new(&quota_commands()[..1]).as_bytes()[0], 4);
+        assert_eq!(Batch::new(&extended_commands()).as_bytes()[0], 5);
+    }
+
+    #[test]
+    fn a_newer_batch_format_is_distinguished_from_invalid_bytes() {
+        let decode = |bytes: &'static [u8]| Batch::from(Bytes::from_static(bytes)).commands();
+        assert_eq!(decode(b"\x06whatever"), Err(BatchError::Newer(6)));
+        for bad in [&b""[..], b"\0", b"\x01", b"\x01\x05", b"\x02\x01", b"\x05\x01"] {
+            assert!(matches!(decode(bad), Err(BatchError::Malformed(_))), "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Maps time and total bytes written to revisions, for history retention by age and by size.
+//!
+//! Times are the commands' timestamps, and a sample is kept only if it is later than all earlier ones. The timeline is
+//! the same on every member. Its size is bounded: in a long history, samples are about a hundredth of its length apart.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Revision, WallTime};
+
+/// The most samples that are kept, and the least time between two, in milliseconds.
+const SAMPLES_MAX: usize = 256;
+const SAMPLE_INTERVAL_MIN_MS: u64 = 60_000;
+
+/// The revision and the total bytes written at one time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Sample {
+    at: WallTime,
+    /// The newest revision at the time of the sample.
+    revision: Revision,
+    /// The total bytes written up to the time of the sample.
+    written: u64,
+}
+
+/// The earliest and the latest time that a change can have been stamped with; `None` where that is unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TimeBounds {
+    pub(crate) earliest: Option<WallTime>,
+    pub(crate) latest: Option<WallTime>,
+}
+
+/// Samples of revisions over time. Cheap to clone.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timeline {
+    /// The latest time that a change was stamped with.
+    latest: WallTime,
+    /// Bytes of keys and values written since counting began.
+    written: u64,
+    samples: Arc<Vec<Sample>>,
+}
+
+impl Timeline {
+    /// Records a change that created `revision` and wrote `bytes`.
+    pub(in crate::state) fn note(&mut self, at: WallTime, revision: Revision, bytes: usize) {
+        self.latest = self.latest.max(at);
+        self.written = self.written.saturating_add(bytes as u64);
+        let span = |first: &Sample, last: &Sample| last.at.get() - first.at.get();
+        let is_due = match &self.samples[..] {
+            [] => true,
+            [first, .., last] => {
+                at.get()
+                    >= last
+                        .at
+                        .get()
+                        .saturating_add(SAMPLE_INTERVAL_MIN_MS.max(span(first, last) / SAMPLES_MAX as u64 * 2))
+            }
+            [only] => at.get() >= only.at.get().saturating_add(SAMPLE_INTERVAL_MIN_MS),
+        };
+        if !is_due {
+            return;
+        }
+        let samples = Arc::make_mut(&mut self.samples);
+        samples.push(Sample { at, revision, written: self.written });
+        if samples.len() > SAMPLES_MAX {
+            let mut number = 0;
+            samples.retain(|_| {
+                number += 1;
+                number % 2 == 1
+            });
+        }
+    }
+
+    /// Drops the samples before a revision.
+    pub(in crate::state) fn forget_before(&mut self, revision: Revision) {
+        let gone = self.samples.partition_point(|sample| sample.revision < revision);
+        if gone > 0 {
+            Arc::make_mut(&mut self.samples).drain(..gone);
+        }
+    }
+
+    /// The bytes written since the oldest sample, which is an estimate of the history that is not compacted.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        self.samples.first().map_or(0, |oldest| self.written.saturating_sub(oldest.written))
+    }
+
+    /// The latest revision known to have existed at `time`; `None` if no sample is that old. `newest` is the current
+    /// revision.
+    #[must_use]
+    pub fn revision_at(&self, time: WallTime, newest: Revision) -> Option<Revision> {
+        if !self.samples.is_empty() && self.latest <= time {
+            return Some(newest);
+        }
+        self.samples.iter().rev().find(|sample| sample.at <= time).map(|sample| sample.revision)
+    }
+
+    /// Bounds the time at which a revision was written, assuming monotonic timestamps. `newest` is the current
+    /// revision.
+    pub(in crate::state) fn bounds_of(&self, revision: Revision, newest: Revision) -> TimeBounds {
+        let next = self.samples.partition_point(|sample| sample.revision < revision);
+        let now = Sample { at: self.latest, revision: newest, written: self.written };
+        let after = self.samples.get(next).copied().unwrap_or(now);
+        let latest = Some(after.at).filter(|at| *at != WallTime::ZERO);
+        // A sample without written bytes has the time when sampling began, not that of its revision.
+        let is_exact = after.revision == revision && after.written > 0;
+        TimeBounds { earliest: if is_exact { latest } else { self.samples[..next].last().map(|one| one.at) }, latest }
+    }
+
+    /// The first revision of a window that begins at about `time`, and the time at which it really begins. `None` if no
+    /// sample is that old. `newest` is the current revision.
+    pub(in crate::state) fn window_start(&self, time: WallTime, newest: Revision) -> Option<(Revision, WallTime)> {
+        if self.latest != WallTime::ZERO && self.latest < time {
+            return Some((newest.next(), time));
+        }
+        let (older, newer) = self.samples.split_at(self.samples.partition_point(|sample| sample.at <= time));
+        let first = older.first()?;
+        let before = older.last()?;
+        let span = self.latest.get().saturating_sub(first.at.get());
+        let interval = SAMPLE_INTERVAL_MIN_MS.max(span / SAMPLES_MAX as u64 * 2);
+        // A long gap between two samples is idle time. The writes before it are not recent.
+        let start = newer.first().filter(|_| time.get() - before.at.get() > interval).unwrap_or(before);
+        Some((start.revision, start.at))
+    }
+
+    /// The oldest sampled revision after which at most `bytes` were written; `None` if the whole history fits.
+    #[must_use]
+    pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
+        let beyond = self.samples.partition_point(|sample| self.written - sample.written > bytes);
+        let found = self.samples.get(beyond).or(self.samples.last()).filter(|_| beyond > 0);
+        found.map(|sample| sample.revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: u64 = 60_000;
+
+    /// A change of 10 bytes each minute, from revision 1 and minute 1 on.
+    fn written(minutes: u64) -> Timeline {
+        let mut timeline = Timeline::default();
+        for minute in 1..=minutes {
+            timeline.note(WallTime::new(minute * MINUTE), Revision::new(minute), 10);
+        }
+        timeline
+    }
+
+    #[test]
+    fn a_revision_is_found_by_time_and_by_bytes_written_since() {
+        let timeline = written(100);
+        let at = |minute: u64| timeline.revision_at(WallTime::new(minute * MINUTE + 1), Revision::new(100));
+        assert_eq!([at(0), at(1), at(50), at(99)], [None, Some(1), Some(50), Some(99)].map(|at| at.map(Revision::new)));
+        // Nothing was written after that time, so the result is the newest revision, even without such a late sample.
+        assert_eq!(at(200), Some(Revision::new(100)));
+        let within = |bytes| timeline.revision_within(bytes).map(Revision::get);
+        assert_eq!(
+            [within(u64::MAX), within(990), within(985), within(10), within(0)],
+            [None, None, Some(2), Some(99), Some(100)]
+        );
+        assert_eq!(Timeline::default().revision_at(WallTime::new(1), Revision::ZERO), None);
+        assert_eq!(Timeline::default().revision_within(0), None);
+    }
+
+    #[test]
+    fn the_timeline_stays_bounded_and_covers_all_of_a_long_history() {
+        let minutes = 100 * 24 * 60;
+        let mut timeline = written(minutes);
+        assert!(timeline.samples.len() <= SAMPLES_MAX);
+        for day in 3..100 {
+            let minute = day * 24 * 60;
+            let found = |found: Option<Revision>| found.unwrap().get();
+            let found = found(timeline.revision_at(WallTime::new(minute * MINUTE), Revision::new(minutes)));
+            assert!((minute - minutes / 50..=minute).contains(&found), "{found} for {minute}");
+        }
+        timeline.forget_before(Revision::new(minutes / 2));
+        assert!(timeline.samples.first().unwrap().revision.get() >= minutes / 2);
+    }
+
+    #[test]
+    fn the_time_of_a_revision_is_exact_only_where_it_was_recorded() {
+        let mut timeline = Timeline::default();
+        assert_eq!(timeline.bounds_of(Revision::new(1), Revision::new(2)), TimeBounds::default());
+        // The format level is raised at revision 2.
+        for (seconds, revision, bytes) in [(10, 2, 0), (20, 3, 1), (80, 4, 1), (90, 5, 1), (95, 6, 1)] {
+            timeline.note(WallTime::new(seconds * 1_000), Revision::new(revision), bytes);
+        }
+        let seconds = |revision| {
+            let TimeBounds { earliest, latest } = timeline.bounds_of(Revision::new(revision), Revision::new(6));
+            [earliest, latest].map(|at| at.map_or(0, |at| at.get() / 1_000))
+        };
+        assert_eq!([1, 2, 3, 4, 5, 6].map(seconds), [[0, 10], [0, 10], [10, 80], [80, 80], [80, 95], [95, 95]]);
+    }
+
+    #[test]
+    fn a_window_excludes_the_writes_before_an_idle_time() {
+        let mut timeline = written(10);
+        timeline.note(WallTime::new(10 * MINUTE + 1), Revision::new(11), 10);
+        timeline.note(WallTime::new(100 * MINUTE), Revision::new(12), 10);
+        let start = |minute: u64| {
+            let start = timeline.window_start(WallTime::new(minute * MINUTE + 5), Revision::new(12));
+            start.map(|(revision, at)| (revision.get(), at.get() / MINUTE))
+        };
+        assert_eq!([0, 5, 40, 200].map(start), [None, Some((5, 5)), Some((12, 100)), Some((13, 200))]);
+    }
+
+    #[test]
+    fn compaction_reduces_the_estimated_size_of_the_retained_history() {
+        let mut timeline = written(100);
+        assert_eq!(timeline.kept_bytes(), 990);
+        timeline.forget_before(Revision::new(90));
+        assert_eq!(timeline.kept_bytes(), 100);
+    }
+
+    #[test]
+    fn a_clock_that_goes_back_adds_no_sample() {
+        let mut timeline = written(10);
+        let before = timeline.samples.clone();
+        timeline.note(WallTime::new(MINUTE), Revision::new(11), 10);
+        assert_eq!((&timeline.samples, timeline.latest), (&before, WallTime::new(10 * MINUTE)));
+        assert_eq!(timeline.written, 110);
+    }
+}

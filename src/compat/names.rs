@@ -287,6 +287,8 @@ pub(crate) mod state {
     pub type Compared = crate::state::ComparisonResult;
     #[deprecated = "use `ExtendedState`"]
     pub type Later = crate::state::ExtendedState;
+    #[deprecated = "use `AuthenticatedCaller`"]
+    pub type Identity = crate::state::AuthenticatedCaller;
     #[deprecated = "use `KeySpan`"]
     pub type Keys<'a> = crate::state::KeySpan<'a>;
     #[deprecated = "use `MirrorProgress`"]

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::audit_trail::{AuditTrail, Identity, record_created};
+use super::audit_trail::{AuditTrail, ClaimedCaller, record_created};
 use super::context::Context;
 use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind};
 use crate::audit::{AuditLog, Record};
@@ -177,7 +177,7 @@ impl AuditService {
             None => {
                 admitted?;
                 let (mut record, credentials) = request();
-                Identity::of(&credentials, &self.context.node.users()).fill(&mut record);
+                ClaimedCaller::of(&credentials, &self.context.node.users()).fill(&mut record);
                 (false, record)
             }
         };

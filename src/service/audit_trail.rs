@@ -72,7 +72,7 @@ impl AuditTrail {
 
 #[derive(Debug, Default)]
 pub(super) struct ObservedRequest {
-    pub(super) caller: Identity,
+    pub(super) caller: ClaimedCaller,
     pub(super) keys: Vec<KeyAccess>,
     /// How many of `keys` are in a record already. A stream is authorized again and again, but recorded once.
     pub(super) recorded: usize,
@@ -89,12 +89,12 @@ impl ObservedRequest {
 
 /// The user that a request claims to be from.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Identity {
+pub(super) struct ClaimedCaller {
     pub(super) user: Option<String>,
     pub(super) token: Option<String>,
 }
 
-impl Identity {
+impl ClaimedCaller {
     /// Omits unknown user names, because people type their password there by mistake.
     pub(super) fn of(credentials: &Credentials, users: &Users) -> Self {
         match credentials {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Credentials;
-use super::audit_trail::{AuditTrail, Identity};
+use super::audit_trail::{AuditTrail, ClaimedCaller};
 use crate::clock::{self, Instant};
 use crate::node::Node;
 use crate::state::{Credential, Denial, Principal, Users};
@@ -95,7 +95,7 @@ impl Caller {
     /// Notes the user that unverified credentials name.
     pub(super) fn note_claimed_user(&self, node: &Node, credentials: &Credentials) {
         if let Some(trail) = &self.trail {
-            trail.seen.lock().caller = Identity::of(credentials, &node.users());
+            trail.seen.lock().caller = ClaimedCaller::of(credentials, &node.users());
         }
     }
 
@@ -103,7 +103,7 @@ impl Caller {
     pub(super) fn note_user(&self) {
         if let (Some(trail), Some(user)) = (&self.trail, self.user()) {
             let token = self.token().map(str::to_owned);
-            trail.seen.lock().caller = Identity { user: Some(user.to_owned()), token };
+            trail.seen.lock().caller = ClaimedCaller { user: Some(user.to_owned()), token };
         }
     }
 }

@@ -19,7 +19,7 @@ pub mod snapshot;
 mod tests;
 
 pub(crate) use access::caller::CLAIM_MAPPINGS_MAX;
-pub use access::caller::{Credential, Identity, Principal};
+pub use access::caller::{AuthenticatedCaller, Credential, Principal};
 pub use access::permissions::{Grant, KeySpan, Permission, ScopedGrant};
 pub use access::scopes::KeyScope;
 pub use access::users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};

@@ -15,7 +15,7 @@ use rustls::SignatureScheme;
 use rustls::pki_types::{AlgorithmIdentifier, DnsName, PrivateKeyDer, UnixTime, alg_id};
 
 use super::der::{self, BIT_STRING, SEQUENCE, SUBJECT_KEY_ID};
-use super::identity::Identity;
+use super::identity::CertifiedChain;
 use super::leaf::Purpose;
 use super::names::{self, MemberName, client_uri, clients_of_uri, cluster_uri};
 use super::pem;
@@ -41,7 +41,7 @@ const SIGNATURES: [(SignatureScheme, AlgorithmIdentifier); 5] = [
 /// Signs certificates for one cluster.
 pub struct CertificateAuthority {
     cluster: Name,
-    identity: Identity,
+    identity: CertifiedChain,
     files: IssuedCertificate,
 }
 
@@ -80,16 +80,18 @@ fn ca_params(cluster: &Name, days: u32) -> Result<CertificateParams, InvalidValu
 }
 
 /// Generates a key and a self-signed certificate.
-fn generate(params: &CertificateParams) -> Result<(Identity, IssuedCertificate), InvalidValue> {
+fn generate(params: &CertificateParams) -> Result<(CertifiedChain, IssuedCertificate), InvalidValue> {
     let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let certificate = params.self_signed(&pair).map_err(failed)?;
-    let identity =
-        Identity { chain: vec![certificate.der().clone()], key: PrivateKeyDer::Pkcs8(pair.serialize_der().into()) };
+    let identity = CertifiedChain {
+        chain: vec![certificate.der().clone()],
+        key: PrivateKeyDer::Pkcs8(pair.serialize_der().into()),
+    };
     Ok((identity, IssuedCertificate { certificate: certificate.pem(), key: pair.serialize_pem() }))
 }
 
 /// The certificate of a node with `--tls-auto` or `--tls-peer-auto`.
-pub(super) fn self_signed(node: &str) -> Result<Identity, InvalidValue> {
+pub(super) fn self_signed(node: &str) -> Result<CertifiedChain, InvalidValue> {
     generate(&params(node, SELF_SIGNED_DAYS)).map(|(identity, _)| identity)
 }
 
@@ -118,7 +120,7 @@ impl CertificateAuthority {
 
     /// Like [`Self::read`]. With `cluster`, it also loads a CA of another program, to sign for that cluster.
     pub(crate) fn read_any(certificate: &Path, key: &Path, cluster: Option<Name>) -> Result<Self, InvalidValue> {
-        let identity = Identity::read(certificate, key)?;
+        let identity = CertifiedChain::read(certificate, key)?;
         let own = &identity.chain[0];
         let foreign =
             "the CA was not created by 'quorate tls init'; to sign with it, give --issuer-cert and --issuer-key";
@@ -201,8 +203,9 @@ impl CertificateAuthority {
     /// Whether the files have an unexpired member certificate from this CA, and its key.
     pub(crate) fn has_issued(&self, certificate: &Path, key: &Path) -> bool {
         let trust = TrustStore::new(vec![self.identity.chain[0].clone()]);
-        let is_trusted = |own: Identity| trust.verify(&own.chain[0], &[], Purpose::Server, UnixTime::now()).is_ok();
-        Identity::read(certificate, key).is_ok_and(is_trusted)
+        let is_trusted =
+            |own: CertifiedChain| trust.verify(&own.chain[0], &[], Purpose::Server, UnixTime::now()).is_ok();
+        CertifiedChain::read(certificate, key).is_ok_and(is_trusted)
     }
 
     fn sign(&self, mut params: CertificateParams) -> Result<IssuedCertificate, InvalidValue> {

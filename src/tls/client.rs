@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::errors::{describe, tls_error};
-use super::identity::Identity;
+use super::identity::CertifiedChain;
 use super::trust::TrustStore;
 use super::verifier::Verifier;
 use super::{NO_ROOTS, Stream, install, pem};
@@ -117,7 +117,9 @@ impl ClientTls {
             .with_custom_certificate_verifier(Arc::new(Verifier::new(trust)));
         let config = match identity {
             None => client.with_no_client_auth(),
-            Some((certificate, key)) => client.with_client_cert_resolver(Identity::read(certificate, key)?.resolver()?),
+            Some((certificate, key)) => {
+                client.with_client_cert_resolver(CertifiedChain::read(certificate, key)?.resolver()?)
+            }
         };
         Ok(Self(Arc::new(config)))
     }

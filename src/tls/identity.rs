@@ -35,13 +35,13 @@ const UNSUPPORTED: [(&[u8], &str); 4] = [
 ];
 
 /// A certificate chain and the private key of its leaf.
-pub(super) struct Identity {
+pub(super) struct CertifiedChain {
     /// The leaf comes first.
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
 }
 
-impl Identity {
+impl CertifiedChain {
     pub(super) fn read(certificate_file: &Path, key_file: &Path) -> Result<Self, InvalidValue> {
         let mut chain = pem::certificates(certificate_file)?;
         let key = pem::key(key_file)?;
@@ -152,14 +152,14 @@ mod tests {
 
     use super::*;
 
-    fn read(certificates: &str, key: &str) -> Result<Identity, String> {
+    fn read(certificates: &str, key: &str) -> Result<CertifiedChain, String> {
         let folder = tempfile::tempdir().unwrap();
         let certificate_file = folder.path().join("a.crt");
         let key_file = folder.path().join("a.key");
         std::fs::write(&certificate_file, certificates).unwrap();
         std::fs::write(&key_file, key).unwrap();
         let folder = format!("{}/", folder.path().display());
-        Identity::read(&certificate_file, &key_file).map_err(|error| error.to_string().replace(&folder, ""))
+        CertifiedChain::read(&certificate_file, &key_file).map_err(|error| error.to_string().replace(&folder, ""))
     }
 
     fn certificate(key: &KeyPair) -> rcgen::Certificate {

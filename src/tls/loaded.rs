@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::expiry::{ChainExpiry, ChainLink, Expiry, FileExpiry};
-use super::identity::Identity;
+use super::identity::CertifiedChain;
 use super::leaf::Purpose;
 use super::pem::{self, file_error};
 use super::revocation::RevokedSerials;
@@ -163,9 +163,9 @@ impl LoadedTls {
         files: Option<(&Path, &Path)>,
         ca_file: Option<&Path>,
         node: &str,
-    ) -> Result<Identity, InvalidValue> {
+    ) -> Result<CertifiedChain, InvalidValue> {
         let Some((certificate, key)) = files else { return ca::self_signed(node) };
-        let identity = Identity::read(certificate, key)?;
+        let identity = CertifiedChain::read(certificate, key)?;
         let cas = ca_file.map(pem::certificates).transpose()?.unwrap_or_default();
         self.chain_expiry.add(&identity.chain, &cas);
         let expiry = Expiry::earliest(&identity.chain, &cas);
@@ -204,7 +204,7 @@ fn peer_verifier(settings: &TlsSettings, cluster: Option<&Name>) -> Result<Verif
 fn server_config(
     provider: Arc<CryptoProvider>,
     verifier: Option<Arc<Verifier>>,
-    own: &Identity,
+    own: &CertifiedChain,
 ) -> Result<ServerConfig, InvalidValue> {
     let server =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(unusable)?;
@@ -220,7 +220,7 @@ fn unusable(error: Error) -> InvalidValue {
 }
 
 /// Checks that the node's certificate has the node's `quorate://` name, and no `fault`.
-fn check_named_certificate(own: &Identity, node: &str, fault: Option<String>) -> Result<(), String> {
+fn check_named_certificate(own: &CertifiedChain, node: &str, fault: Option<String>) -> Result<(), String> {
     let name = names::member(&own.chain[0]).map_err(|why| {
         format!("the certificate {why}. For a certificate that was made for etcd, set --tls-peer-identity address")
     })?;

@@ -207,7 +207,7 @@ mod tests {
                 | crate::tls::revocation::RevokedSerials::read(Some(file.path())).is_ok()
                 | client(&der, &cluster).is_some()
                 | crate::tls::pem::trusted_cas(file.path()).is_ok()
-                | crate::tls::identity::Identity::read(file.path(), file.path()).is_ok()
+                | crate::tls::identity::CertifiedChain::read(file.path(), file.path()).is_ok()
                 | crate::tls::pem::key(file.path()).is_ok()
         });
     }

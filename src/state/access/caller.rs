@@ -23,17 +23,17 @@ pub enum Principal {
     /// An authenticated user, without the credential. The log holds this form below [`Level::CHECKED_APPLY`].
     User(String),
     /// A caller with its credential; see [`Principal::authenticated`]. From [`Level::CHECKED_APPLY`] on.
-    Caller(Box<Identity>),
+    Caller(Box<AuthenticatedCaller>),
 }
 
 /// A caller with the credential that it presented. Written to the log from [`Level::CHECKED_APPLY`] on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct AuthenticatedCaller {
     user: Subject,
     credential: Credential,
 }
 
-/// The user of an [`Identity`]. The first two variants have the encoding of an `Option`, which level 9 writes.
+/// The user of an [`AuthenticatedCaller`]. The first two variants have the encoding of an `Option`, which level 9 writes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Subject {
     /// The setup secret belongs to no user.
@@ -101,13 +101,13 @@ impl Principal {
     /// A user who presented `credential`.
     #[must_use]
     pub fn authenticated(user: impl Into<String>, credential: Credential) -> Self {
-        Self::Caller(Box::new(Identity { user: Subject::User(user.into()), credential }))
+        Self::Caller(Box::new(AuthenticatedCaller { user: Subject::User(user.into()), credential }))
     }
 
     /// A client that presented the setup secret.
     #[must_use]
     pub fn setup() -> Self {
-        Self::Caller(Box::new(Identity { user: Subject::Nobody, credential: Credential::SetupSecret }))
+        Self::Caller(Box::new(AuthenticatedCaller { user: Subject::Nobody, credential: Credential::SetupSecret }))
     }
 
     /// The same caller under etcd's rules for leases, where the permissions on a lease's keys count and its owner does

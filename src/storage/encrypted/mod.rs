@@ -1,17 +1,17 @@
 //! [`EncryptedRowEngine`]: the encrypted store of releases up to 0.2.0, on the row layout.
 //!
 //! sled sorts by key, so it cannot store encrypted keys. Rows are therefore grouped into sorted pages, which sled
-//! stores encrypted under page numbers. A page's *fence* is the lower bound of its keys. All fences are kept in memory.
+//! stores encrypted under page numbers. The lower bounds of all pages are kept in memory.
 //!
 //! | key in sled | value, encrypted, in pieces of which the last is shorter |
 //! |---|---|
-//! | `"f" number (8) piece (4)` | the fence of a page; the first page has the empty one |
+//! | `"f" number (8) piece (4)` | the lower bound of a page; the first page has the empty one |
 //! | `"p" number (8) piece (4)` | the page (`page`) |
 //!
 //! A batch may need several sled batches. It is still atomic, because no flush comes between them and sled makes
 //! everything between two flushes durable as one unit.
 //!
-//! A page decrypts only under its own number and between its fences, so a changed, moved or removed page gives
+//! A page decrypts only under its own number and between its lower bounds, so a changed, moved or removed page gives
 //! [`Error::Damaged`]. An earlier version of the same page is not detected.
 
 mod page;
@@ -33,7 +33,7 @@ use super::sled::{RowEngine, SledConfig};
 use super::values::Values;
 use crate::encryption::{Keyring, OVERHEAD_BYTES};
 
-const FENCE: u8 = b'f';
+const LOWER_BOUND: u8 = b'f';
 const PAGE: u8 = b'p';
 
 /// Keeps sled's leaves below the size at which it truncates them (see `storage::sled`).
@@ -57,7 +57,7 @@ pub(super) struct EncryptedRowEngine {
 
 #[derive(Default)]
 struct PageIndex {
-    /// Page numbers by fence.
+    /// Page numbers by lower bound.
     pages: BTreeMap<Bytes, u64>,
     /// The pages of the commit in progress, which may be only partly written to sled.
     unwritten: BTreeMap<u64, Bytes>,
@@ -67,8 +67,8 @@ struct PageIndex {
 #[derive(Default)]
 struct LoadedPage {
     number: Option<u64>,
-    fence: Bytes,
-    /// The fence of the next page.
+    lower_bound: Bytes,
+    /// The lower bound of the next page.
     end: Option<Bytes>,
     page: Bytes,
 }
@@ -77,7 +77,7 @@ struct LoadedPage {
 #[derive(Default)]
 struct CommitPlan {
     writes: Vec<Write>,
-    /// The fence and number of each changed page, and its contents unless it is deleted.
+    /// The lower bound and number of each changed page, and its contents unless it is deleted.
     pages: Vec<(Bytes, u64, Option<Bytes>)>,
 }
 
@@ -90,8 +90,8 @@ fn pieces_of(plain: &[u8]) -> usize {
 }
 
 /// The associated data that authenticates a page. A real `end` is never empty, so empty bytes can stand for `None`.
-fn page_context(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
-    [&piece_key(PAGE, number, fence.len())[..], fence, end.map_or(&[][..], |end| end)].concat()
+fn page_context(number: u64, lower_bound: &[u8], end: Option<&Bytes>) -> Vec<u8> {
+    [&piece_key(PAGE, number, lower_bound.len())[..], lower_bound, end.map_or(&[][..], |end| end)].concat()
 }
 
 impl LoadedPage {
@@ -117,7 +117,7 @@ impl CommitPlan {
 }
 
 impl EncryptedRowEngine {
-    /// Opens the folder, creating it if it is missing, and reads all fences.
+    /// Opens the folder, creating it if it is missing, and reads all lower bounds.
     pub(super) fn open(path: &Path, config: &SledConfig, keyring: Arc<Keyring>) -> Result<Self, Error> {
         let own_bytes = config.cache_bytes / CACHE_DIVISOR;
         let sled =
@@ -125,26 +125,26 @@ impl EncryptedRowEngine {
         let cache = Cache::new((own_bytes / PAGE_BYTES_MAX).max(1));
         let values = EncryptedValues::new(Arc::clone(&sled.store.values), Arc::clone(&keyring));
         let mut engine = Self { sled, keyring, values, index: RwLock::default(), cache, writer: Mutex::default() };
-        let pages = engine.fences()?;
+        let pages = engine.lower_bounds()?;
         *engine.writer.get_mut() = pages.values().max().map_or(0, |last| last + 1);
         engine.index.get_mut().pages = pages;
         Ok(engine)
     }
 
-    fn fences(&self) -> Result<BTreeMap<Bytes, u64>, Error> {
+    fn lower_bounds(&self) -> Result<BTreeMap<Bytes, u64>, Error> {
         let rows = |start: &[u8], end, limit| {
             self.sled.scan(Scan { start: Excluded(start), end, order: Order::Ascending, limit, bytes_max: usize::MAX })
         };
         let mut pages = BTreeMap::new();
-        let mut after = Bytes::from_static(&[FENCE]);
+        let mut after = Bytes::from_static(&[LOWER_BOUND]);
         loop {
-            let found = rows(&after, Excluded(&[FENCE + 1][..]), BATCH_OPERATIONS_MAX)?;
+            let found = rows(&after, Excluded(&[LOWER_BOUND + 1][..]), BATCH_OPERATIONS_MAX)?;
             let Some((last, _)) = found.last() else { break };
             after = last.clone();
             for (key, _) in &found {
                 if let Some((number, [0, 0, 0, 0])) = key[1..].split_first_chunk() {
                     let number = u64::from_be_bytes(*number);
-                    pages.insert(Bytes::copy_from_slice(&self.decrypted(FENCE, number, key)?), number);
+                    pages.insert(Bytes::copy_from_slice(&self.decrypted(LOWER_BOUND, number, key)?), number);
                 }
             }
         }
@@ -167,22 +167,22 @@ impl EncryptedRowEngine {
         plain.map(Bytes::from).map_err(|error| Error::Damaged(format!("page {number} of the store: {error}")))
     }
 
-    /// The last page whose fence is within a bound.
+    /// The last page whose lower bound is within a bound.
     fn find(&self, upto: Bound<&[u8]>) -> Result<LoadedPage, Error> {
         let index = self.index.read();
-        let Some((fence, &number)) = index.pages.range::<[u8], _>((Unbounded, upto)).next_back() else {
+        let Some((lower_bound, &number)) = index.pages.range::<[u8], _>((Unbounded, upto)).next_back() else {
             return Ok(LoadedPage::default());
         };
-        let end = index.pages.range::<[u8], _>((Excluded(&fence[..]), Unbounded)).next().map(|(end, _)| end);
+        let end = index.pages.range::<[u8], _>((Excluded(&lower_bound[..]), Unbounded)).next().map(|(end, _)| end);
         let page = match index.unwritten.get(&number).cloned().or_else(|| self.cache.get(&number)) {
             Some(page) => page,
             None => {
-                let page = self.decrypted(PAGE, number, &page_context(number, fence, end))?;
+                let page = self.decrypted(PAGE, number, &page_context(number, lower_bound, end))?;
                 self.cache.insert(number, page.clone());
                 page
             }
         };
-        Ok(LoadedPage { number: Some(number), fence: fence.clone(), end: end.cloned(), page })
+        Ok(LoadedPage { number: Some(number), lower_bound: lower_bound.clone(), end: end.cloned(), page })
     }
 
     /// The pages that a batch changes, in order, with their new rows.
@@ -213,52 +213,53 @@ impl EncryptedRowEngine {
         let mut changed = self.changed(batch)?;
         let mut plan = CommitPlan::default();
         while let Some((found, mut rows)) = changed.pop() {
-            let is_small = !found.fence.is_empty() && page::bytes_of(&rows) < PAGE_BYTES_MIN;
+            let is_small = !found.lower_bound.is_empty() && page::bytes_of(&rows) < PAGE_BYTES_MIN;
             let Some(number) = found.number.filter(|_| is_small) else {
                 self.rewrite(&found, &rows, next, &mut plan);
                 continue;
             };
-            let (before, mut joined) = match changed.pop_if(|(before, _)| before.end.as_ref() == Some(&found.fence)) {
-                Some(before) => before,
-                None => self.find(Excluded(&found.fence))?.with_rows(),
-            };
+            let (before, mut joined) =
+                match changed.pop_if(|(before, _)| before.end.as_ref() == Some(&found.lower_bound)) {
+                    Some(before) => before,
+                    None => self.find(Excluded(&found.lower_bound))?.with_rows(),
+                };
             joined.append(&mut rows);
             changed.push((LoadedPage { end: found.end, ..before }, joined));
-            plan.delete(FENCE, number, 0..pieces_of(&found.fence));
+            plan.delete(LOWER_BOUND, number, 0..pieces_of(&found.lower_bound));
             plan.delete(PAGE, number, 0..pieces_of(&found.page));
-            plan.pages.push((found.fence, number, None));
+            plan.pages.push((found.lower_bound, number, None));
         }
         Ok(plan)
     }
 
     /// Replaces a page with as many pages as `rows` need.
     fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut CommitPlan) {
-        let mut pages = page::split(found.fence.clone(), rows).into_iter().peekable();
+        let mut pages = page::split(found.lower_bound.clone(), rows).into_iter().peekable();
         let mut own = found.number;
-        while let Some((fence, page)) = pages.next() {
+        while let Some((lower_bound, page)) = pages.next() {
             let number = if let Some(number) = own.take() {
                 plan.delete(PAGE, number, pieces_of(&page)..pieces_of(&found.page));
                 number
             } else {
-                plan.put(FENCE, *next, self.keyring.encrypt(&piece_key(FENCE, *next, 0), &fence));
+                plan.put(LOWER_BOUND, *next, self.keyring.encrypt(&piece_key(LOWER_BOUND, *next, 0), &lower_bound));
                 std::mem::replace(next, *next + 1)
             };
-            let end = pages.peek().map(|(fence, _)| fence).or(found.end.as_ref());
-            plan.put(PAGE, number, self.keyring.encrypt(&page_context(number, &fence, end), &page));
-            plan.pages.push((fence, number, Some(page)));
+            let end = pages.peek().map(|(lower_bound, _)| lower_bound).or(found.end.as_ref());
+            plan.put(PAGE, number, self.keyring.encrypt(&page_context(number, &lower_bound, end), &page));
+            plan.pages.push((lower_bound, number, Some(page)));
         }
     }
 
     /// Makes the pages of a commit visible to readers, all at once.
     fn publish(&self, pages: Vec<(Bytes, u64, Option<Bytes>)>) {
         let mut index = self.index.write();
-        for (fence, number, page) in pages {
+        for (lower_bound, number, page) in pages {
             if let Some(page) = page {
-                index.pages.insert(fence, number);
+                index.pages.insert(lower_bound, number);
                 index.unwritten.insert(number, page.clone());
                 self.cache.insert(number, page);
             } else {
-                index.pages.remove(&fence);
+                index.pages.remove(&lower_bound);
                 self.cache.remove(&number);
             }
         }
@@ -302,7 +303,7 @@ impl Engine for EncryptedRowEngine {
             }
             match (scan.order, found.end) {
                 (Order::Ascending, Some(next)) => start = Included(next),
-                (Order::Descending, _) if !found.fence.is_empty() => end = Excluded(found.fence),
+                (Order::Descending, _) if !found.lower_bound.is_empty() => end = Excluded(found.lower_bound),
                 _ => return Ok(pairs),
             }
         }

@@ -40,8 +40,8 @@ pub(super) fn bytes_of(rows: &Rows) -> usize {
     rows.iter().map(|(key, value)| LENGTHS_BYTES + key.len() + value.len()).sum()
 }
 
-/// Splits rows into one or more pages of similar size. Returns each with its fence, which is `fence` for the first.
-pub(super) fn split(mut fence: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
+/// Splits rows into one or more pages of similar size. Returns each with its lower bound; the first keeps its own.
+pub(super) fn split(mut lower_bound: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
     let total = bytes_of(rows);
     let even = total.div_ceil(total.div_ceil(PAGE_BYTES_MAX).max(1));
     let mut pages = Vec::new();
@@ -49,13 +49,16 @@ pub(super) fn split(mut fence: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
     for (key, value) in rows {
         let is_full = page.len() >= even || page.len() + LENGTHS_BYTES + key.len() + value.len() > PAGE_BYTES_MAX;
         if is_full && !page.is_empty() {
-            pages.push((std::mem::replace(&mut fence, Bytes::copy_from_slice(key)), Bytes::copy_from_slice(&page)));
+            pages.push((
+                std::mem::replace(&mut lower_bound, Bytes::copy_from_slice(key)),
+                Bytes::copy_from_slice(&page),
+            ));
             page.clear();
         }
         for part in [&(key.len() as u32).to_be_bytes()[..], &(value.len() as u32).to_be_bytes(), key, value] {
             page.extend_from_slice(part);
         }
     }
-    pages.push((fence, Bytes::copy_from_slice(&page)));
+    pages.push((lower_bound, Bytes::copy_from_slice(&page)));
     pages
 }

@@ -1,4 +1,4 @@
-//! The in-memory index of pages. A page's *fence* is the lower bound of its keys, and never changes.
+//! The in-memory index of pages. The lower bound of a page's keys never changes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
@@ -45,11 +45,11 @@ pub(super) struct IndexEntry {
     pub(super) pending: PendingWrites,
 }
 
-/// All pages by fence. The first has the empty fence.
+/// All pages by lower bound. The first has the empty lower bound.
 #[derive(Default)]
 pub(super) struct PageIndex {
     entries: BTreeMap<Bytes, IndexEntry>,
-    pub(super) fence_bytes: usize,
+    pub(super) bound_bytes: usize,
     pub(super) page_bytes: usize,
     pub(super) pending_bytes: usize,
     pub(super) pinned_bytes: usize,
@@ -60,40 +60,40 @@ impl PageIndex {
         self.entries.len()
     }
 
-    /// The last page whose fence is within an upper bound, which must not exclude the empty key.
+    /// The last page whose lower bound is within an upper bound, which must not exclude the empty key.
     pub(super) fn last_within(&self, bound: Bound<&[u8]>) -> (&Bytes, &IndexEntry) {
-        self.entries.range::<[u8], _>((Unbounded, bound)).next_back().expect("the first page has the empty fence")
+        self.entries.range::<[u8], _>((Unbounded, bound)).next_back().expect("the first page has the empty lower bound")
     }
 
-    /// The pages whose fences are within a lower bound.
+    /// The pages whose lower bounds are within a lower bound.
     pub(super) fn starting_at(&self, bound: Bound<&[u8]>) -> impl Iterator<Item = (&Bytes, &IndexEntry)> + use<'_> {
         self.entries.range::<[u8], _>((bound, Unbounded))
     }
 
-    pub(super) fn fence_after(&self, key: &[u8]) -> Option<&Bytes> {
-        self.starting_at(Excluded(key)).next().map(|(fence, _)| fence)
+    pub(super) fn bound_after(&self, key: &[u8]) -> Option<&Bytes> {
+        self.starting_at(Excluded(key)).next().map(|(lower_bound, _)| lower_bound)
     }
 
-    /// Adds a page, or replaces the one with the same fence.
-    pub(super) fn insert(&mut self, fence: Bytes, entry: IndexEntry) {
-        self.remove(&fence);
-        self.fence_bytes += fence.len();
+    /// Adds a page, or replaces the one with the same lower bound.
+    pub(super) fn insert(&mut self, lower_bound: Bytes, entry: IndexEntry) {
+        self.remove(&lower_bound);
+        self.bound_bytes += lower_bound.len();
         self.page_bytes += entry.page.meta.bytes;
         self.pending_bytes += entry.pending.encoded.len();
         self.pinned_bytes += entry.page.pinned.as_ref().map_or(0, |page| page.0.len());
-        self.entries.insert(fence, entry);
+        self.entries.insert(lower_bound, entry);
     }
 
-    pub(super) fn remove(&mut self, fence: &[u8]) {
-        let Some(entry) = self.entries.remove(fence) else { return };
-        self.fence_bytes -= fence.len();
+    pub(super) fn remove(&mut self, lower_bound: &[u8]) {
+        let Some(entry) = self.entries.remove(lower_bound) else { return };
+        self.bound_bytes -= lower_bound.len();
         self.page_bytes -= entry.page.meta.bytes;
         self.pending_bytes -= entry.pending.encoded.len();
         self.pinned_bytes -= entry.page.pinned.map_or(0, |page| page.0.len());
     }
 
-    pub(super) fn add_pending(&mut self, fence: &[u8], writes: &PendingWrites) {
-        let entry = self.entries.get_mut(fence).expect("only the caller changes the index");
+    pub(super) fn add_pending(&mut self, lower_bound: &[u8], writes: &PendingWrites) {
+        let entry = self.entries.get_mut(lower_bound).expect("only the caller changes the index");
         entry.pending.append(&writes.encoded, writes.count);
         self.pending_bytes += writes.encoded.len();
     }

@@ -23,7 +23,7 @@ const MAGIC: [u8; 4] = *b"QPGS";
 /// The version of the whole paged layout.
 const VERSION: u8 = 1;
 
-/// About the size of a page's records, without its fence and its pending writes.
+/// About the size of a page's records, without its lower bound and its pending writes.
 const PAGE_RECORD_BYTES: usize = 24;
 
 /// A piece counts as at least this large, so that many small flushes also lead to a renewal.
@@ -46,7 +46,7 @@ const READ_AHEAD_PIECES: usize = 16;
 #[derive(Serialize, Deserialize)]
 pub(super) enum JournalRecord<'a> {
     /// The page exists, and has no pending writes.
-    Page { meta: PageMeta, fence: &'a [u8] },
+    Page { meta: PageMeta, lower_bound: &'a [u8] },
     /// The page has further pending writes.
     Writes {
         number: u64,
@@ -91,7 +91,7 @@ impl JournalHead {
 struct Renewal {
     /// The pieces that it replaces.
     obsolete: JournalHead,
-    next_fence: Bytes,
+    next_bound: Bytes,
 }
 
 /// The writer of the journal.
@@ -154,10 +154,10 @@ fn read(store: &PieceStore, mut visit: impl FnMut(&[u8])) -> Result<Option<Journ
 /// Applies a record to the pages by number. A page may be unknown at first, because a renewal records it later.
 fn replay(pages: &mut HashMap<u64, (Bytes, IndexEntry)>, record: &JournalRecord<'_>) {
     match *record {
-        JournalRecord::Page { meta, fence } => {
+        JournalRecord::Page { meta, lower_bound } => {
             let page = PageRef { meta, version: 0, pinned: None };
             let pending = PendingWrites::default();
-            pages.insert(meta.number, (Bytes::copy_from_slice(fence), IndexEntry { page, pending }));
+            pages.insert(meta.number, (Bytes::copy_from_slice(lower_bound), IndexEntry { page, pending }));
         }
         JournalRecord::Writes { number, count, encoded } => {
             if let Some((_, entry)) = pages.get_mut(&number) {
@@ -183,11 +183,11 @@ impl Journal {
             }
             unread.drain(..unread.len() - rest.len());
         })?;
-        if !unread.is_empty() || head.is_some() && !pages.values().any(|(fence, _)| fence.is_empty()) {
+        if !unread.is_empty() || head.is_some() && !pages.values().any(|(lower_bound, _)| lower_bound.is_empty()) {
             return Err(corrupt("it is incomplete"));
         }
         let mut index = PageIndex::default();
-        pages.into_values().for_each(|(fence, entry)| index.insert(fence, entry));
+        pages.into_values().for_each(|(lower_bound, entry)| index.insert(lower_bound, entry));
         Ok((Self { head: head.unwrap_or_default(), ..Self::default() }, index))
     }
 
@@ -230,17 +230,17 @@ impl Journal {
 
     /// Runs a step of a renewal, if one is due. After its last step, returns the pieces that it has replaced.
     fn renew(&mut self, index: &PageIndex) -> Option<JournalHead> {
-        let needed = index.page_count() * PAGE_RECORD_BYTES + index.fence_bytes + index.pending_bytes;
+        let needed = index.page_count() * PAGE_RECORD_BYTES + index.bound_bytes + index.pending_bytes;
         let is_due = self.head.weight > 2 * needed + OBSOLETE_BYTES_MIN;
-        let started = is_due.then(|| Renewal { obsolete: self.head, next_fence: Bytes::new() });
-        let Renewal { obsolete, next_fence } = self.renewal.take().or(started)?;
+        let started = is_due.then(|| Renewal { obsolete: self.head, next_bound: Bytes::new() });
+        let Renewal { obsolete, next_bound } = self.renewal.take().or(started)?;
         let buffer_max = self.next_write_bytes();
-        for (fence, IndexEntry { page, pending }) in index.starting_at(Included(&next_fence)) {
+        for (lower_bound, IndexEntry { page, pending }) in index.starting_at(Included(&next_bound)) {
             if self.buffer.len() >= buffer_max {
-                self.renewal = Some(Renewal { obsolete, next_fence: fence.clone() });
+                self.renewal = Some(Renewal { obsolete, next_bound: lower_bound.clone() });
                 return None;
             }
-            self.append(&JournalRecord::Page { meta: page.meta, fence });
+            self.append(&JournalRecord::Page { meta: page.meta, lower_bound });
             if pending.count > 0 {
                 self.append(&JournalRecord::writes(page.meta.number, pending));
             }

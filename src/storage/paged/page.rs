@@ -136,7 +136,7 @@ pub(super) fn take_bytes(encoded: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// The shortest prefix of `first` that sorts after `previous`, which must be a smaller key.
-pub(super) fn fence_between(previous: &[u8], first: &[u8]) -> Bytes {
+pub(super) fn bound_between(previous: &[u8], first: &[u8]) -> Bytes {
     let common = previous.iter().zip(first).take_while(|(one, other)| one == other).count();
     Bytes::copy_from_slice(&first[..=common])
 }

@@ -86,16 +86,16 @@ impl PageReader {
                 return Ok(pairs);
             }
             let index = self.lock_index()?;
-            let (fence, entry) = index.last_within(match (scan.order, start) {
+            let (lower_bound, entry) = index.last_within(match (scan.order, start) {
                 (Order::Ascending, Included(key) | Excluded(key)) => Included(key),
                 _ => end,
             });
-            let next = if scan.order == Order::Ascending { index.fence_after(fence) } else { Some(fence) };
-            let fence = fence.clone();
+            let next = if scan.order == Order::Ascending { index.bound_after(lower_bound) } else { Some(lower_bound) };
+            let lower_bound = lower_bound.clone();
             let entry = entry.clone();
             let next = next.cloned();
             drop(index);
-            let Some(page) = self.try_load(&fence, &entry.page)? else { continue };
+            let Some(page) = self.try_load(&lower_bound, &entry.page)? else { continue };
             let mut rows = entry.pending.apply(&page, (start, end));
             if scan.order == Order::Descending {
                 rows.reverse();

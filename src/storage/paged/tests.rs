@@ -144,7 +144,9 @@ fn the_journal_stays_short_and_describes_every_page_after_each_flush() {
     fill(&engine, 0..500, "old");
     let describe = |index: &index::PageIndex| -> Vec<_> {
         let pages = index.starting_at(Unbounded);
-        pages.map(|(fence, entry)| (fence.clone(), entry.page.meta.checksum, entry.pending.encoded.clone())).collect()
+        pages
+            .map(|(lower_bound, entry)| (lower_bound.clone(), entry.page.meta.checksum, entry.pending.encoded.clone()))
+            .collect()
     };
     for round in 0..150 {
         engine.commit(vec![Write::Put(key(round * 97 % 500), "new".into()), Write::Delete(key(round + 200))]).unwrap();
@@ -429,7 +431,7 @@ fn the_stored_format_is_stable() {
     let writes = pending::PendingWrites::of(&[(b"a", Some(b"two")), (b"bc", None)]);
     let meta = index::PageMeta { number: 7, bytes: 14, rows: 2, checksum: 300 };
     let records = (
-        journal::JournalRecord::Page { meta, fence: b"a" },
+        journal::JournalRecord::Page { meta, lower_bound: b"a" },
         journal::JournalRecord::writes(7, &writes),
         journal::JournalRecord::Removed { number: 7 },
     );

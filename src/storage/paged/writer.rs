@@ -22,7 +22,7 @@ pub(super) struct PageWriter {
     pub(super) journal: Journal,
     next_number: u64,
     pending_bytes_max: usize,
-    /// The fence of the page that was last rewritten to free memory.
+    /// The lower bound of the page that was last rewritten to free memory.
     drained: Bytes,
     /// The size of the pages that were written since the last flush.
     pub(super) unflushed_bytes: usize,
@@ -73,19 +73,19 @@ impl PageWriter {
         let mut rest = &changes[..];
         while let Some((first, _)) = rest.first() {
             let index = pages.index.read();
-            let (fence, entry) = index.last_within(Included(first));
-            let end = index.fence_after(first);
+            let (lower_bound, entry) = index.last_within(Included(first));
+            let end = index.bound_after(first);
             let count = rest.iter().take_while(|(key, _)| end.is_none_or(|end| *key < &end[..])).count();
             let writes = PendingWrites::of(&rest[..count]);
-            let fence = fence.clone();
+            let lower_bound = lower_bound.clone();
             let number = entry.page.meta.number;
             let is_due = is_due(entry, &writes);
             drop(index);
             if is_due {
-                self.rewrite(pages, fence, &writes)?;
+                self.rewrite(pages, lower_bound, &writes)?;
             } else {
                 self.journal.append(&JournalRecord::writes(number, &writes));
-                pages.index.write().add_pending(&fence, &writes);
+                pages.index.write().add_pending(&lower_bound, &writes);
                 self.drain(pages)?;
             }
             rest = &rest[count..];
@@ -111,45 +111,46 @@ impl PageWriter {
     }
 
     /// Stores a page again, with its pending writes and then `writes` applied.
-    fn rewrite(&mut self, pages: &PageReader, fence: Bytes, writes: &PendingWrites) -> Result<(), Error> {
-        let mut entry = pages.index.read().last_within(Included(&fence)).1.clone();
+    fn rewrite(&mut self, pages: &PageReader, lower_bound: Bytes, writes: &PendingWrites) -> Result<(), Error> {
+        let mut entry = pages.index.read().last_within(Included(&lower_bound)).1.clone();
         entry.pending.append(&writes.encoded, writes.count);
         let page = pages.load(&entry.page)?;
         let rows = entry.pending.apply(&page, ALL_KEYS);
         let bytes = page::bytes_of(&rows);
-        if bytes >= PAGE_BYTES_MIN || fence.is_empty() {
-            return self.store(pages, fence, Some(&entry.page), &rows);
+        if bytes >= PAGE_BYTES_MIN || lower_bound.is_empty() {
+            return self.store(pages, lower_bound, Some(&entry.page), &rows);
         }
         if !rows.is_empty() {
             let index = pages.index.read();
-            let (previous_fence, previous) = index.last_within(Excluded(&fence));
-            let previous_fence = previous_fence.clone();
+            let (previous_bound, previous) = index.last_within(Excluded(&lower_bound));
+            let previous_bound = previous_bound.clone();
             let previous = previous.clone();
             drop(index);
             let previous_page = pages.load(&previous.page)?;
             let merged = [&previous.pending.apply(&previous_page, ALL_KEYS)[..], &rows].concat();
             if page::bytes_of(&merged) > PAGE_BYTES_MAX {
-                return self.store(pages, fence, Some(&entry.page), &rows);
+                return self.store(pages, lower_bound, Some(&entry.page), &rows);
             }
-            self.store(pages, previous_fence, Some(&previous.page), &merged)?;
+            self.store(pages, previous_bound, Some(&previous.page), &merged)?;
         }
-        pages.index.write().remove(&fence);
+        pages.index.write().remove(&lower_bound);
         self.journal.append(&JournalRecord::Removed { number: entry.page.meta.number });
         self.release(pages, &entry.page, 0)
     }
 
-    /// Stores rows in as many pages as they need. The first keeps the fence and the number of the page that it replaces.
+    /// Stores rows in as many pages as they need. The first keeps the bound and number of the page that it replaces.
     fn store(
         &mut self,
         pages: &PageReader,
-        fence: Bytes,
+        lower_bound: Bytes,
         replaced: Option<&PageRef>,
         rows: &[Row<'_>],
     ) -> Result<(), Error> {
         let mut written = Vec::new();
         let mut previous_key = None;
         for rows in page::split(rows) {
-            let fence = previous_key.map_or_else(|| fence.clone(), |key| page::fence_between(key, rows[0].0));
+            let lower_bound =
+                previous_key.map_or_else(|| lower_bound.clone(), |key| page::bound_between(key, rows[0].0));
             previous_key = rows.last().map(|row| row.0);
             let (number, version) = match replaced {
                 Some(replaced) if written.is_empty() => (replaced.meta.number, replaced.version + 1),
@@ -158,18 +159,18 @@ impl PageWriter {
             self.next_number = self.next_number.max(number + 1);
             let encoded = InlineArray::from(page::encode(rows));
             let meta = PageMeta { number, bytes: encoded.len(), rows: rows.len(), checksum: xxh3_64(&encoded) };
-            self.journal.append(&JournalRecord::Page { meta, fence: &fence });
-            written.push((fence, meta, version, encoded));
+            self.journal.append(&JournalRecord::Page { meta, lower_bound: &lower_bound });
+            written.push((lower_bound, meta, version, encoded));
         }
         let mut index = pages.index.write();
         // A merged page must disappear in the same step, or a scan would return its rows twice.
-        if let Some(merged) = index.fence_after(&fence).filter(|next| Some(&next[..]) <= previous_key).cloned() {
+        if let Some(merged) = index.bound_after(&lower_bound).filter(|next| Some(&next[..]) <= previous_key).cloned() {
             index.remove(&merged);
         }
-        for (fence, meta, version, encoded) in &written {
+        for (lower_bound, meta, version, encoded) in &written {
             let page =
                 PageRef { meta: *meta, version: *version, pinned: Some(Page(Bytes::from_owner(encoded.clone()))) };
-            index.insert(fence.clone(), IndexEntry { page, pending: PendingWrites::default() });
+            index.insert(lower_bound.clone(), IndexEntry { page, pending: PendingWrites::default() });
         }
         drop(index);
         if let Some(replaced) = replaced {

@@ -226,7 +226,9 @@ def a_user_sees_the_secret_of_an_own_token_once(console: Console) -> None:
     secret = dialog.get_by_text(TOKEN).inner_text()
     button(dialog, "Copy").click()
     wait_until("the token is copied", lambda: console.clipboard() == secret)
-    submit(dialog, "Done")
+    # In one task, so that no later frame can remove the secret.
+    after_click = button(dialog, "Done").evaluate("done => { done.click(); return document.body.innerHTML; }")
+    assert secret[-43:] not in after_click
     expect(row_with(page, "laptop")).to_contain_text(re.compile("in (89|90) d"))
     kept = page.content() + page.evaluate("() => JSON.stringify([sessionStorage, localStorage, location.href])")
     assert secret[-43:] not in kept

@@ -9,8 +9,17 @@ import { reportWrite } from "./toast.js";
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/api.js").WriteResult} WriteResult */
 
+/**
+ * The `close` event comes only with a later frame, and the contents, which may be a secret, must not stay until then.
+ * @param {HTMLDialogElement} element
+ */
+function dismiss(element) {
+  element.close();
+  element.remove();
+}
+
 export function closeDialogs() {
-  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  for (const dialog of document.querySelectorAll("dialog")) dismiss(dialog);
 }
 
 /**
@@ -26,7 +35,7 @@ export function openDialog({ title, body, actions, wide, onClose, onSubmit }) {
   const titleId = uid();
   const openerKey = document.activeElement?.getAttribute("data-key");
   const element = h("dialog.dialog", { class: wide && "wide", "aria-labelledby": titleId });
-  const close = () => element.close();
+  const close = () => dismiss(element);
   const form = h(
     "form",
     h("h2.dialog-title", { id: titleId }, title),

@@ -104,9 +104,6 @@ pub(super) struct Leadership {
 
 impl Leadership {
     pub(super) fn new(me: NodeId, metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) -> Self {
-        let contacts = Default::default();
-        let leader_lacks_quorum = Default::default();
-        let outage = Default::default();
         let never = || Arc::new(AtomicU64::new(NEVER));
         Self {
             me,
@@ -115,13 +112,13 @@ impl Leadership {
             heard_ms: never(),
             epoch: clock::now(),
             transfer_began_ms: never(),
-            contacts,
-            leader_lacks_quorum,
+            contacts: Default::default(),
+            leader_lacks_quorum: Default::default(),
             leader_is_unreachable: Arc::default(),
             checkpoint_wait_ms: Arc::new(AtomicU64::new(NEVER)),
             rejected_ms: Arc::new(AtomicU64::new(NEVER)),
             is_forked: Arc::default(),
-            outage,
+            outage: Default::default(),
             detector: FailureDetector::default(),
             leader_changes: Counter::default(),
         }

@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate::transport::{Channel, PeerHandler};
 
-/// The peer echo request (`node::neighbours`). In the response, the member's newest format level follows the time.
+/// The peer echo request (`node::cluster::probes`). In the response, the member's newest format level follows the time.
 const TIME_QUESTION: &[u8] = &[0xF8, 1, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// Wraps a member's peer handler, and replaces the format level in its echo responses.

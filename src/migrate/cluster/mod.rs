@@ -84,20 +84,16 @@ fn valid_revision(revision: i64) -> Result<Revision, Error> {
 impl Migration {
     /// `member` is the first member of the new cluster.
     pub(crate) fn new(builder: ClusterBuilder, member: Member, with_users: bool, bump: Option<u64>) -> Self {
-        let changes = Default::default();
-        let leased = Default::default();
-        let oversized = Default::default();
-        let large = Default::default();
         Self {
             builder,
             member,
             with_users,
             bump,
             revision: Revision::ZERO,
-            changes,
-            leased,
-            oversized,
-            large,
+            changes: Default::default(),
+            leased: Default::default(),
+            oversized: Default::default(),
+            large: Default::default(),
             is_check: false,
         }
     }

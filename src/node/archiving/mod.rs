@@ -7,7 +7,7 @@
 //! itself.
 //!
 //! Consensus never waits for an object store. A write that asks to be off-site is reported as such only once it is in
-//! the archive. The log is kept until it is archived, up to a limit (`raft::retention`).
+//! the archive. The log is kept until it is archived, up to a limit (`replica::retention`).
 
 mod alarms;
 mod audit;

@@ -3,7 +3,7 @@
 //! Nodes with the same information make the same choice. The archiving node keeps its role until another one is better
 //! suited. A peer that is still testing a new target counts as able to archive. A node whose requests to the store fail
 //! is never chosen. It is safe for two nodes to disagree for a while (see `backup`). Log entries are kept until they
-//! are known to be archived, up to the limit that `raft::retention` sets.
+//! are known to be archived, up to the limit that `replica::retention` sets.
 
 use std::time::Duration;
 

@@ -71,9 +71,6 @@ impl EarlyCommit {
         (grants, local): (Grants, LocalReads),
         commands: Counter,
     ) -> Self {
-        let offers = Default::default();
-        let read_floor = Default::default();
-        let received = Default::default();
         let contacts = peers.contacts.clone();
         let notifier = Notifier::new(peers, timers);
         Self(Arc::new(EarlyCommitState {
@@ -83,9 +80,9 @@ impl EarlyCommit {
             state,
             grants,
             local,
-            offers,
-            read_floor,
-            received,
+            offers: Default::default(),
+            read_floor: Default::default(),
+            received: Default::default(),
             notifier,
             commands,
         }))

@@ -51,14 +51,16 @@ struct Monitor {
 }
 
 pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
-    let disk = Default::default();
-    let commits = Default::default();
-    let unfit_for = Default::default();
-    let fit_for = Default::default();
-    let yielding = Default::default();
-    let suspension = Default::default();
-    let mut monitor =
-        Monitor { node, disk, commits, serving: ServingWatch::new(serving), unfit_for, fit_for, yielding, suspension };
+    let mut monitor = Monitor {
+        node,
+        disk: Default::default(),
+        commits: Default::default(),
+        serving: ServingWatch::new(serving),
+        unfit_for: Default::default(),
+        fit_for: Default::default(),
+        yielding: Default::default(),
+        suspension: Default::default(),
+    };
     loop {
         monitor.tick();
         tokio::time::sleep(TICK).await;

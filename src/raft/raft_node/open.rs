@@ -325,7 +325,6 @@ fn network(
     let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
     let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
-    let notices = Default::default();
     let contacts = Contacts::new(config.timers);
     let book = AddressBook::default();
     let clocks = state.snapshots.clocks.clone();
@@ -337,7 +336,7 @@ fn network(
         clocks,
         zone: zone.into(),
         compressor,
-        notices,
+        notices: Default::default(),
         contacts,
         witness: Arc::default(),
     };

@@ -96,8 +96,7 @@ async fn lead(node: &Failover, witness: NodeId, series: &Series) {
             ids.last().is_some_and(|last| last.index < entry.index)
                 || ids.get(entry.index).is_some_and(|own| own != entry)
         };
-        let decision = Default::default();
-        WitnessLeader { node, witness, series, vote, lacked_at_election, decision }.run().await;
+        WitnessLeader { node, witness, series, vote, lacked_at_election, decision: Default::default() }.run().await;
     };
     restart_on_change(leadership, own_vote, work).await;
 }

@@ -86,15 +86,13 @@ impl Rank {
 impl Query {
     /// A query of the current state in key order, without filters.
     pub(in crate::state) fn plain(selector: Selector, limit: u32, keys_only: bool) -> Self {
-        let modified = Default::default();
-        let created = Default::default();
         Self {
             selector,
             limit,
             keys_only,
             revision: Revision::ZERO,
-            modified,
-            created,
+            modified: Default::default(),
+            created: Default::default(),
             sort: SortBy::Key,
             descending: false,
         }

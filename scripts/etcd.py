@@ -21,6 +21,6 @@ def find_etcd(named: str | None) -> Path:
 def build_load(example: str = PACKAGE) -> Path:
     """A release build of the load generator, or of another example of its package."""
     target = ROOT / "target" / PACKAGE
-    arguments = ["--example", example, "--manifest-path", f"scripts/{PACKAGE}/Cargo.toml", "--target-dir", target]
+    arguments = ["--example", example, "--manifest-path", f"scripts/tools/{PACKAGE}/Cargo.toml", "--target-dir", target]
     run(["cargo", "build", "--release", "--locked", *arguments])
     return target / "release" / "examples" / example

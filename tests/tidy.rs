@@ -786,7 +786,7 @@ fn files_below(root: &Path, folder: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The repository's root. The package in `scripts/tidy` also builds this file.
+/// The repository's root. The package in `scripts/tools/tidy` also builds this file.
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|dir| dir.join("tests/tidy.rs").exists()).unwrap()
 }

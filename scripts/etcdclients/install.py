@@ -106,7 +106,7 @@ class Cache:
     def install(self, package: str) -> None:
         """Installs a package, unless the same versions are there. An interrupted installation starts again."""
         folder = self.folder / package
-        sources = ROOT / "scripts" / "etcd-rust-client"
+        sources = ROOT / "scripts" / "tools" / "etcd-rust-client"
         wanted = {
             **{name: " ".join(specs) for name, specs in CONDA_FORGE.items()},
             "python": " ".join(PYPI),

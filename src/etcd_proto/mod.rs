@@ -1,6 +1,6 @@
 //! The messages of etcd's v3 API, and a small gRPC client for them.
 //!
-//! `scripts/etcd-codegen` generates `generated/` from `proto/`.
+//! `scripts/tools/etcd-codegen` generates `generated/` from `proto/`.
 
 mod client;
 

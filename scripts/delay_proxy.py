@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from cluster import Failure, free_ports
-from socket_owners import Address
+from lib.socket_owners import Address
 
 EXAMPLE = "delay-proxy"
 CALIBRATION_ROUND_TRIPS = 200

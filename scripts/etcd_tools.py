@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Writes the build context of packaging/etcd.Dockerfile: etcdctl and etcdutl for this machine's architecture, and their licence.
 
-Downloads the Debian packages that etcdclients/install.py pins. DEBIAN_MIRROR names another mirror than deb.debian.org.
+Downloads the Debian packages that lib/install.py pins. DEBIAN_MIRROR names another mirror than deb.debian.org.
 """
 
 import argparse
@@ -13,7 +13,7 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 from cluster import ROOT, main
-from etcdclients.install import DEBIAN, Cache
+from lib.install import DEBIAN, Cache
 
 PACKAGE = "etcd-3.5"
 

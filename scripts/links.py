@@ -15,7 +15,7 @@ import socket
 import struct
 import threading
 
-from socket_owners import owner
+from lib.socket_owners import owner
 
 CHUNK_BYTES = 64 << 10
 # How much of one connection may be under way in one direction: as much as a fast long link holds.

@@ -5,7 +5,7 @@ import http.client
 import json
 from typing import Any
 
-from launcher import CONNECTION_ERRORS
+from lib.launcher import CONNECTION_ERRORS
 
 
 class RequestError(Exception):

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from faultlib.shim import Shim
-from waiting import Waiter
+from lib.waiting import Waiter
 
 from baddays.lab import Lab
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster import NODES, Failure, Processes
-from launcher import Launcher, Node
+from lib.launcher import Launcher, Node
+from lib.waiting import Waiter
 from spaces import run
-from waiting import Waiter
 
 from baddays.case import Settings, System, Violation
 from baddays.client import Client, RequestError

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from cluster import ROOT, say
-from launcher import clean_environment
+from lib.launcher import clean_environment
 
 from baddays.case import Case, Outcome, Result, Settings, System
 

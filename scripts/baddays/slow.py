@@ -5,7 +5,7 @@ import os
 import signal
 import time
 
-from waiting import Waiter
+from lib.waiting import Waiter
 
 from baddays.case import Case, System, Violation
 from baddays.client import Client, RequestError

@@ -6,8 +6,8 @@ import json
 import secrets
 from typing import Any
 
-from wanlib.clients import Gateway, RequestFailed
-from wanlib.stores import Cluster, Member
+from lib.clients import Gateway, RequestFailed
+from lib.stores import Cluster, Member
 
 USER = "agent"
 

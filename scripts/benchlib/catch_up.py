@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import delay_proxy
 import report
-from wanlib.stores import PEER_PORT, PROXY_PORT, Member, Store, members_of
+from lib.stores import PEER_PORT, PROXY_PORT, Member, Store, members_of
 
 from benchlib import plain_copy, returning, thin_link
 from benchlib.lab import (

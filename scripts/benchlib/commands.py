@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Failure
-from launcher import clean_environment
-from wanlib.clients import ERRORS, Gateway
+from lib.clients import ERRORS, Gateway
+from lib.launcher import clean_environment
 
 from benchlib.lab import STEP_SECONDS_MAX
 

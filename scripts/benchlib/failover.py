@@ -1,7 +1,7 @@
 """The time without a successful write after the leader is killed or frozen."""
 
-from wanlib.failover import outage_ms
-from wanlib.stores import proxied
+from lib.failover import outage_ms
+from lib.stores import proxied
 
 from benchlib.distance import TYPICAL_MS
 from benchlib.lab import THREE_ZONES, DefaultQuorate, Lab, Samples, record

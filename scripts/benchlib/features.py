@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from client_load import Figures
 from cluster import Failure, Processes, normalized
-from launcher import QuorateLauncher, clean_environment
-from waiting import Waiter
+from lib.client_load import Figures
+from lib.launcher import QuorateLauncher, clean_environment
+from lib.waiting import Waiter
 
 from benchlib.commands import Admin
 from benchlib.lab import STEP_SECONDS_MAX, VALUE_BYTES, Lab, Samples, record, wait_idle

@@ -10,11 +10,11 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from client_load import Figures
 from cluster import Failure
-from waiting import Waiter
-from wanlib.clients import ERRORS
-from wanlib.stores import SETTLE_SECONDS_MAX, Cluster, Member, QuorateStore, Store
+from lib.client_load import Figures
+from lib.clients import ERRORS
+from lib.stores import SETTLE_SECONDS_MAX, Cluster, Member, QuorateStore, Store
+from lib.waiting import Waiter
 
 from benchlib.authentication import USER, AuthenticatedCluster
 from benchlib.lab import STEP_SECONDS_MAX, DefaultQuorate, Lab, Samples, recording

@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import TypeVar
 
 import delay_proxy
-from client_load import Figures, Generator
 from cluster import Failure, Processes, say
-from etcd import ETCD_FLAGS
-from report import figure
-from wanlib.clients import ERRORS
-from wanlib.stores import (
+from lib.client_load import Figures, Generator
+from lib.clients import ERRORS
+from lib.etcd import ETCD_FLAGS
+from lib.stores import (
     PEER_PORT,
     PROXY_PORT,
     Cluster,
@@ -24,6 +23,7 @@ from wanlib.stores import (
     Store,
     members_of,
 )
+from report import figure
 
 T = TypeVar("T")
 # The figures of each round, by case and then by the title of the system.

@@ -10,11 +10,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from client_load import Figures
 from cluster import Processes
-from waiting import Waiter
-from wanlib.clients import ERRORS, KEY, Gateway
-from wanlib.stores import (
+from lib.client_load import Figures
+from lib.clients import ERRORS, KEY, Gateway
+from lib.stores import (
     CLIENT_PORT,
     PEER_PORT,
     SETTLE_SECONDS_MAX,
@@ -23,6 +22,7 @@ from wanlib.stores import (
     Member,
     Store,
 )
+from lib.waiting import Waiter
 
 from benchlib.lab import STEP_SECONDS_MAX, WARMUP_SECONDS, Lab, wait_idle
 from benchlib.stores import CLIENTS, OBJECT_BYTES

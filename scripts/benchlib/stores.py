@@ -5,9 +5,9 @@ import time
 from collections.abc import Callable
 
 import report
-from client_load import Figures, Generator
-from waiting import Waiter
-from wanlib.stores import Cluster
+from lib.client_load import Figures, Generator
+from lib.stores import Cluster
+from lib.waiting import Waiter
 
 from benchlib.commands import Admin
 from benchlib.lab import QUORATE, STEP_SECONDS_MAX, Lab, Samples, record, wait_idle

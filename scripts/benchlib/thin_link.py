@@ -13,7 +13,7 @@ from pathlib import Path
 
 import spaces
 from cluster import Failure, say
-from wanlib.stores import PEER_PORT, Member
+from lib.stores import PEER_PORT, Member
 
 from benchlib.plain_copy import receive_mib_per_second
 

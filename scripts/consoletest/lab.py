@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from cluster import Failure, Processes
-from launcher import CONNECTION_ERRORS, QuorateLauncher, clean_environment
-from waiting import Waiter
+from lib.launcher import CONNECTION_ERRORS, QuorateLauncher, clean_environment
+from lib.waiting import Waiter
 
 # Generous, because the tests must pass with a debug build on a loaded machine. Only a failing test waits this long.
 WAIT_SECONDS = 30

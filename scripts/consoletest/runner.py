@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster import ROOT, Failure, Processes, say
-from programs import program_of
+from lib.programs import program_of
 
 from . import bench, pages, registry
 from .browser import DESKTOP, PHONE, Chromium, Console, Error, launch

@@ -5,8 +5,8 @@ import socket
 import struct
 
 from cluster import free_ports
+from lib.checks import wait_until
 
-from .checks import wait_until
 from .lab import Lab
 from .store import encoded
 

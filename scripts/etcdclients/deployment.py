@@ -8,9 +8,9 @@ import subprocess
 from pathlib import Path
 
 from cluster import NODES, Processes
-from launcher import EtcdLauncher, Node
+from lib.checks import WAIT_SECONDS, expect, request
+from lib.launcher import EtcdLauncher, Node
 
-from .checks import WAIT_SECONDS, expect, request
 from .store import Store, prefix_range
 
 # Longer timers than the default, so that a busy machine causes no elections.

@@ -6,8 +6,8 @@ import signal
 from typing import Any
 
 from cluster import free_ports
+from lib.checks import expect, expect_equal, request, wait_until
 
-from .checks import expect, expect_equal, request, wait_until
 from .lab import Lab
 
 

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from cluster import Failure, free_ports
-
-from .checks import (
+from lib.checks import (
     REQUEST_ERRORS,
     HttpError,
     expect,
@@ -22,6 +21,7 @@ from .checks import (
     request,
     wait_until,
 )
+
 from .lab import Lab
 
 START_SECONDS = 300

@@ -11,8 +11,8 @@ import threading
 from urllib.parse import urlsplit
 
 from cluster import NODES, Failure
+from lib.checks import WAIT_SECONDS, expect, expect_equal, expect_status, wait_until
 
-from .checks import WAIT_SECONDS, expect, expect_equal, expect_status, wait_until
 from .kubernetes import CONFIGMAPS, ControlPlane, collection, version
 from .lab import Lab
 from .store import QuorateStore, Store

@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from cluster import NODES, Failure
+from lib.checks import expect, expect_equal, expect_status, request, wait_until
 
-from .checks import expect, expect_equal, expect_status, request, wait_until
 from .kubernetes import CONFIGMAPS, ControlPlane, collection, names, version
 from .lab import Lab
 from .store import QuorateStore

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Self
 
 from cluster import Failure, Processes, say
+from lib.checks import WAIT_SECONDS, expect
+from lib.install import Cache
 
-from .checks import WAIT_SECONDS, expect
 from .deployment import DeployedStore, Deployment
-from .install import Cache
 from .store import QuorateStore, Store, etcd_store
 
 CLONE_NEWUSER, CLONE_NEWNET = 0x1000_0000, 0x4000_0000

@@ -6,7 +6,8 @@ A driver takes the members' URLs, the leader first. It prints "writing", and fin
 import subprocess
 from pathlib import Path
 
-from .checks import WAIT_SECONDS, expect
+from lib.checks import WAIT_SECONDS, expect
+
 from .deployment import Deployment
 from .lab import Lab
 

@@ -9,8 +9,8 @@ import textwrap
 from pathlib import Path
 
 from cluster import ROOT
+from lib.checks import expect, expect_equal, wait_until
 
-from .checks import expect, expect_equal, wait_until
 from .lab import Lab
 from .libraries import DRIVERS
 from .store import decoded

@@ -7,8 +7,8 @@ import signal
 from collections.abc import Mapping
 
 from cluster import free_ports
+from lib.checks import expect, expect_equal, request, wait_until
 
-from .checks import expect, expect_equal, request, wait_until
 from .lab import Lab
 
 # Patroni's minimum for the leader key's TTL is 20 s, and loop_wait + 2 * retry_timeout must fit into it.

@@ -1,8 +1,8 @@
 """etcd's Go client writes while members are removed. etcd's gRPC proxy is the program that keeps one such client open."""
 
 from cluster import free_ports
+from lib.checks import expect, expect_equal, wait_until
 
-from .checks import expect, expect_equal, wait_until
 from .etcdctl import Etcdctl
 from .lab import Lab
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from cluster import NODES, Failure
+from lib.checks import HttpError, expect, expect_equal, wait_until
 
-from .checks import HttpError, expect, expect_equal, wait_until
 from .deployment import DeployedStore, DeploymentLauncher
 from .kubernetes import CONFIGMAPS, ControlPlane, collection, names
 from .lab import Lab

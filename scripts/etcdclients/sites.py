@@ -13,8 +13,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
+from lib.checks import (
+    REQUEST_ERRORS,
+    HttpError,
+    expect,
+    expect_equal,
+    request,
+    wait_until,
+)
+
 from . import patroni
-from .checks import REQUEST_ERRORS, HttpError, expect, expect_equal, request, wait_until
 from .deployment import SITES
 from .kubernetes import CONFIGMAPS, ControlPlane, version
 from .lab import Lab

@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from cluster import NODES, Processes
-from etcd import ETCD_FLAGS
-from launcher import EtcdLauncher, Launcher, QuorateLauncher
-
-from .checks import WAIT_SECONDS, metric, request, wait_until
+from lib.checks import WAIT_SECONDS, metric, request, wait_until
+from lib.etcd import ETCD_FLAGS
+from lib.launcher import EtcdLauncher, Launcher, QuorateLauncher
 
 # Longer timers than the default, so that a busy machine causes no elections.
 QUORATE_FLAGS = ("--rtt", "100ms")

@@ -5,8 +5,8 @@ import signal
 from typing import Any
 
 from cluster import free_ports
+from lib.checks import expect, expect_equal, request, wait_until
 
-from .checks import expect, expect_equal, request, wait_until
 from .lab import Lab
 
 # Vault's plugins would otherwise probe for a cloud provider and a desktop session when the program loads.

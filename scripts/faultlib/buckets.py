@@ -8,8 +8,8 @@ import subprocess
 import sys
 
 from cluster import ROOT, Processes, free_ports
+from lib.waiting import Waiter
 from links import Links
-from waiting import Waiter
 
 from faultlib import Bench, Skip
 from faultlib.lab import Lab

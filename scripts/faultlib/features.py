@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from launcher import clean_environment, tls_flags
-from waiting import Waiter
+from lib.launcher import clean_environment, tls_flags
+from lib.waiting import Waiter
 
 from faultlib import Bench
 from faultlib.lab import Lab, Violation

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cluster import Failure
-from waiting import Waiter
+from lib.waiting import Waiter
 
 from faultlib import Bench, Row, Skip
 from faultlib.lab import POLL_SECONDS, SMALL_FILES, Lab, Violation

@@ -9,8 +9,8 @@ import time
 import uuid
 from collections.abc import Iterator
 
+from lib.waiting import Waiter
 from links import Links
-from waiting import Waiter
 
 from faultlib import Bench, Row, members
 from faultlib.disks import add_shims, slowed

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cluster import Failure
-from waiting import Waiter
+from lib.waiting import Waiter
 
 from faultlib import Bench, Row
 from faultlib.damage import command, rotting

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from waiting import Waiter
+from lib.waiting import Waiter
 
 from faultlib import Bench, Row, Skip, buckets
 from faultlib.buckets import BUCKET

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster import ROOT
-from etcdclients.checks import WAIT_SECONDS, expect, expect_equal
+from lib.checks import WAIT_SECONDS, expect, expect_equal
 
 CHART = ROOT / "scripts" / "packaging" / "helm" / "quorate"
 MANUAL = ROOT / "docs" / "operate" / "kubernetes.md"

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Failure
-from etcdclients.checks import HttpError, expect
 from etcdclients.kubernetes import collection
+from lib.checks import HttpError, expect
+from lib.docker import Docker
 
 from .control_plane import ScheduledControlPlane
-from .docker import Docker
 
 
 def expand(text: str, environment: dict[str, str]) -> str:

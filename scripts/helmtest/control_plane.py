@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from etcdclients.checks import request, wait_until
 from etcdclients.kubernetes import ControlPlane
 from etcdclients.lab import Lab
+from lib.checks import request, wait_until
 
 CONTROLLERS = "statefulset,disruption,endpointslice,persistentvolume-binder,pvc-protection,garbagecollector,serviceaccount"
 ZONE_LABEL = "topology.kubernetes.io/zone"

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Self
 
-from etcdclients.checks import WAIT_SECONDS, WAITER, HttpError, expect
 from etcdclients.kubernetes import collection
+from lib.checks import WAIT_SECONDS, WAITER, HttpError, expect
+from lib.docker import Docker, docker
 
 from .container import Containers
 from .control_plane import ScheduledControlPlane
-from .docker import Docker, docker
 from .probe import Probe
 
 TICK_SECONDS = 0.5

@@ -4,7 +4,7 @@ import http.client
 import time
 from typing import Any
 
-from etcdclients.checks import expect
+from lib.checks import expect
 
 
 def port_number(container: Any, name: str) -> int:

@@ -10,7 +10,7 @@ import subprocess
 from typing import Any
 
 from cluster import Failure
-from etcdclients.checks import expect, expect_equal
+from lib.checks import expect, expect_equal
 
 from .chart import CHART, MANUAL, manual_blocks
 from .kubelet import Kubelet

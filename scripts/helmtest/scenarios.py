@@ -7,8 +7,8 @@ import secrets
 from typing import Any
 
 from cluster import ROOT
-from etcdclients.checks import expect, expect_equal, expect_status
 from etcdclients.kubernetes import collection
+from lib.checks import expect, expect_equal, expect_status
 
 from . import probe
 from .chart import VARIANTS

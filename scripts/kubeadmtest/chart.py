@@ -4,8 +4,8 @@ import json
 from typing import Any
 
 from cluster import say
-from etcdclients.checks import expect_equal
 from helmtest.release import TEST_VALUES, manual_block
+from lib.checks import expect_equal
 
 from .images import REGISTRY
 from .kubeadm import Cluster

@@ -5,8 +5,8 @@ import tempfile
 from pathlib import Path
 
 from etcd_tools import write_context
-from etcdclients.install import Cache
-from helmtest.docker import PACKAGING, Docker, docker
+from lib.docker import PACKAGING, Docker, docker
+from lib.install import Cache
 
 REGISTRY = "registry.invalid"
 PACKAGES = ("containerd", "containernetworking-plugins", "iproute2", "iptables", "catatonit", "procps", "curl")

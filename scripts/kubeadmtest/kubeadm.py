@@ -6,8 +6,8 @@ import secrets
 from pathlib import Path
 from typing import Any
 
-from etcdclients.install import Cache
-from helmtest.docker import docker
+from lib.docker import docker
+from lib.install import Cache
 
 from .images import CONTROL_PLANE, REGISTRY, Images
 from .machine import Machine

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from cluster import ROOT, Failure
-from etcdclients.install import Cache
-from helmtest.docker import Docker, docker
-from waiting import Waiter
+from lib.docker import Docker, docker
+from lib.install import Cache
+from lib.waiting import Waiter
 
 PACKAGES = ("kubernetes", "kubelet", "etcd-3.5", "helm", "coredns")
 COMMAND_SECONDS_MAX = 900

@@ -7,7 +7,7 @@ import shlex
 from typing import Any
 
 from cluster import ROOT, say
-from etcdclients.checks import expect, expect_equal, metric
+from lib.checks import expect, expect_equal, metric
 
 from .images import REGISTRY
 from .kubeadm import ETCD_TAG, REPLACEMENT_TAG, UPGRADE_TAG, Cluster

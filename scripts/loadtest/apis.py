@@ -9,9 +9,9 @@ import urllib.parse
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
-from wanlib import http2, rpc
-from wanlib.clients import Address, RequestFailed
-from wanlib.rpc import Fields, Pace, Refused, Unavailable
+from lib import http2, rpc
+from lib.clients import Address, RequestFailed
+from lib.rpc import Fields, Pace, Refused, Unavailable
 
 from loadtest import http1
 from loadtest.requests import (

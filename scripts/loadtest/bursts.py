@@ -4,7 +4,7 @@ import collections
 import contextlib
 import functools
 
-from wanlib.rpc import Refused
+from lib.rpc import Refused
 
 from loadtest.apis import Grpc
 from loadtest.checks import Check, Violation, admitted, concurrently, require_equal

@@ -9,8 +9,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
-from wanlib.clients import RequestFailed
-from wanlib.rpc import Pace, Refused, Unavailable
+from lib.clients import RequestFailed
+from lib.rpc import Pace, Refused, Unavailable
 
 from loadtest.apis import Api, WatchMessages
 from loadtest.requests import Event, Watch

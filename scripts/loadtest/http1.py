@@ -3,8 +3,8 @@
 import asyncio
 import socket
 
-from wanlib.clients import Address
-from wanlib.rpc import Pace
+from lib.clients import Address
+from lib.rpc import Pace
 
 READ_BYTES = 256 << 10
 # Fixed, because on loopback the kernel would otherwise buffer megabytes for a slow reader.

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster import Failure, Processes
-from wanlib.clients import ERRORS
-from wanlib.stores import PEER_PORT, Cluster, Member, QuorateStore, members_of
+from lib.clients import ERRORS
+from lib.stores import PEER_PORT, Cluster, Member, QuorateStore, members_of
 
 from loadtest import memory
 from loadtest.apis import Api, Http

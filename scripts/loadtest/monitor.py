@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Failure
-from wanlib.clients import Address
-from wanlib.rpc import Refused, Unavailable
+from lib.clients import Address
+from lib.rpc import Refused, Unavailable
 
 from loadtest.apis import APIS, Api, Http
 from loadtest.checks import (

@@ -7,7 +7,7 @@ import functools
 import signal
 import time
 
-from wanlib.rpc import Refused
+from lib.rpc import Refused
 
 from loadtest.apis import Grpc, Http
 from loadtest.checks import Check, Finding, admitted, concurrently

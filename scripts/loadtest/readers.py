@@ -7,7 +7,7 @@ import itertools
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from wanlib.rpc import Pace, Refused, Unavailable
+from lib.rpc import Pace, Refused, Unavailable
 
 from loadtest.apis import APIS, Api, Gateway, Grpc, Http
 from loadtest.checks import (

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import report
 from cluster import ROOT, say
-from wanlib import packages
+from lib import packages
 
 from loadtest import bursts, memory, mixed, planted, ranges, readers
 from loadtest.lab import Load, Outcome, Settings, run_load

@@ -16,8 +16,8 @@ from typing import Any
 
 from cluster import NODES, Failure, Processes
 from faultlib import shim
-from launcher import QuorateLauncher, clean_environment, require_running
-from waiting import Waiter
+from lib.launcher import QuorateLauncher, clean_environment, require_running
+from lib.waiting import Waiter
 
 from monitoringtest.files import CONFIGURATION, RULES, program
 

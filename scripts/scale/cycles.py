@@ -9,8 +9,8 @@ import itertools
 import statistics
 import time
 
-from client_load import Figures, Generator
 from cluster import say
+from lib.client_load import Figures, Generator
 
 from scale.lab import CLIENTS, SAMPLE_SECONDS, Cluster, Trial
 

@@ -17,16 +17,16 @@ from pathlib import Path
 from typing import Any
 
 import report
-from client_load import Figures, Generator
 from cluster import ROOT, Processes
-from launcher import (
+from lib.client_load import Figures, Generator
+from lib.launcher import (
     EtcdLauncher,
     Launcher,
     QuorateLauncher,
     clean_environment,
     require_running,
 )
-from waiting import Waiter
+from lib.waiting import Waiter
 
 from scale import profile
 

@@ -9,9 +9,9 @@ import subprocess
 import time
 
 from cgroup import memory_limit
-from client_load import Generator
 from cluster import Failure
-from launcher import clean_environment
+from lib.client_load import Generator
+from lib.launcher import clean_environment
 
 from scale.cycles import measure_updates
 from scale.lab import CLIENTS, MIB, OBJECT_BYTES, Cluster, Trial

@@ -10,9 +10,9 @@ import math
 import os
 import time
 
-from wanlib import rpc
-from wanlib.clients import ERRORS, Address, RequestFailed
-from wanlib.http2 import Connection
+from lib import rpc
+from lib.clients import ERRORS, Address, RequestFailed
+from lib.http2 import Connection
 
 # As in etcd's Go client: how often it sends the keepalives that are due, and how long it waits before it reconnects.
 KEEPALIVE_TICK_SECONDS = 0.5

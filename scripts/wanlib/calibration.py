@@ -8,9 +8,8 @@ import struct
 import time
 
 from cluster import Failure
+from lib.stores import PEER_PORT, PROXY_PORT, members_of
 from links import Links, caller_by_process
-
-from wanlib.stores import PEER_PORT, PROXY_PORT, members_of
 
 SAMPLES = 5
 WAIT_SECONDS_MAX = 10

@@ -10,17 +10,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from cluster import Failure, Processes, say
+from lib.failover import WARM_UP_SECONDS, Writers, timeout_seconds
+from lib.stores import SETTLE_SECONDS_MAX, Cluster, Member, Store, members_of, proxied
 
-from wanlib.failover import WARM_UP_SECONDS, Writers, timeout_seconds
 from wanlib.lossy import Unavailable, lossy_network
-from wanlib.stores import (
-    SETTLE_SECONDS_MAX,
-    Cluster,
-    Member,
-    Store,
-    members_of,
-    proxied,
-)
 
 ZONES = (1, 1, 1)
 RESUME_SECONDS_MAX = 10.0

@@ -9,10 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from cluster import LOAD_GRACE_SECONDS, Failure, Processes, normalized, say
-
-from wanlib.clients import ERRORS, Http
-from wanlib.lossy import LossyNetwork, Unavailable, lossy_network
-from wanlib.stores import (
+from lib.clients import ERRORS, Http
+from lib.stores import (
     CLIENT_PORT,
     STATUS_SECONDS_MAX,
     Cluster,
@@ -20,6 +18,8 @@ from wanlib.stores import (
     members_of,
     proxied,
 )
+
+from wanlib.lossy import LossyNetwork, Unavailable, lossy_network
 
 CLIENTS = 256
 POLL_SECONDS = 0.5

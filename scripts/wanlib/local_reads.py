@@ -16,13 +16,13 @@ from pathlib import Path
 
 import report
 from cluster import Failure, say
-from waiting import Waiter
+from lib import failover
+from lib.clients import ERRORS, Client, Http
+from lib.stores import SETTLE_SECONDS_MAX, Cluster, Member, QuorateStore, proxied
+from lib.waiting import Waiter
 
-from wanlib import failover
 from wanlib.calibration import calibrate
-from wanlib.clients import ERRORS, Client, Http
 from wanlib.request_times import PROTOCOLS, REST_SECONDS, request_times
-from wanlib.stores import SETTLE_SECONDS_MAX, Cluster, Member, QuorateStore, proxied
 
 READS_PER_SECOND, WRITES_PER_SECOND = 50, 10
 IDLE_SECONDS, BUSY_SECONDS = 2, 10

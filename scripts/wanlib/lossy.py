@@ -20,8 +20,7 @@ from collections.abc import Iterator
 
 import spaces
 from cluster import Failure, say
-
-from wanlib.stores import PEER_PORT, Member
+from lib.stores import PEER_PORT, Member
 
 PREFIX = "qe"
 # linux/if_tun.h

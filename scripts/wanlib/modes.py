@@ -4,10 +4,10 @@ import argparse
 import sys
 
 from cluster import ROOT, Failure, build_quorate, names_of
-from etcd import find_etcd
+from lib.etcd import find_etcd
+from lib.stores import EtcdStore, QuorateStore
 
 from wanlib import elections, local_reads, stress
-from wanlib.stores import EtcdStore, QuorateStore
 
 THREE = (1, 1, 1)
 FAR_MS, RTT_MS_MAX = 50.0, 2000

@@ -6,8 +6,7 @@ import time
 from collections.abc import Iterator
 
 from cluster import Failure
-
-from wanlib.stores import Cluster, Member
+from lib.stores import Cluster, Member
 
 PROTOCOLS = ("HTTP", "gRPC")
 # After a change of the leader: time to open connections and to obtain a read lease.

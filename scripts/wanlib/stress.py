@@ -15,12 +15,9 @@ from typing import Any, TypeVar
 
 import report
 from cluster import Failure, Processes, say
-from links import Links
-
-from wanlib import bursts, cuts, packages
-from wanlib.clients import ERRORS, Grpc
-from wanlib.request_times import REST_SECONDS
-from wanlib.stores import (
+from lib import packages
+from lib.clients import ERRORS, Grpc
+from lib.stores import (
     PEER_PORT,
     PROXY_PORT,
     Cluster,
@@ -29,6 +26,10 @@ from wanlib.stores import (
     Store,
     members_of,
 )
+from links import Links
+
+from wanlib import bursts, cuts
+from wanlib.request_times import REST_SECONDS
 
 LEASES, TTL_SECONDS, LEASE_CLIENTS = 10_000, 10, (1, 250)
 # A lease that is never renewed expires within this time, and a kept one is renewed four times.

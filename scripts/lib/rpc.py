@@ -9,8 +9,8 @@ from typing import Any
 
 from cluster import ROOT
 
-from wanlib import http2, packages
-from wanlib.clients import RequestFailed
+from lib import http2, packages
+from lib.clients import RequestFailed
 
 DESCRIPTORS = ROOT / "src" / "etcd_proto" / "generated" / "descriptors.bin"
 PREFIX = struct.Struct(">BI")

@@ -8,8 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster import Failure
-from launcher import CONNECTION_ERRORS
-from waiting import Waiter
+
+from lib.launcher import CONNECTION_ERRORS
+from lib.waiting import Waiter
 
 WAIT_SECONDS = 120
 REQUEST_SECONDS = 60

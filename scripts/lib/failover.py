@@ -15,8 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Failure
 
-from wanlib.clients import ERRORS, Gateway
-from wanlib.stores import Cluster, Member
+from lib.clients import ERRORS, Gateway
+from lib.stores import Cluster, Member
 
 INTERVAL_SECONDS = 0.01
 # Puts before the fault. The time varies, so that the fault has no fixed phase to the heartbeats.

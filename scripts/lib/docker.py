@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Self
 
 from cluster import ROOT, run
-from etcdclients.checks import WAIT_SECONDS, expect
+
+from lib.checks import WAIT_SECONDS, expect
 
 PACKAGING = ROOT / "scripts" / "packaging"
 

@@ -10,11 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Failure, Processes
-from launcher import EtcdLauncher, QuorateLauncher, clean_environment, require_running
 from links import Links, caller_by_process
-from waiting import Waiter
 
-from wanlib.clients import ERRORS, Address, Client, Gateway, Grpc, Http, RequestFailed
+from lib.clients import ERRORS, Address, Client, Gateway, Grpc, Http, RequestFailed
+from lib.launcher import (
+    EtcdLauncher,
+    QuorateLauncher,
+    clean_environment,
+    require_running,
+)
+from lib.waiting import Waiter
 
 # Below the range of ephemeral ports, so that no connection takes the port of a member while it is down.
 CLIENT_PORT, PEER_PORT, PROXY_PORT = 26480, 26481, 26482

@@ -14,8 +14,9 @@ import uuid
 from collections.abc import Callable
 
 from cluster import Failure, Processes, free_ports
-from launcher import CONNECTION_ERRORS, require_running
-from waiting import Waiter
+
+from lib.launcher import CONNECTION_ERRORS, require_running
+from lib.waiting import Waiter
 
 HOST = "127.0.0.1"
 BUCKET = "bucket"

@@ -23,7 +23,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from cluster import START_SECONDS_MAX, Failure, Processes, free_ports
-from waiting import Waiter
+
+from lib.waiting import Waiter
 
 PROBE_SECONDS_MAX = 5
 # What a request raises while its server is down or starting.

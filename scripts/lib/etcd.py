@@ -3,8 +3,9 @@
 import shutil
 from pathlib import Path
 
-from client_load import PACKAGE
 from cluster import ROOT, Failure, run
+
+from lib.client_load import PACKAGE
 
 ETCD_FLAGS = ("--initial-cluster-token", "bench", "--quota-backend-bytes", 8 << 30, "--log-level", "error")
 

@@ -8,8 +8,8 @@ import collections
 import struct
 from collections.abc import Iterable
 
-from wanlib import packages
-from wanlib.clients import (
+from lib import packages
+from lib.clients import (
     ACK,
     DATA,
     END_HEADERS,

@@ -1,0 +1,1 @@
+"""Code that several scripts share. It imports nothing from `suites`."""

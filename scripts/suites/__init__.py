@@ -1,0 +1,1 @@
+"""The parts of single scripts, each under the name of its script."""

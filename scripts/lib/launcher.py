@@ -24,6 +24,7 @@ from pathlib import Path
 
 from cluster import START_SECONDS_MAX, Failure, Processes, free_ports
 
+from lib.processes import output_of
 from lib.waiting import Waiter
 
 PROBE_SECONDS_MAX = 5
@@ -47,10 +48,8 @@ def require_running(processes: Processes, names: Collection[str] | None = None) 
 
 def create_certificates(binary: Path, folder: Path, names: Iterable[str]) -> None:
     """Creates certificates for nodes on 127.0.0.1, and their CA unless the folder has one."""
-    command = [str(binary), "tls", "init", "--dir", str(folder), *(f"--node={name}=127.0.0.1" for name in names)]
-    done = subprocess.run(command, env=clean_environment(), check=False, capture_output=True, text=True, timeout=120)
-    if done.returncode != 0:
-        raise Failure(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr[-2000:]}")
+    nodes = (f"--node={name}=127.0.0.1" for name in names)
+    output_of([binary, "tls", "init", "--dir", folder, *nodes], 120, clean_environment())
 
 
 def tls_flags(folder: Path, name: str) -> list[object]:

@@ -8,7 +8,6 @@ import http.client
 import os
 import re
 import secrets
-import subprocess
 import time
 import uuid
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from collections.abc import Callable
 from cluster import Failure, Processes, free_ports
 
 from lib.launcher import CONNECTION_ERRORS, require_running
+from lib.processes import output_of
 from lib.waiting import Waiter
 
 HOST = "127.0.0.1"
@@ -31,12 +31,8 @@ def environment(processes: Processes) -> dict[str, str]:
     return {"PATH": os.environ["PATH"], "HOME": str(processes.folder), **CREDENTIALS}
 
 
-def run(processes: Processes, *command: object, stdin: str = "") -> str:
-    words = [str(word) for word in command]
-    done = subprocess.run(words, env=environment(processes), input=stdin, capture_output=True, text=True, check=False, timeout=START_SECONDS_MAX)
-    if done.returncode:
-        raise Failure(f"{words[0]} exited with {done.returncode}: {done.stderr[-1000:]}")
-    return done.stdout
+def run(processes: Processes, *command: object) -> str:
+    return output_of(command, START_SECONDS_MAX, environment(processes))
 
 
 def wait_until(processes: Processes, event: str, probe: Callable[[], object]) -> None:

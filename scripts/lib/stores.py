@@ -19,6 +19,7 @@ from lib.launcher import (
     clean_environment,
     require_running,
 )
+from lib.processes import output_of
 from lib.waiting import Waiter
 
 # Below the range of ephemeral ports, so that no connection takes the port of a member while it is down.
@@ -49,9 +50,9 @@ def members_of(zones: Sequence[int]) -> list[Member]:
     return [Member(f"n{number}", zone, f"{network}.{number}") for number, zone in enumerate(names, 1)]
 
 
-def output_of(binary: Path, *words: str) -> str:
+def program_output(binary: Path, *words: str) -> str:
     try:
-        return subprocess.run([binary, *words], capture_output=True, text=True, check=True, timeout=60).stdout
+        return output_of([binary, *words], 60)
     except OSError as error:
         raise Failure(f"{binary} cannot be run: {error.strerror}") from error
 
@@ -62,7 +63,7 @@ class EtcdStore:
 
     def __init__(self, binary: Path) -> None:
         self.binary = binary
-        self.version = output_of(binary, "--version").partition("\n")[0].replace("etcd Version:", "etcd")
+        self.version = program_output(binary, "--version").partition("\n")[0].replace("etcd Version:", "etcd")
 
     def timers(self, rtt_ms: float) -> list[str]:
         """The defaults, until etcd's tuning guide asks for more. Pre-vote is the default since 3.5."""
@@ -83,10 +84,10 @@ class QuorateStore:
         self.binary, self.read_leases, self.extra_flags = binary, read_leases, extra_flags
         self.local_reads = local_reads
         self.title = "Quorate, local reads" if local_reads else "Quorate, read leases" if read_leases else "Quorate"
-        self.version = output_of(binary, "--version").partition("\n")[0]
-        if read_leases and "--read-leases" not in output_of(binary, "serve", "--help"):
+        self.version = program_output(binary, "--version").partition("\n")[0]
+        if read_leases and "--read-leases" not in program_output(binary, "serve", "--help"):
             raise Failure(f"{binary} has no --read-leases; use a newer program, or --read-leases off")
-        if local_reads and "--local-reads" not in output_of(binary, "serve", "--help"):
+        if local_reads and "--local-reads" not in program_output(binary, "serve", "--help"):
             raise Failure(f"{binary} has no --local-reads; use a newer program")
 
     def timers(self, rtt_ms: float) -> list[str]:

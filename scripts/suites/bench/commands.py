@@ -4,15 +4,14 @@ import base64
 import contextlib
 import dataclasses
 import json
-import subprocess
 import urllib.parse
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from cluster import Failure
 from lib.clients import ERRORS, Gateway
 from lib.launcher import clean_environment
+from lib.processes import output_of
 
 from suites.bench.lab import STEP_SECONDS_MAX
 
@@ -26,11 +25,7 @@ class Admin:
     flags: Sequence[object] = ()
 
     def run(self, *words: object) -> str:
-        command = [str(word) for word in (self.binary, *words, "--endpoint", self.url, *self.flags)]
-        done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False, timeout=STEP_SECONDS_MAX)
-        if done.returncode != 0:
-            raise Failure(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr[-2000:]}")
-        return done.stdout
+        return output_of([self.binary, *words, "--endpoint", self.url, *self.flags], STEP_SECONDS_MAX, clean_environment())
 
     def connect(self) -> contextlib.closing[Gateway]:
         """A plaintext connection."""

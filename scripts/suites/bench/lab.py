@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import re
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from cluster import Failure, Processes, say
 from lib.client_load import Figures, Generator
 from lib.clients import ERRORS
 from lib.etcd import ETCD_FLAGS
+from lib.processes import proc_field
 from lib.stores import (
     PEER_PORT,
     PROXY_PORT,
@@ -162,9 +162,8 @@ class Lab:
             cluster.launcher.launch_all()
             cluster.settle(members[0])
             for member in members:
-                status = Path(f"/proc/{cluster.process(member).pid}/status").read_text()
-                if fsync_ms and (tracer := re.search(r"TracerPid:\s+([1-9]\d*)", status)):
-                    delay_proxy.prioritize(int(tracer[1]))
+                if fsync_ms and (tracer := proc_field(cluster.process(member).pid, "status", "TracerPid")):
+                    delay_proxy.prioritize(tracer)
             yield cluster
 
     def generator(self, cluster: Cluster, keys: int, value_bytes: int = VALUE_BYTES) -> Generator:

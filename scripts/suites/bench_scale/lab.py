@@ -26,6 +26,7 @@ from lib.launcher import (
     clean_environment,
     require_running,
 )
+from lib.processes import proc_field
 from lib.waiting import Waiter
 
 from suites.bench_scale import profile
@@ -139,10 +140,7 @@ class Cluster:
 
     def proc_field(self, name: str, file: str, field: str) -> int:
         """A number from the member's folder in /proc; 0 if the member has exited."""
-        with contextlib.suppress(OSError, IndexError):
-            text = Path(f"/proc/{self.launcher.process(name).pid}/{file}").read_text()
-            return int(text.partition(f"\n{field}:")[2].split()[0])
-        return 0
+        return proc_field(self.launcher.process(name).pid, file, field)
 
     def heap_mib(self) -> float:
         """The largest member's anonymous resident memory."""

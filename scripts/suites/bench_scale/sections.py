@@ -5,12 +5,11 @@ import concurrent.futures
 import os
 import shutil
 import signal
-import subprocess
 import time
 
-from cluster import Failure
 from lib.client_load import Generator
 from lib.launcher import clean_environment
+from lib.processes import output_of
 
 from suites.bench_scale.cgroup import memory_limit
 from suites.bench_scale.cycles import measure_updates
@@ -171,11 +170,7 @@ def revoke(trial: Trial) -> None:
 
 
 def quorate(trial: Trial, *arguments: object) -> str:
-    command = [str(part) for part in (trial.system.binary, *arguments)]
-    done = subprocess.run(command, env=clean_environment(), check=False, capture_output=True, text=True, timeout=trial.options.timeout)
-    if done.returncode != 0:
-        raise Failure(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr[-2000:]}")
-    return done.stdout
+    return output_of([trial.system.binary, *arguments], trial.options.timeout, clean_environment())
 
 
 def limited(trial: Trial) -> None:

@@ -4,12 +4,12 @@ import dataclasses
 import http.client
 import secrets
 import ssl
-import subprocess
 from pathlib import Path
 
 from cluster import NODES, Processes
-from lib.checks import WAIT_SECONDS, expect, request
+from lib.checks import WAIT_SECONDS, request
 from lib.launcher import EtcdLauncher, Node
+from lib.processes import output_of
 
 from .store import Store, prefix_range
 
@@ -36,8 +36,7 @@ class CertificateAuthority:
     def create(self, name: str, subject: str, *options: object) -> tuple[Path, Path]:
         certificate, key = self.folder / f"{name}.crt", self.folder / f"{name}.key"
         command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", subject, "-keyout", key, "-out", certificate]
-        done = subprocess.run([str(word) for word in (*command, *options)], capture_output=True, text=True, check=False)
-        expect(done.returncode == 0, f"openssl could not create {certificate}: {done.stderr}")
+        output_of([*command, *options], WAIT_SECONDS)
         return certificate, key
 
     def issue(self, name: str, subject: str, *extensions: str) -> tuple[Path, Path]:

@@ -17,6 +17,7 @@ from typing import Any
 
 from cluster import Failure
 from lib.clients import Address
+from lib.processes import proc_field
 from lib.rpc import Refused, Unavailable
 
 from suites.load_test.apis import APIS, Api, Http
@@ -67,11 +68,7 @@ class Observations:
 
 def memory_bytes(pid: int, field: str) -> int:
     """`VmRSS` or `VmHWM` of a process, or 0 if it has exited."""
-    with contextlib.suppress(OSError):
-        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-            if line.startswith(field):
-                return int(line.split()[1]) << 10
-    return 0
+    return proc_field(pid, "status", field) << 10
 
 
 def core_wait_seconds(pid: int) -> float:

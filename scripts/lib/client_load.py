@@ -1,4 +1,4 @@
-"""Runs etcd-client-load, the load generator that is built on the etcd-client crate."""
+"""Builds and runs etcd-client-load, the load generator that is built on the etcd-client crate."""
 
 import contextlib
 import dataclasses
@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from cluster import Failure, Processes
+from cluster import ROOT, Failure, Processes, run
 
 PACKAGE = "etcd-client-load"
 CONNECTIONS = 16
@@ -16,6 +16,14 @@ CONNECTIONS = 16
 OUTPUT_SECONDS_MAX = 240
 
 Figures = dict[str, float]
+
+
+def build_load(example: str = PACKAGE) -> Path:
+    """A release build of the load generator, or of another example of its package."""
+    target = ROOT / "target" / PACKAGE
+    arguments = ["--example", example, "--manifest-path", f"scripts/tools/{PACKAGE}/Cargo.toml", "--target-dir", target]
+    run(["cargo", "build", "--release", "--locked", *arguments])
+    return target / "release" / "examples" / example
 
 
 class RunningLoad:

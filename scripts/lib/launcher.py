@@ -30,6 +30,8 @@ from lib.waiting import Waiter
 PROBE_SECONDS_MAX = 5
 # What a request raises while its server is down or starting.
 CONNECTION_ERRORS = (OSError, http.client.HTTPException)
+# For an etcd that Quorate is compared with.
+ETCD_FLAGS = ("--initial-cluster-token", "bench", "--quota-backend-bytes", 8 << 30, "--log-level", "error")
 
 
 def clean_environment() -> dict[str, str]:

@@ -1,10 +1,11 @@
-"""Finds or builds the Quorate binary for a path, a commit or the working tree."""
+"""Finds etcd, and finds or builds the Quorate binary for a path, a commit or the working tree."""
 
+import argparse
 import shutil
 import subprocess
 from pathlib import Path
 
-from cluster import ROOT, build_quorate, run
+from cluster import ROOT, Failure, build_quorate, run
 
 # The binaries of commits are cached here, for all scripts.
 CACHE = ROOT / "target" / "programs"
@@ -15,6 +16,13 @@ def commit_of(text: str) -> str | None:
     command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{text}^{{commit}}"]
     done = subprocess.run(command, check=False, cwd=ROOT, capture_output=True, text=True)
     return done.stdout.strip() if done.returncode == 0 else None
+
+
+def require_programs(parser: argparse.ArgumentParser, *texts: str | None) -> None:
+    """Exits with a usage error unless each given text is a file or a commit."""
+    for text in texts:
+        if text is not None and not Path(text).is_file() and not commit_of(text):
+            parser.error(f'"{text}" is neither a program nor a commit')
 
 
 def program_of(text: str | None) -> Path:
@@ -38,3 +46,12 @@ def program_of(text: str | None) -> Path:
         finally:
             run(["git", "worktree", "remove", "--force", tree])
     return cached
+
+
+def find_etcd(named: str | None) -> Path:
+    """The given etcd binary, or else the one in the PATH."""
+    if named:
+        return Path(named)
+    if installed := shutil.which("etcd"):
+        return Path(installed)
+    raise Failure("there is no etcd: apt-get install etcd-server, or name one with --etcd PATH")

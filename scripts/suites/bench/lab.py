@@ -10,7 +10,7 @@ from typing import TypeVar
 from cluster import Failure, Processes, say
 from lib.client_load import Figures, Generator
 from lib.clients import ERRORS
-from lib.etcd import ETCD_FLAGS
+from lib.launcher import ETCD_FLAGS
 from lib.processes import proc_field
 from lib.stores import (
     PEER_PORT,

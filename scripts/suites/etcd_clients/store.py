@@ -9,8 +9,7 @@ from typing import Any
 
 from cluster import NODES, Processes
 from lib.checks import WAIT_SECONDS, metric, request, wait_until
-from lib.etcd import ETCD_FLAGS
-from lib.launcher import EtcdLauncher, Launcher, QuorateLauncher
+from lib.launcher import ETCD_FLAGS, EtcdLauncher, Launcher, QuorateLauncher
 
 # Longer timers than the default, so that a busy machine causes no elections.
 QUORATE_FLAGS = ("--rtt", "100ms")

@@ -4,7 +4,7 @@ import argparse
 import sys
 
 from cluster import ROOT, Failure, build_quorate, names_of
-from lib.etcd import find_etcd
+from lib.programs import find_etcd
 from lib.stores import EtcdStore, QuorateStore
 
 from suites.wan import elections, local_reads, stress

@@ -99,7 +99,7 @@ class Connection(asyncio.Protocol):
     """A plaintext connection. The frames of one turn of the event loop leave in one write."""
 
     def __init__(self, authority: str) -> None:
-        hpack = packages.module("hpack")
+        hpack = packages.grpc_module("hpack")
         self.authority, self.encoder, self.decoder = authority, hpack.Encoder(), hpack.Decoder()
         self.streams: dict[int, Stream] = {}
         self.last_stream = -1

@@ -3,10 +3,11 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 from cluster import ROOT, Failure, run, say
+
+from lib.packages import virtual_environment
 
 CONDA_FORGE = {
     "kubernetes": ("kubernetes-server=1.34", "kubernetes-client=1.34"),
@@ -137,8 +138,7 @@ class Cache:
 
     def download(self, package: str, folder: Path) -> None:
         if package == "python":
-            run([sys.executable, "-m", "venv", folder], timeout=INSTALL_SECONDS_MAX)
-            run([self.program("python", "pip"), "install", "--quiet", *PYPI], timeout=INSTALL_SECONDS_MAX)
+            virtual_environment(folder, *PYPI)
         elif package == "etcd":
             # Unpacked, not installed: Debian's package would start a service.
             folder.mkdir(parents=True)

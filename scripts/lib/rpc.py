@@ -39,8 +39,8 @@ def etcd_error(method: str, code: int, message: str) -> RequestFailed:
 
 @functools.cache
 def descriptor_pool() -> Any:
-    pool = packages.module("google.protobuf.descriptor_pool").DescriptorPool()
-    for file in packages.module("google.protobuf.descriptor_pb2").FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file:
+    pool = packages.grpc_module("google.protobuf.descriptor_pool").DescriptorPool()
+    for file in packages.grpc_module("google.protobuf.descriptor_pb2").FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file:
         pool.Add(file)
     return pool
 
@@ -49,7 +49,7 @@ def descriptor_pool() -> Any:
 def message_types(method: str) -> tuple[Any, Any]:
     """The classes of the request and the response of a method such as `KV/Put`."""
     found = descriptor_pool().FindMethodByName(f"etcdserverpb.{method.replace('/', '.')}")
-    class_of = packages.module("google.protobuf.message_factory").GetMessageClass
+    class_of = packages.grpc_module("google.protobuf.message_factory").GetMessageClass
     return class_of(found.input_type), class_of(found.output_type)
 
 

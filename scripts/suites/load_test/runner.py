@@ -46,7 +46,7 @@ def row(name: str, outcome: Outcome) -> list[str]:
 
 def run(names: list[str], binary: Path, is_short: bool, seed: int) -> list[str]:
     """Returns the names of the loads that failed."""
-    packages.install()
+    packages.install_grpc()
     say(f"seed {seed}")
     outcomes = {}
     for name in names:

@@ -193,7 +193,7 @@ def is_met(figures: dict[Store, Figure]) -> bool | None:
 
 def run(plan: Plan) -> bool:
     """Prints the table and how it was measured. Returns whether every goal is met."""
-    packages.install()
+    packages.install_grpc()
     started, machine = time.monotonic(), report.machine(plan.folder)
     results = measure(plan)
     verdicts = {row: met for row, figures in results.items() if (met := is_met(figures)) is not None}

@@ -74,6 +74,9 @@ class Node:
     scheme: str = "http"
     # The address that other members connect to, if it is not `peer`: a proxy's, for example.
     advertised_peer: str | None = None
+    # The addresses that the node listens on and advertises for clients, if they are not `client`.
+    listen_client: str | None = None
+    advertised_client: str | None = None
     # Added to the flags and the environment that all nodes share.
     flags: list[object] = dataclasses.field(default_factory=list)
     environment: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -85,6 +88,26 @@ class Node:
     @property
     def url(self) -> str:
         return f"{self.scheme}://{self.client}"
+
+
+def quorate_command(binary: Path, node: Node) -> list[object]:
+    command = serve_command(binary, node.name, node.data, node.listen_client or node.client, node.peer)
+    if node.advertised_peer:
+        command += ["--advertise-peer-addr", node.advertised_peer]
+    if node.advertised_client:
+        command += ["--advertise-client-url", f"{node.scheme}://{node.advertised_client}"]
+    return command
+
+
+def etcd_flags(node: Node, peer_scheme: str = "http") -> list[object]:
+    """A node's name, data directory and addresses, for etcd and for `quorate etcd`."""
+    return [
+        "--name", node.name, "--data-dir", node.data,
+        "--listen-client-urls", f"{node.scheme}://{node.listen_client or node.client}",
+        "--advertise-client-urls", f"{node.scheme}://{node.advertised_client or node.client}",
+        "--listen-peer-urls", f"{peer_scheme}://{node.peer}",
+        "--initial-advertise-peer-urls", f"{peer_scheme}://{node.advertised_peer or node.peer}",
+    ]
 
 
 class Launcher(abc.ABC):
@@ -188,8 +211,7 @@ class Launcher(abc.ABC):
 
 class QuorateLauncher(Launcher):
     def command(self, node: Node) -> list[object]:
-        advertised = ["--advertise-peer-addr", node.advertised_peer] if node.advertised_peer else []
-        return [*serve_command(self.binary, node.name, node.data, node.client, node.peer), *advertised]
+        return quorate_command(self.binary, node)
 
     def initial_cluster(self) -> str:
         return ",".join(f"{name}={node.advertised_peer or node.peer}" for name, node in self.nodes.items())
@@ -208,12 +230,7 @@ class QuorateLauncher(Launcher):
 
 class EtcdLauncher(Launcher):
     def command(self, node: Node) -> list[object]:
-        return [
-            self.binary, "--name", node.name, "--data-dir", node.data,
-            "--listen-client-urls", node.url, "--advertise-client-urls", node.url,
-            "--listen-peer-urls", f"http://{node.peer}",
-            "--initial-advertise-peer-urls", f"http://{node.advertised_peer or node.peer}",
-        ]
+        return [self.binary, *etcd_flags(node)]
 
     def initial_cluster(self) -> str:
         return ",".join(f"{name}=http://{node.advertised_peer or node.peer}" for name, node in self.nodes.items())

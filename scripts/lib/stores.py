@@ -9,12 +9,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from cluster import Failure, Processes
+import spaces
+from cluster import Failure, Processes, say
 from links import Links, caller_by_process
 
 from lib.clients import ERRORS, Address, Client, Gateway, Grpc, Http, RequestFailed
 from lib.launcher import (
     EtcdLauncher,
+    Node,
     QuorateLauncher,
     clean_environment,
     require_running,
@@ -48,6 +50,21 @@ def members_of(zones: Sequence[int]) -> list[Member]:
     names = [f"dc{number}" for number, count in enumerate(zones, 1) for _ in range(count)]
     network = f"127.{192 + (os.getpid() >> 8) % 63}.{os.getpid() % 256}"
     return [Member(f"n{number}", zone, f"{network}.{number}") for number, zone in enumerate(names, 1)]
+
+
+@contextlib.contextmanager
+def in_namespaces(members: Sequence[Member], prefix: str) -> Iterator[spaces.Spaces]:
+    """Moves each member into a network namespace, where the others reach it without a proxy. `prefix` is as for `Spaces`."""
+    with contextlib.ExitStack() as stack:
+        spaces.take_away(prefix, say)
+        subnet, lock = spaces.free_network([f"10.231.{number}" for number in range(2, 252)])
+        stack.callback(spaces.let_go, lock)
+        namespaces = spaces.Spaces([member.name for member in members], subnet, prefix)
+        stack.callback(namespaces.close)
+        for member in members:
+            member.host, member.prefix = namespaces.addresses[member.name], namespaces.inside(member.name)
+            member.advertised_port = PEER_PORT
+        yield namespaces
 
 
 def program_output(binary: Path, *words: str) -> str:
@@ -111,9 +128,14 @@ class Cluster:
         self.store, self.members, self.rtt_ms, self.processes = store, members, rtt_ms, processes
         self.launcher = store.launcher_class(store.binary, processes, store.timers(rtt_ms), clean_environment())
         for member in members:
-            node = self.launcher.add(member.name, f"{member.host}:{CLIENT_PORT}", f"{member.host}:{PEER_PORT}")
-            node.advertised_peer = f"{member.host}:{member.advertised_port}"
-            node.flags, node.wrapper = store.flags(member), member.prefix
+            self.declare(member)
+
+    def declare(self, member: Member) -> Node:
+        """Makes a member known to the launcher, without starting it."""
+        node = self.launcher.add(member.name, f"{member.host}:{CLIENT_PORT}", f"{member.host}:{PEER_PORT}")
+        node.advertised_peer = f"{member.host}:{member.advertised_port}"
+        node.flags, node.wrapper = self.store.flags(member), member.prefix
+        return node
 
     def process(self, member: Member) -> "subprocess.Popen[bytes]":
         return self.launcher.process(member.name)

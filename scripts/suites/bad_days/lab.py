@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster import NODES, Failure, Processes
-from lib.launcher import Launcher, Node
+from lib.launcher import Launcher, Node, etcd_flags, quorate_command
 from lib.waiting import Waiter
 from spaces import run
 
@@ -52,18 +52,15 @@ class Lab(Launcher):
         for name in NODES:
             node = self.add(name, peer=f"0.0.0.0:{PEER_PORT}")
             node.advertised_peer = f"{host_name(name)}:{PEER_PORT}"
+            node.listen_client = f"0.0.0.0:{CLIENT_PORT}"
+            node.advertised_client = f"{host_name(name)}:{CLIENT_PORT}"
             node.data = self.mount(name, 8192) / "data"
             self.move(name, name)
 
     def command(self, node: Node) -> list[object]:
-        url = f"http://{host_name(node.name)}:{CLIENT_PORT}"
-        common = ["--name", node.name, "--data-dir", node.data]
         if self.system is System.SERVE:
-            return [self.binary, "serve", *common, "--client-addr", f"0.0.0.0:{CLIENT_PORT}", "--advertise-client-url", url,
-                    "--peer-addr", node.peer, "--advertise-peer-addr", node.advertised_peer]
-        return [self.binary, *(["etcd"] if self.is_quorate else []), *common,
-                "--listen-client-urls", f"http://0.0.0.0:{CLIENT_PORT}", "--advertise-client-urls", url,
-                "--listen-peer-urls", f"http://{node.peer}", "--initial-advertise-peer-urls", f"http://{node.advertised_peer}"]
+            return quorate_command(self.binary, node)
+        return [self.binary, *(["etcd"] if self.is_quorate else []), *etcd_flags(node)]
 
     def initial_cluster(self) -> str:
         scheme = "" if self.system is System.SERVE else "http://"

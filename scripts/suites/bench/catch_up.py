@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 
 import report
-from lib.stores import PEER_PORT, PROXY_PORT, Member, Store, members_of
+from lib.stores import PEER_PORT, PROXY_PORT, Member, Store, in_namespaces, members_of
 
 from suites.bench import delay_proxy, plain_copy, returning, thin_link
 from suites.bench.lab import (
@@ -62,7 +62,7 @@ def by_round_trip(lab: Lab, system: Store, objects: int, samples: Samples) -> No
 
 def on_thin_link(lab: Lab, system: Store, samples: Samples) -> None:
     members = members_of([*THREE_ZONES, 1])
-    with thin_link.network(members) as namespaces, returning.declared(lab, system, members[:3]) as cluster:
+    with in_namespaces(members, thin_link.PREFIX) as namespaces, returning.declared(lab, system, members[:3]) as cluster:
         cluster.load(min(lab.scenarios.catch_up_objects))
         wait_idle(cluster.cluster.processes)
         thin_link.limit(namespaces)

@@ -14,8 +14,6 @@ from cluster import Processes
 from lib.client_load import Figures
 from lib.clients import ERRORS, KEY, Gateway
 from lib.stores import (
-    CLIENT_PORT,
-    PEER_PORT,
     SETTLE_SECONDS_MAX,
     Cluster,
     EtcdStore,
@@ -106,9 +104,7 @@ class LoadedCluster:
 
     def add(self, member: Member) -> Figures:
         """Adds a fourth member in the usual way of the system."""
-        node = self.launcher.add(member.name, f"{member.host}:{CLIENT_PORT}", f"{member.host}:{PEER_PORT}")
-        node.advertised_peer = f"{member.host}:{member.advertised_port}"
-        node.flags, node.wrapper = self.cluster.store.flags(member), member.prefix
+        node = self.cluster.declare(member)
         if not isinstance(self.cluster.store, EtcdStore):
             address = self.launcher.nodes[self.leader.name].advertised_peer
             return self.measure(member, lambda: None, lambda: self.launcher.launch(member.name, "--join", address))

@@ -1,6 +1,5 @@
 """Members in network namespaces whose outgoing traffic is limited, and the rate at which a member receives."""
 
-import contextlib
 import os
 import shutil
 import socket
@@ -8,12 +7,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import spaces
-from cluster import Failure, say
-from lib.stores import PEER_PORT, Member
+from cluster import Failure
+from lib.stores import Member
 
 from suites.bench.plain_copy import receive_mib_per_second
 
@@ -31,21 +29,6 @@ SENDER = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.arg
 def require_tools() -> None:
     if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc", "nsenter"))):
         raise Failure("the thin link of `catch-up` needs root, iproute2 and util-linux; leave it out with --no-thin-link")
-
-
-@contextlib.contextmanager
-def network(members: Sequence[Member]) -> Iterator[spaces.Spaces]:
-    """Moves the members into namespaces, without a limit so far."""
-    with contextlib.ExitStack() as stack:
-        spaces.take_away(PREFIX, say)
-        subnet, lock = spaces.free_network([f"10.231.{number}" for number in range(2, 252)])
-        stack.callback(spaces.let_go, lock)
-        namespaces = spaces.Spaces([member.name for member in members], subnet, PREFIX)
-        stack.callback(namespaces.close)
-        for member in members:
-            member.host, member.prefix = namespaces.addresses[member.name], namespaces.inside(member.name)
-            member.advertised_port = PEER_PORT
-        yield namespaces
 
 
 def limit(namespaces: spaces.Spaces) -> None:

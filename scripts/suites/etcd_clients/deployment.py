@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cluster import NODES, Processes
 from lib.checks import WAIT_SECONDS, request
-from lib.launcher import EtcdLauncher, Node
+from lib.launcher import EtcdLauncher, Node, etcd_flags
 from lib.processes import output_of
 
 from .store import Store, prefix_range
@@ -69,8 +69,7 @@ class DeploymentLauncher(EtcdLauncher):
         return node
 
     def command(self, node: Node) -> list[object]:
-        flags = [str(word).replace("http://", f"{self.scheme}://") for word in super().command(node)[1:]]
-        return [self.binary, *self.subcommand, *flags]
+        return [self.binary, *self.subcommand, *etcd_flags(node, self.scheme)]
 
     def initial_cluster(self) -> str:
         return super().initial_cluster().replace("http://", f"{self.scheme}://")

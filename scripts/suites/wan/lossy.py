@@ -19,8 +19,8 @@ import time
 from collections.abc import Iterator
 
 import spaces
-from cluster import Failure, say
-from lib.stores import PEER_PORT, Member
+from cluster import Failure
+from lib.stores import Member, in_namespaces
 
 PREFIX = "qe"
 # linux/if_tun.h
@@ -113,15 +113,7 @@ def lossy_network(members: list[Member], rtt_ms: float) -> Iterator[LossyNetwork
         raise Unavailable(f"{', '.join(missing)} not installed (Debian: iproute2, nftables, util-linux)")
     with contextlib.ExitStack() as stack:
         try:
-            spaces.take_away(PREFIX, say)
-            subnet, lock = spaces.free_network([f"10.231.{number}" for number in range(2, 252)])
-            stack.callback(spaces.let_go, lock)
-            namespaces = spaces.Spaces([member.name for member in members], subnet, PREFIX)
-            stack.callback(namespaces.close)
-            for member in members:
-                member.host, member.prefix = namespaces.addresses[member.name], namespaces.inside(member.name)
-                member.advertised_port = PEER_PORT
-            network = LossyNetwork(namespaces, members)
+            network = LossyNetwork(stack.enter_context(in_namespaces(members, PREFIX)), members)
             # Shows now whether the kernel has these rules.
             network.lose(0)
             if rtt_ms:

@@ -2,24 +2,20 @@
 
 import collections
 import os
-import secrets
 import shutil
 import subprocess
-import sys
 
-from cluster import ROOT, Processes, free_ports
-from lib.waiting import Waiter
+from cluster import Processes
+from lib import s3_servers
 from links import Links
 
 from faultlib import Bench, Skip
 from faultlib.lab import Lab
 from faultlib.network import PROXY_PORT
 
-LOOPBACK = "127.0.0.1"
 # The name of the bucket, and of its end of the links.
-BUCKET = "bucket"
-START_SECONDS_MAX = 60
-CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": secrets.token_hex(16), "GOOGLE_BEARER_TOKEN": "test"}
+BUCKET = s3_servers.BUCKET
+CREDENTIALS = s3_servers.CREDENTIALS | {"GOOGLE_BEARER_TOKEN": "test"}
 # A store must not outlive a script that was killed.
 WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 
@@ -27,30 +23,22 @@ WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 def start_stub(bench: Bench, *flags: str) -> int:
     """Starts the stub of Google Cloud Storage, and returns its port."""
     processes = bench.stack.enter_context(Processes(bench.folder / "store"))
-    processes.start("stub", [*WITH_PARENT, sys.executable, ROOT / "scripts" / "gcs_stub.py", *flags])
-    return int(Waiter(START_SECONDS_MAX).until("the stub prints its port", (processes.folder / "stub.log").read_text))
+    return s3_servers.start_stub(processes, "gcs_stub.py", *flags, wrapper=WITH_PARENT)
 
 
 def start_seaweedfs(bench: Bench) -> int:
     """Returns the S3 port."""
-    if not (weed := shutil.which("weed")) or not shutil.which("curl"):
+    if not shutil.which("weed") or not shutil.which("curl"):
         raise Skip("needs curl, and weed on PATH (conda-forge's seaweedfs)")
     processes = bench.stack.enter_context(Processes(bench.folder / "store"))
-    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
-    ports = dict(zip(names, free_ports(len(names)), strict=True))
-    flags = [f"-dir={processes.folder}", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}", "-master.telemetry=false", "-volume.max=100"]
-    flags += ["-s3", "-s3.port.iceberg=0", *(f"-{name}={port}" for name, port in ports.items())]
-    server = processes.start("weed", [*WITH_PARENT, weed, "server", *flags], CREDENTIALS)
-    bench.stack.callback(server.kill)
-    processes.wait_ready(f"http://{LOOPBACK}:{ports['s3.port']}/healthz", lambda _: True, START_SECONDS_MAX)
-    shell = [weed, "shell", f"-master={LOOPBACK}:{ports['master.port']}.{ports['master.port.grpc']}"]
-    subprocess.run(shell, input=f"s3.bucket.create -name {BUCKET}\n", text=True, check=True, timeout=START_SECONDS_MAX, capture_output=True)
+    port = s3_servers.start_seaweedfs(processes, [*WITH_PARENT, "weed"])
+    bench.stack.callback(dict(processes.children)["weed"].kill)
     # On a new server, one of the first writes waits about 20 s for more volumes.
     put = ["curl", "-fsS", "--noproxy", "*", "-X", "PUT", "-d", "first", "-H", "If-None-Match: *", "-H", "Content-Type: text/plain"]
     put += ["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
-    put += ["-u", "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**CREDENTIALS)]
-    subprocess.run([*put, f"http://{LOOPBACK}:{ports['s3.port']}/{BUCKET}/first-[1-20]"], check=True, timeout=START_SECONDS_MAX)
-    return ports["s3.port"]
+    put += ["-u", f"{s3_servers.ACCESS_KEY}:{s3_servers.SECRET_KEY}"]
+    subprocess.run([*put, f"http://{s3_servers.HOST}:{port}/{BUCKET}/first-[1-20]"], check=True, timeout=s3_servers.START_SECONDS_MAX)
+    return port
 
 
 def connect(bench: Bench, lab: Lab, host: str, port: int) -> Links:
@@ -58,7 +46,7 @@ def connect(bench: Bench, lab: Lab, host: str, port: int) -> Links:
     links = Links(collections.defaultdict(float))
     bench.stack.callback(links.close)
     names = {node.address: name for name, node in lab.nodes.items()}
-    links.serve((host, PROXY_PORT), (LOOPBACK, port), BUCKET, lambda peer, _: names.get(peer[0]))
+    links.serve((host, PROXY_PORT), (s3_servers.HOST, port), BUCKET, lambda peer, _: names.get(peer[0]))
     # A node ignores empty variables, so this hides the developer's own cloud settings.
     hidden = {name: "" for name in os.environ if name.startswith(("AWS_", "GOOGLE_", "SERVICE_ACCOUNT"))}
     url = f"http://{host}:{PROXY_PORT}"

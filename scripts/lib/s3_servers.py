@@ -1,4 +1,4 @@
-"""Starts real S3 servers on loopback, each with one bucket."""
+"""Starts object stores on loopback: real S3 servers, each with one bucket, and the stubs."""
 
 import contextlib
 import dataclasses
@@ -8,11 +8,12 @@ import http.client
 import os
 import re
 import secrets
+import sys
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from cluster import Failure, Processes, free_ports
+from cluster import ROOT, Failure, Processes, free_ports
 
 from lib.launcher import CONNECTION_ERRORS, require_running
 from lib.processes import output_of
@@ -62,6 +63,12 @@ def enable_versioning(port: int) -> None:
     put(port, query="versioning=", body="<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
 
 
+def start_stub(processes: Processes, file: str, *flags: str, wrapper: Sequence[str] = ()) -> int:
+    """Starts a stub such as `s3_stub.py`, and returns its port. `wrapper` is a command that runs it."""
+    processes.start("stub", [*wrapper, sys.executable, ROOT / "scripts" / file, *flags])
+    return int(Waiter(START_SECONDS_MAX).until("the stub prints its port", (processes.folder / "stub.log").read_text))
+
+
 def start_minio(processes: Processes) -> int:
     (port,) = free_ports(1)
     settings = {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
@@ -71,13 +78,13 @@ def start_minio(processes: Processes) -> int:
     return port
 
 
-def start_seaweedfs(processes: Processes) -> int:
+def start_seaweedfs(processes: Processes, weed: Sequence[str] = ("weed",)) -> int:
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     folder = processes.folder / "weed"
     folder.mkdir()
     flags = [f"-dir={folder}", f"-ip={HOST}", f"-ip.bind={HOST}", "-s3", "-s3.port.iceberg=0", "-volume.max=100", "-master.telemetry=false"]
-    processes.start("weed", ["weed", "server", *flags, *(f"-{name}={port}" for name, port in ports.items())], environment(processes))
+    processes.start("weed", [*weed, "server", *flags, *(f"-{name}={port}" for name, port in ports.items())], environment(processes))
     wait_until(processes, "SeaweedFS has a bucket", lambda: put(ports["s3.port"]))
     # The first upload waits until the bucket has volumes.
     wait_until(processes, "SeaweedFS stores an object", lambda: put(ports["s3.port"], f"/{BUCKET}/ready", body="x" * 4096))

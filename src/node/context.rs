@@ -147,7 +147,7 @@ impl Context {
 
     /// Fails while this replica must serve nothing from its state.
     pub(super) fn check_not_quarantined(&self) -> Result<(), String> {
-        match self.started().map(RaftNode::integrity).filter(|integrity| integrity.is_fenced()) {
+        match self.started().map(RaftNode::integrity).filter(|integrity| integrity.is_out_of_service()) {
             Some(integrity) if integrity.is_unloaded() => Err(UNLOADED.into()),
             Some(_) => Err(QUARANTINED.into()),
             None => Ok(()),

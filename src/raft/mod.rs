@@ -40,7 +40,7 @@ pub use crate::replica::clocks::{ClockError, ClockReading, Clocks};
 pub(crate) use crate::replica::disks::{lack_at_start, scarce_inodes};
 pub use crate::replica::fatal::Fatal;
 pub use crate::replica::generations::Engines;
-pub(crate) use crate::replica::integrity::{Integrity, IntegrityStatus, StateMark};
+pub(crate) use crate::replica::integrity::{Integrity, StateMark};
 pub use crate::replica::membership::MembershipError;
 pub(crate) use crate::replica::snapshot_store::ExportReader;
 pub use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};

@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::condition::Event;
 use super::corrupt_values::CorruptValues;
 use super::state_writes::StateWrites;
 use crate::encryption;
@@ -76,7 +77,7 @@ pub(crate) struct Generation {
     pub(crate) path: PathBuf,
     number: u64,
     /// Whether opening it has created its directory.
-    is_new: bool,
+    pub(crate) is_new: bool,
     retired: AtomicBool,
     /// Where its directory is moved, instead of being removed.
     quarantine: OnceLock<PathBuf>,
@@ -405,15 +406,17 @@ impl Generation {
 
     /// Registers this generation as the present state, so that corruption which a read finds starts a repair.
     pub(crate) fn report_to(&self, integrity: &Integrity) {
-        integrity.set_store(&self.path, self.is_new, self.corrupt_values.clone(), Arc::clone(&self.writes));
-        self.integrity.get_or_init(|| (integrity.clone(), integrity.status().replacements));
+        integrity.set_store(&self.path, self.corrupt_values.clone(), Arc::clone(&self.writes));
+        self.integrity.get_or_init(|| (integrity.clone(), integrity.replacements()));
     }
 
     /// Reports an error of applying or of a checkpoint. Returns whether it is corruption, which a refill repairs.
     pub(crate) fn report_failure(&self, error: &storage::Error) -> bool {
         self.mark_corrupt(error);
         let reported = self.integrity.get().filter(|_| matches!(error, storage::Error::Damaged(_)));
-        reported.inspect(|(integrity, replacements)| integrity.note_broken(*replacements, error)).is_some()
+        let Some((integrity, replacements)) = reported else { return false };
+        integrity.step(Event::WriteFailed { replacements: *replacements, error: error.to_string().into() });
+        true
     }
 
     fn read_failed(&self, error: storage::Error) -> storage::Error {
@@ -423,7 +426,7 @@ impl Generation {
             && let Some((integrity, replacements)) = self.integrity.get()
             && !self.has_reported_read.swap(true, Ordering::AcqRel)
         {
-            integrity.note_corruption(*replacements, &error);
+            integrity.step(Event::ReadFailed { replacements: *replacements, error: error.to_string().into() });
         }
         error
     }
@@ -652,7 +655,7 @@ mod tests {
             let generation = Generations::new(dir.path(), 1024 * 1024).open_newest().unwrap();
             generation.report_to(&integrity);
             let at = generation.append(&[([1; 12], "long".into())]).unwrap()[0];
-            let mut seen = integrity.status();
+            let mut seen = integrity.condition();
             change(&generation, generation.path.join("values/1"));
             let [first, second] = [(); 2].map(|()| {
                 assert_eq!(generation.read(&[1; 12], at).ok().flatten(), None);

@@ -4,6 +4,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod clocks;
+pub(crate) mod condition;
 pub(crate) mod copy_marker;
 pub(crate) mod corrupt_values;
 pub(crate) mod disks;

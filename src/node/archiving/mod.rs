@@ -323,7 +323,7 @@ impl Archiving {
             .iter()
             .map(|target| target.peer_status(self.log_archived_until(target), purged, applied, had_leader_at))
             .collect();
-        if self.0.peers.raft.integrity().is_fenced() {
+        if self.0.peers.raft.integrity().is_out_of_service() {
             // A quarantined replica must not be chosen to archive.
             targets.iter_mut().for_each(|target: &mut PeerTargetStatus| target.healthy = false);
         }

@@ -57,7 +57,7 @@ impl RaftSource {
     }
 
     fn check_not_quarantined(&self) -> Result<(), SourceError> {
-        if self.raft.integrity().is_fenced() {
+        if self.raft.integrity().is_out_of_service() {
             Err(SourceError::Failed("this replica is quarantined".into()))
         } else {
             Ok(())
@@ -113,12 +113,12 @@ impl LogSource for RaftSource {
 
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {
         loop {
-            let replacements = self.raft.integrity().status().replacements;
+            let replacements = self.raft.integrity().replacements();
             self.check_not_quarantined()?;
             let made = self.raft.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
             let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
             self.confirm_present_state().await?;
-            if self.raft.integrity().status().replacements == replacements {
+            if self.raft.integrity().replacements() == replacements {
                 let path = held.path().to_owned();
                 let meta = held.meta().clone();
                 // If this export finds a corrupt value, it starts a repair.

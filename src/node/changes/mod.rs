@@ -42,7 +42,8 @@ pub use self::watcher::{WatchSpec, Watcher};
 use super::request::ReadError;
 use super::tasks::Tasks;
 use crate::host::page_cache;
-use crate::raft::{AppliedTo, IntegrityStatus, RaftNode};
+use crate::raft::{AppliedTo, RaftNode};
+use crate::replica::condition::Condition;
 use crate::state::{HistoryHold, StateReader};
 use crate::types::{KeyRange, Revision};
 use crate::{clock, host, latest_value};
@@ -153,11 +154,11 @@ impl Changes {
     }
 
     /// Ends all watches and empties the caches when the replica is quarantined, and again when its state is replaced.
-    async fn reset_in_quarantine(self, mut integrity: latest_value::Receiver<IntegrityStatus>) {
+    async fn reset_in_quarantine(self, mut integrity: latest_value::Receiver<Condition>) {
         let mut before = integrity.borrow_and_update().clone();
         while integrity.changed().await.is_ok() {
             let now = integrity.borrow_and_update().clone();
-            if now.is_fenced || (before.is_fenced && now.replacements != before.replacements) {
+            if now.is_out_of_service() || (before.is_out_of_service() && now.replacements() != before.replacements()) {
                 let mut dispatch = self.0.dispatch.lock();
                 self.0.resets.fetch_add(1, Ordering::AcqRel);
                 dispatch.newest.clear();

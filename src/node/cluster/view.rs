@@ -99,7 +99,8 @@ impl ViewHandler {
     /// either, so that no leader, of whatever release, transfers the leadership to it.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         self.peers.accept::<ViewRequest>(message)?;
-        (!self.peers.raft.integrity().is_fenced()).then(|| ViewRequest::encode_response(&local_report(&self.peers)))
+        (!self.peers.raft.integrity().is_out_of_service())
+            .then(|| ViewRequest::encode_response(&local_report(&self.peers)))
     }
 }
 

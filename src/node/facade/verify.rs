@@ -42,7 +42,7 @@ impl Node {
     }
 
     pub(crate) fn is_quarantined(&self) -> bool {
-        self.0.context.started().is_some_and(|raft| raft.integrity().status().is_quarantined)
+        self.0.context.started().is_some_and(|raft| raft.integrity().condition().is_quarantined())
     }
 
     /// Fails while this replica is quarantined, or its state is not loaded. Cheap.

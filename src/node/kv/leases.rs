@@ -294,7 +294,7 @@ impl LeaseManager {
 
     async fn as_leader(&self, queries: &[LeaseQuery], deadline: Instant) -> LeaseResults {
         let asked = clock::now();
-        if self.raft.leader() != Leader::Me || self.raft.integrity().is_fenced() {
+        if self.raft.leader() != Leader::Me || self.raft.integrity().is_out_of_service() {
             return Err(Refusal::NotLeader);
         }
         // A lease must not expire while its keepalive waits for the barrier. Only the response needs the confirmation.
@@ -358,11 +358,11 @@ impl LeaseManager {
             }
             return Ok(None);
         }
-        let integrity = raft.integrity().status();
-        if integrity.is_fenced || self.table.lock().replacements != integrity.replacements {
+        let condition = raft.integrity().condition();
+        if condition.is_out_of_service() || self.table.lock().replacements != condition.replacements() {
             // A quarantined leader refuses keepalives, so every TTL starts again after its repair.
-            *self.table.lock() = LeaseTable { replacements: integrity.replacements, ..LeaseTable::default() };
-            if integrity.is_fenced {
+            *self.table.lock() = LeaseTable { replacements: condition.replacements(), ..LeaseTable::default() };
+            if condition.is_out_of_service() {
                 return Ok(None);
             }
         }

@@ -174,7 +174,7 @@ impl Submitter {
             ProposeError::Stopping => WriteError::NotReady("it is stopping".into()),
             ProposeError::Unknown(reason) => WriteError::OutcomeUnknown(reason),
         })?;
-        if raft.integrity().is_fenced() {
+        if raft.integrity().is_out_of_service() {
             return Err(WriteError::OutcomeUnknown("this replica was quarantined during the write".into()));
         }
         if let Ok(Reply::Txn(reply)) = &outcome {

@@ -130,7 +130,7 @@ impl Node {
         Transfers::new(self.0.context.peers(raft), self.0.prober.clone())
     }
 
-    /// Creates the verifier. It fences a quarantined replica, so it comes before Raft is available to anything else.
+    /// Creates the verifier. It restores a quarantine, so it comes before Raft is available to anything else.
     fn open_verifier(&self, config: &NodeConfig, raft: &RaftNode, metrics: &Metrics) {
         let parts = &*self.0;
         let peers = parts.context.peers(raft);

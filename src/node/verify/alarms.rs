@@ -65,7 +65,7 @@ impl Verifier {
                     "follow the repair with 'quorate verify --status'; see docs/runbooks.md#a-replica-is-quarantined";
                 causes.push(about("replica_quarantined", report, &outcome, action));
             }
-            Some(report) if state.finding.is_some() => {
+            Some(report) if self.condition().finding().is_some() => {
                 let outcome = match self.config.repairs {
                     _ if self.raft.forked_leader().is_some() => "this member keeps its data; see member_forgot",
                     true => "this member keeps serving, because no healthy majority has outvoted it",

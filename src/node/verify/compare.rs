@@ -6,19 +6,18 @@
 //! comparing only some positions finds every difference.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 
 use super::messages::{Request, Response};
-use super::verdict::{self, Finding, FindingKind};
-use super::{DifferenceReport, ScrubSpeed, State, Verifier, metrics};
+use super::{Verifier, metrics, verdict};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::alarms::{AlarmSource, Board};
-use crate::raft::{IntegrityStatus, StateMark};
+use crate::raft::StateMark;
+use crate::replica::condition::{Condition, Event, Finding};
 use crate::types::{LogIndex, NodeId};
 
 /// How often the alarms are updated, and a suspect replica is compared again.
@@ -69,19 +68,20 @@ impl Verifier {
         let mut compared_at = None::<Instant>;
         let mut recorded = self.state().differing.clone();
         loop {
-            let status = self.raft.integrity().status();
+            let condition = self.condition();
             let is_due = self
                 .config
                 .compare_interval
                 .is_some_and(|interval| compared_at.is_none_or(|at| at.elapsed() >= interval));
             let is_wanted = {
                 let mut state = self.state();
-                state.finding.take_if(|finding| finding.replacements != status.replacements);
-                std::mem::take(&mut state.wants_comparison) || state.finding.is_some() || !state.differing.is_empty()
+                std::mem::take(&mut state.wants_comparison)
+                    || condition.finding().is_some()
+                    || !state.differing.is_empty()
             };
-            if (is_due || is_wanted || self.raft.copy_marker().is_set()) && !self.is_fenced() {
+            if (is_due || is_wanted || self.raft.copy_marker().is_set()) && !self.is_out_of_service() {
                 compared_at = Some(clock::now());
-                self.compare(&status).await;
+                self.compare(condition.replacements()).await;
                 self.state().rounds += 1;
             }
             self.record_dispute(&mut recorded).await;
@@ -92,7 +92,7 @@ impl Verifier {
             tokio::select! {
                 biased;
                 _ = tokio::time::timeout(tick, self.wake_comparison.notified()) => {}
-                () = self.raft.integrity().wait_for(|now| now.replacements != status.replacements) => {}
+                () = self.raft.integrity().replaced(condition.replacements()) => {}
             }
         }
     }
@@ -100,16 +100,16 @@ impl Verifier {
     /// Turns corruption that a read or a snapshot has met into a finding. It does not wait for a comparison, which
     /// takes long while a member is down.
     pub(super) async fn report_corruption(self: Arc<Self>) {
-        let mut seen = IntegrityStatus::default();
+        let mut seen = Condition::default();
         loop {
             let reason = self.raft.integrity().next_corruption(&mut seen).await;
-            self.report_finding(FindingKind::Corrupt, seen.replacements, reason);
+            self.report_finding(Finding::Corrupt, seen.replacements(), reason);
         }
     }
 
     /// Saves which members' hashes differ from this replica's, because they may be down after this node restarts.
     async fn record_dispute(&self, recorded: &mut BTreeSet<NodeId>) {
-        let is_disputed = self.raft.integrity().status().is_disputed;
+        let is_disputed = self.condition().is_disputed();
         let others = if is_disputed { self.state().differing.clone() } else { BTreeSet::new() };
         if std::mem::replace(recorded, others.clone()) != others {
             let evidence = self.evidence.clone();
@@ -121,78 +121,40 @@ impl Verifier {
 
     /// Records a finding, and triggers a hash comparison. The finding is dropped if the state was replaced since the
     /// counter `replacements` was read.
-    pub(super) fn report_finding(&self, kind: FindingKind, replacements: u64, reason: String) {
-        self.note_finding(&mut self.state(), Finding { kind, replacements }, reason);
+    pub(super) fn report_finding(&self, finding: Finding, replacements: u64, reason: String) {
+        self.step(&mut self.state(), Event::Found { replacements, finding, reason, may_repair: self.config.repairs });
         self.wake_comparison.notify_one();
     }
 
-    fn note_finding(&self, state: &mut State, finding: Finding, reason: String) {
-        let status = self.raft.integrity().status();
-        if status.ignores_findings() || status.replacements != finding.replacements {
-            return;
-        }
-        let is_new =
-            state.finding.as_ref().is_none_or(|known| discriminant(&known.kind) != discriminant(&finding.kind));
-        let is_proved = finding.kind == FindingKind::Corrupt;
-        state.finding = Some(finding);
-        if is_new {
-            tracing::error!(reason, "replica verification found a difference");
-            self.metrics.differences.inc();
-            let mark = self.raft.integrity().newest_mark();
-            let (log_index, revision) = mark.map(|mark| (mark.index, mark.revision)).unwrap_or_default();
-            let detected_at = clock::wall();
-            state.report = Some(DifferenceReport { detected_at, log_index, revision, reason, ..Default::default() });
-            state.needs_narrowing = true;
-            state.needs_self_check = !is_proved;
-            self.wake_worker.notify_one();
-        }
-        // A broken state serves nothing anyway.
-        if is_proved && (self.config.repairs || status.is_broken) {
-            tracing::error!("this replica is corrupt; it is quarantined and will be refilled");
-            self.fence(state);
-        }
-    }
-
     /// Compares the state hash with the other members once, and acts on the verdict.
-    async fn compare(&self, status: &IntegrityStatus) {
+    async fn compare(&self, replacements: u64) {
         // A fault that the hash hides counts only if it was announced before this comparison. If two members find one
         // at the same time, one member then learns of the other's, and they are not both quarantined.
-        let announced = self.state().finding.clone();
+        let is_announced = self.condition().finding().is_some_and(Finding::is_hidden);
         let Some(mine) = self.raft.integrity().newest_mark() else { return };
         let shares_log = self.raft.watch_log_match();
         tokio::time::sleep((self.peers.timers.heartbeat * SETTLE_HEARTBEATS).min(TICK)).await;
         let ask = |id| async move { (id, self.ask(id, Request::Mark(mine.index)).await) };
         let answers = Answers::of(mine.index, join_all(self.others().into_iter().map(ask)).await);
-        if self.raft.integrity().status().replacements != status.replacements || self.is_fenced() {
+        if self.raft.integrity().replacements() != replacements || self.is_out_of_service() {
             return;
         }
-        self.note_answers(mine, &answers, status.replacements);
-        let Some(finding) = self.state().finding.clone() else { return self.confirm_copy(mine, &answers).await };
-        let kind = if announced.is_some_and(|known| known.is_hidden()) { finding.kind } else { FindingKind::Hash };
-        match verdict::witnesses(&self.raft.roster(), &kind, mine, answers.votes()) {
+        self.note_answers(mine, &answers, replacements);
+        let Some(finding) = self.condition().finding().cloned() else { return self.confirm_copy(mine, &answers).await };
+        let finding = if is_announced { finding } else { Finding::Hash };
+        match verdict::outvoting_majority(&self.raft.roster(), &finding, mine, answers.votes()) {
             // If the logs differ, this replica may have the only copy of acknowledged writes.
-            Some(witnesses) if self.config.repairs && shares_log() => {
-                let witnesses = self.set_witnesses(&witnesses);
+            Some(majority) if self.config.repairs && shares_log() => {
+                let majority = self.set_majority(&majority);
                 tracing::error!(
-                    witnesses,
+                    majority,
                     "this replica differs from the majority; it is quarantined and will be repaired"
                 );
-                self.fence(&mut self.state());
+                self.step(&mut self.state(), Event::Outvoted);
                 self.record_quarantine().await;
             }
             Some(_) => {}
-            None => self.request_self_check(),
-        }
-    }
-
-    /// Requests a scrub of this replica. If no majority decides a mismatch, a scrub may still prove it corrupt.
-    fn request_self_check(&self) {
-        let mut state = self.state();
-        if std::mem::take(&mut state.needs_self_check) {
-            // A scrub in progress is restarted, because it may have skipped the check of the key index.
-            state.requested = Some(ScrubSpeed::Full);
-            state.pending = Some(ScrubSpeed::Full);
-            self.wake_worker.notify_one();
+            None => self.step(&mut self.state(), Event::Undecided),
         }
     }
 
@@ -231,40 +193,24 @@ impl Verifier {
         state.differing.retain(still_differs);
         state.differing.extend(&different);
         if let Some(revision) = different.iter().map(|id| answers.marks[id].revision).max() {
-            state.last_differing = Some((clock::now(), revision));
+            self.fault.note_differing(revision);
         }
         let me = (!self.raft.copy_marker().is_set()).then(|| self.raft.id());
         let supporters = equal.iter().copied().filter(|id| !answers.is_unfit(*id)).chain(me).collect();
         let is_disputed = !state.differing.is_empty() && !verdict::is_majority(&roster, &supporters);
-        self.raft.integrity().set_disputed(is_disputed);
-        if !is_disputed {
-            state.finding.take_if(|finding| finding.kind == FindingKind::Hash);
-        } else if state.finding.is_none() && !different.is_empty() {
+        self.step(&mut state, Event::Compared { is_disputed });
+        if is_disputed && self.condition().finding().is_none() && !different.is_empty() {
             let names = self.names(&different).join(", ");
             let reason = format!("the state hash at log index {} differs from that of {names}", mine.index);
-            self.note_finding(&mut state, Finding { kind: FindingKind::Hash, replacements }, reason);
+            let may_repair = self.config.repairs;
+            self.step(&mut state, Event::Found { replacements, finding: Finding::Hash, reason, may_repair });
         }
     }
 
     /// Records the members that outvoted this replica in the difference report, and returns their names.
-    pub(super) fn set_witnesses(&self, witnesses: &BTreeSet<NodeId>) -> String {
-        let names = self.names(witnesses);
-        self.state().report.get_or_insert_default().witnesses = witnesses.iter().copied().zip(names.clone()).collect();
+    pub(super) fn set_majority(&self, majority: &BTreeSet<NodeId>) -> String {
+        let names = self.names(majority);
+        self.state().report.get_or_insert_default().witnesses = majority.iter().copied().zip(names.clone()).collect();
         names.join(",")
-    }
-
-    /// Stops serving, and starts the repair.
-    fn fence(&self, state: &mut State) {
-        self.raft.integrity().set_quarantined(true);
-        state.served_wrong = self.raft.reader().applied().revision;
-        self.metrics.quarantined.set(1);
-        self.wake_worker.notify_one();
-    }
-
-    /// Keeps the quarantine, if there is one, across a restart.
-    pub(super) async fn record_quarantine(&self) {
-        if let Err(error) = self.save_marker().await {
-            tracing::error!(%error, "can't record the quarantine; do not restart this node before it is repaired");
-        }
     }
 }

@@ -10,17 +10,22 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::digest_scope::DigestScope;
 use super::messages::{Request, Response};
 use super::{ScrubSpeed, Verifier, verdict};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::state::{Digest, Level};
 use crate::types::{LogIndex, NodeId, Revision};
 
 /// The minimum time for which the upload of the log waits for a confirmation. A longer election timeout overrides it.
 const STATE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
+/// The most digests that are confirmed at a time.
+const DIGEST_CALLS_MAX: usize = 4;
 
 /// Differing digests start scrubs at most this often, because any reader can repeat the request.
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_mins(10);
@@ -35,6 +40,25 @@ pub(crate) enum Confirmation {
     Unanswered,
     /// A replica differs, and no majority agrees with this one.
     Disputed,
+}
+
+/// What the confirmations of one member share.
+pub(super) struct Confirmer {
+    digest_calls: Semaphore,
+    /// When differing digests last started scrubs.
+    scrubbed_at: Mutex<Option<Instant>>,
+    /// The members that agreed in the last successful confirmation.
+    confirmed_by: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Default for Confirmer {
+    fn default() -> Self {
+        Self {
+            digest_calls: Semaphore::new(DIGEST_CALLS_MAX),
+            scrubbed_at: Mutex::default(),
+            confirmed_by: Mutex::default(),
+        }
+    }
 }
 
 impl Verifier {
@@ -54,13 +78,13 @@ impl Verifier {
     /// Confirms a digest. Members that differ scrub themselves, to find out which is corrupt.
     pub(in crate::node) async fn confirm_digest(&self, scope: DigestScope, digest: &Digest) -> Confirmation {
         // Clients' digest requests must not use up the peer connections, which snapshot transfers need too.
-        let _permit = self.digest_calls.acquire().await;
+        let _permit = self.confirmer.digest_calls.acquire().await;
         let mine = Response::of_digest(digest);
         let is_equal = |response| matches!(response, Response::RangeDigest { .. }).then(|| response == mine);
         let (confirmation, differing) = self.confirm(Request::RangeDigest(scope), Level::CONFIRMATIONS, is_equal).await;
-        if !differing.is_empty() && self.state().digests_differed_at.is_none_or(|at| at.elapsed() > SCRUB_INTERVAL_MIN)
+        if !differing.is_empty() && self.confirmer.scrubbed_at.lock().is_none_or(|at| at.elapsed() > SCRUB_INTERVAL_MIN)
         {
-            self.state().digests_differed_at = Some(clock::now());
+            *self.confirmer.scrubbed_at.lock() = Some(clock::now());
             tracing::error!(members = self.names(&differing).join(","), "a digest differs between replicas; scrubbing");
             self.request_scrub(ScrubSpeed::Full);
             let start = |id| self.ask(id, Request::Status { start: Some(ScrubSpeed::Full) });
@@ -77,8 +101,8 @@ impl Verifier {
         known_from: Level,
         is_equal: impl Fn(Response) -> Option<bool>,
     ) -> (Confirmation, BTreeSet<NodeId>) {
-        let status = self.raft.integrity().status();
-        if status.is_fenced || status.is_disputed {
+        let condition = self.condition();
+        if condition.is_out_of_service() || condition.is_disputed() {
             return (Confirmation::Disputed, BTreeSet::new());
         }
         let roster = self.raft.storing_roster();
@@ -88,7 +112,7 @@ impl Verifier {
         let is_possible = !others.is_empty() && self.raft.reader().applied().level >= known_from;
         // Ask the members that confirmed last time first. Asking all would cancel the slower calls, and a cancelled
         // call closes its connection.
-        let first = &self.state().confirmed_by.clone();
+        let first = &self.confirmer.confirmed_by.lock().clone();
         let ask_all = &CancellationToken::new();
         let ask = |id| async move {
             if !first.is_empty() && !first.contains(&id) {
@@ -105,7 +129,7 @@ impl Verifier {
                 differing.extend(agrees.map(|_| id));
                 ask_all.cancel();
             } else if equal.insert(id) && verdict::is_majority(&roster, &equal) {
-                self.state().confirmed_by = equal;
+                *self.confirmer.confirmed_by.lock() = equal;
                 return (Confirmation::Confirmed, differing);
             }
         }

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::messages::{Request, Response, TRANSFER_TIMEOUT};
-use super::verdict::Finding;
 use super::{DigestScope, Verifier};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::peer_call::{PeerRequest, Route};
 use crate::raft::{ExportReader, SnapshotHandle};
 use crate::rate_limit::ByteRateLimiter;
+use crate::replica::condition::Finding;
 use crate::state::{Slice, SliceContents};
 use crate::types::{LogPosition, NodeId};
 
@@ -115,7 +115,8 @@ impl Verifier {
     }
 
     async fn respond(&self, from: NodeId, request: Request) -> io::Result<Response> {
-        let is_healthy = !self.state().finding.as_ref().is_some_and(Finding::is_hidden);
+        let condition = self.condition();
+        let is_healthy = !condition.finding().is_some_and(Finding::is_hidden);
         Ok(match request {
             Request::Status { start } => {
                 start.into_iter().for_each(|speed| self.request_scrub(speed));
@@ -126,8 +127,8 @@ impl Verifier {
                 let _permit = self.donor.slice_reads.acquire().await.map_err(io::Error::other)?;
                 self.copy_value(key, owner).await?
             }
-            _ if self.is_fenced() => Response::Quarantined,
-            Request::RangeDigest(_) | Request::UndisputedMark(_) if self.raft.integrity().status().is_disputed => {
+            _ if condition.is_out_of_service() => Response::Quarantined,
+            Request::RangeDigest(_) | Request::UndisputedMark(_) if condition.is_disputed() => {
                 return Err(io::Error::other("its own replica is in doubt"));
             }
             Request::Mark(index) | Request::UndisputedMark(index) => {
@@ -138,7 +139,7 @@ impl Verifier {
             Request::Digest(slice) => self.slice(slice, |contents| Response::Digest(contents.digest())).await?,
             Request::Entries(slice) => self.slice(slice, |contents| Response::Entries(contents.entries)).await?,
             Request::RangeDigest(scope) => self.range_digest(scope).await?,
-            Request::Offer(_) | Request::Part { .. } if !is_healthy || self.raft.integrity().status().is_disputed => {
+            Request::Offer(_) | Request::Part { .. } if !is_healthy || condition.is_disputed() => {
                 return Err(io::Error::other("its own replica is in doubt"));
             }
             Request::Offer(position) => self.offer(from, position).await?,
@@ -169,7 +170,7 @@ impl Verifier {
         }
         let taken = tokio::select! {
             biased;
-            () = self.raft.integrity().wait_for(|status| status.is_fenced || status.corruptions > 0) => {
+            () = self.raft.integrity().wait_for(|now| now.is_out_of_service() || now.is_corrupt()) => {
                 return Err(io::Error::other("its own replica is corrupt"));
             }
             taken = self.raft.snapshot_of(position, clock::now() + TRANSFER_TIMEOUT / 2) => taken,

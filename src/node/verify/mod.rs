@@ -36,12 +36,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 pub(crate) use self::confirm::Confirmation;
+use self::confirm::Confirmer;
 pub(crate) use self::digest_scope::DigestScope;
 use self::evidence::Evidence;
 pub(super) use self::evidence::check_not_quarantined;
+use self::fault_record::FaultRecord;
 use self::handler::Donor;
 use self::messages::{Request, Response};
 use self::metrics::VerifyMetrics;
@@ -49,7 +51,6 @@ pub use self::status::{
     DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyPhase,
     VerifyProgress,
 };
-use self::verdict::Finding;
 use super::alarms::Board;
 use super::cluster::leader_transfer::Transfers;
 use super::peer_call::Peers;
@@ -57,18 +58,16 @@ use super::tasks::Tasks;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::RaftNode;
+use crate::replica::condition::{Action, Condition, Event, Finding};
 use crate::state::LostValues;
 use crate::telemetry::Metrics;
-use crate::types::{LogIndex, NodeId, Revision};
+use crate::types::{LogIndex, NodeId};
 
 /// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
 const FIRST_SCRUB_AFTER: Duration = Duration::from_mins(5);
 
 /// If the keys differ and no majority decides which replica is right, the next scrub starts within this time.
 const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_mins(10);
-
-/// The most digests that are confirmed at a time.
-const DIGEST_CALLS_MAX: usize = 4;
 
 /// The settings of replica verification. They can't disable a scrub that an operator requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,19 +101,11 @@ pub(crate) enum ScrubSpeed {
     Full,
 }
 
-/// The state that the verification tasks share.
+/// The work and the reports that the verification tasks share. What follows from them is in the replica's [`Condition`].
 #[derive(Default)]
 struct State {
-    /// Why this replica may be faulty.
-    finding: Option<Finding>,
     /// The members whose state hash differed at the last comparison with each.
     differing: BTreeSet<NodeId>,
-    /// When another member last answered with a different hash, and its revision then.
-    last_differing: Option<(Instant, Revision)>,
-    /// The highest revision that this replica may have served while it was wrong.
-    served_wrong: Revision,
-    /// The revision in this member's last committed report of a fault.
-    reported_wrong: Revision,
     /// The report of the last difference that was found.
     report: Option<DifferenceReport>,
     /// Whether the report still lacks its key ranges.
@@ -122,12 +113,6 @@ struct State {
     /// The speed of a requested scrub: `requested` until the scrub starts, and `pending` until it finishes.
     requested: Option<ScrubSpeed>,
     pending: Option<ScrubSpeed>,
-    /// Whether this replica must still be scrubbed because of `finding`.
-    needs_self_check: bool,
-    /// When differing digests last started scrubs.
-    digests_differed_at: Option<Instant>,
-    /// The members that agreed in the last successful `confirm`.
-    confirmed_by: BTreeSet<NodeId>,
     /// Counts the comparisons, answered or not.
     rounds: u64,
     wants_comparison: bool,
@@ -140,8 +125,6 @@ struct State {
     repaired_values: LostValues,
     /// Why the last intact copy of a value was not written.
     value_write_error: Option<String>,
-    /// Whether the startup has rebuilt the state during the present quarantine.
-    is_rebuilt: bool,
     /// Why the last attempt at a repair failed.
     repair_error: Option<String>,
     /// The last repair, while its quarantined data exists.
@@ -158,15 +141,16 @@ pub(super) struct Verifier {
     donor: Donor,
     metrics: VerifyMetrics,
     state: Mutex<State>,
+    fault: FaultRecord,
+    confirmer: Confirmer,
     /// Held while the quarantine marker is written or removed.
     marker: tokio::sync::Mutex<()>,
-    digest_calls: Semaphore,
     wake_comparison: Notify,
     wake_worker: Notify,
 }
 
 impl Verifier {
-    /// Fences the replica if it was quarantined before the restart. Call it before anything is served.
+    /// Restores a quarantine or a dispute from before the restart. Call it before anything is served.
     pub(super) fn open(
         config: VerifyConfig,
         name: &str,
@@ -181,16 +165,15 @@ impl Verifier {
         let repaired = evidence.repairs().pop();
         if quarantined.is_some() {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
-            raft.integrity().set_quarantined(true);
+            raft.integrity().step(Event::MarkerFound);
         }
         let metrics = metrics.register(VerifyMetrics::register);
         metrics.quarantined.set(quarantined.is_some().into());
         let differing = evidence.read_dispute();
-        raft.integrity().set_disputed(!differing.is_empty());
+        raft.integrity().step(Event::Compared { is_disputed: !differing.is_empty() });
+        let fault = FaultRecord::at_startup(&raft, quarantined.as_ref().or(repaired.as_ref()));
         let state = State {
-            served_wrong: fault_record::served_before_restart(&raft, quarantined.as_ref().or(repaired.as_ref())),
             differing,
-            is_rebuilt: quarantined.is_some() && raft.integrity().is_state_new(),
             needs_narrowing: quarantined.as_ref().is_some_and(|report| report.ranges.is_empty()),
             report: quarantined.or_else(|| repaired.clone()),
             repaired,
@@ -205,8 +188,9 @@ impl Verifier {
             donor: Donor::new(catchup_bytes_per_second),
             metrics,
             state: Mutex::new(state),
+            fault,
+            confirmer: Confirmer::default(),
             marker: tokio::sync::Mutex::default(),
-            digest_calls: Semaphore::new(DIGEST_CALLS_MAX),
             wake_comparison: Notify::new(),
             wake_worker: Notify::new(),
         })
@@ -225,12 +209,49 @@ impl Verifier {
         self.state.lock()
     }
 
-    fn is_fenced(&self) -> bool {
-        self.raft.integrity().is_fenced()
+    fn condition(&self) -> Condition {
+        self.raft.integrity().condition()
+    }
+
+    fn is_out_of_service(&self) -> bool {
+        self.raft.integrity().is_out_of_service()
     }
 
     fn is_quarantined(&self) -> bool {
-        self.raft.integrity().status().is_quarantined
+        self.condition().is_quarantined()
+    }
+
+    /// Applies an event to the replica's condition, and carries out the actions. The caller holds the lock of `state`,
+    /// so that no task sees a new condition with an old report.
+    fn step(&self, state: &mut State, event: Event) {
+        let is_finding = matches!(event, Event::Found { .. });
+        for action in self.raft.integrity().step(event) {
+            match action {
+                Action::Report(reason) => {
+                    tracing::error!(reason, "replica verification found a difference");
+                    self.metrics.differences.inc();
+                    let mark = self.raft.integrity().newest_mark();
+                    let (log_index, revision) = mark.map(|mark| (mark.index, mark.revision)).unwrap_or_default();
+                    let detected_at = clock::wall();
+                    state.report =
+                        Some(DifferenceReport { detected_at, log_index, revision, reason, ..Default::default() });
+                    state.needs_narrowing = true;
+                }
+                Action::Scrub => {
+                    // A scrub in progress is restarted, because it may have skipped the check of the key index.
+                    state.requested = Some(ScrubSpeed::Full);
+                    state.pending = Some(ScrubSpeed::Full);
+                }
+                Action::Repair => {
+                    if is_finding {
+                        tracing::error!("this replica is corrupt; it is quarantined and will be refilled");
+                    }
+                    self.fault.note_quarantine(self.raft.reader().applied().revision);
+                }
+            }
+            self.wake_worker.notify_one();
+        }
+        self.metrics.quarantined.set(self.is_quarantined().into());
     }
 
     /// The other members.
@@ -250,9 +271,10 @@ impl Verifier {
     /// The status of this replica.
     pub(super) fn status(&self) -> ReplicaStatus {
         let state = self.state();
+        let condition = self.condition();
         ReplicaStatus {
-            state: match &state.finding {
-                _ if self.is_quarantined() => ReplicaState::Quarantined,
+            state: match condition.finding() {
+                _ if condition.is_quarantined() => ReplicaState::Quarantined,
                 Some(_) => ReplicaState::Mismatch,
                 None => ReplicaState::Ok,
             },
@@ -267,7 +289,7 @@ impl Verifier {
     /// Starts a scrub, unless a requested one that is at least as fast is in progress.
     fn request_scrub(&self, speed: ScrubSpeed) {
         let mut state = self.state();
-        if state.pending < Some(speed) && !self.is_fenced() {
+        if state.pending < Some(speed) && !self.is_out_of_service() {
             state.requested = Some(speed);
             state.pending = Some(speed);
             self.wake_worker.notify_one();
@@ -302,7 +324,7 @@ impl Verifier {
             }
             let requested = {
                 let mut state = self.state();
-                let requested = state.requested.take().filter(|_| !self.is_fenced());
+                let requested = state.requested.take().filter(|_| !self.is_out_of_service());
                 state.pending = requested;
                 state.progress = None;
                 requested
@@ -331,7 +353,7 @@ impl Verifier {
     }
 
     fn next_scrub(&self) -> Option<Instant> {
-        let is_undecided = self.state().finding.as_ref().is_some_and(Finding::is_about_keys);
+        let is_undecided = matches!(self.condition().finding(), Some(Finding::Keys(_)));
         let pause = self.config.scrub_interval?;
         Some(clock::now() + if is_undecided { pause.min(UNDECIDED_SCRUB_AFTER) } else { pause })
     }
@@ -344,11 +366,11 @@ impl Verifier {
         }
     }
 
-    /// Transfers the leadership whenever this member has it while it is quarantined. It may be elected again: its log
-    /// can be the only one that a quorum accepts.
+    /// Transfers the leadership whenever this member has it while it is out of service. It may be elected again: its
+    /// log can be the only one that a quorum accepts.
     async fn yield_leadership(self: Arc<Self>, transfers: Transfers) {
         loop {
-            self.raft.integrity().wait_for(|status| status.is_fenced).await;
+            self.raft.integrity().wait_for(Condition::is_out_of_service).await;
             let mut changes = self.raft.changes();
             Box::pin(transfers.step_down()).await;
             let _ = tokio::time::timeout(self.peers.timers.election_max, changes.changed()).await;

@@ -14,11 +14,11 @@ use super::attempts::Attempts;
 use super::compare::Answers;
 use super::evidence::remove_data;
 use super::messages::{Request, Response};
-use super::verdict::{self, FindingKind};
-use super::{DifferenceReport, Verifier, VerifyPhase};
+use super::{DifferenceReport, Verifier, VerifyPhase, verdict};
 use crate::clock;
 use crate::encryption::DataFile;
 use crate::host;
+use crate::replica::condition::{Event, Finding};
 use crate::state::StateReader;
 use crate::types::NodeId;
 
@@ -64,7 +64,7 @@ impl Verifier {
         let mut pause = FIRST_PAUSE;
         let mut attempts = Attempts::default();
         loop {
-            let replacements = self.raft.integrity().status().replacements;
+            let replacements = self.raft.integrity().replacements();
             let Err(error) = self.try_repair(&mut attempts).await else { return };
             attempts.failures += 1;
             let error = error.to_string();
@@ -72,7 +72,7 @@ impl Verifier {
                 tracing::error!(error, "can't refill this replica; retrying");
             }
             self.state().progress = None;
-            let replaced = self.raft.integrity().wait_for(|now| now.replacements != replacements);
+            let replaced = self.raft.integrity().replaced(replacements);
             let _ = tokio::time::timeout(pause, replaced).await;
             pause = (pause * 2).min(attempts.pause_max(clock::now()));
         }
@@ -89,6 +89,13 @@ impl Verifier {
         host::blocking(move || evidence.write_marker(&report).map(|()| report)).await?
     }
 
+    /// Keeps the quarantine, if there is one, across a restart.
+    pub(super) async fn record_quarantine(&self) {
+        if let Err(error) = self.save_marker().await {
+            tracing::error!(%error, "can't record the quarantine; do not restart this node before it is repaired");
+        }
+    }
+
     async fn try_repair(&self, attempts: &mut Attempts) -> io::Result<()> {
         let evidence = self.evidence.clone();
         let detected_at = self.save_marker().await?.detected_at;
@@ -102,10 +109,10 @@ impl Verifier {
             tracing::warn!("this replica was refilled, and serves again");
             return Ok(());
         }
-        let status = self.raft.integrity().status();
-        if status.has_fenced_state() || status.corruptions > 0 {
+        let condition = self.condition();
+        if condition.needs_new_state() || condition.is_corrupt() {
             // Snapshots resume only after a replacement.
-            self.state().is_rebuilt = false;
+            self.step(&mut self.state(), Event::RebuildRejected);
             self.refill(attempts).await?;
         }
         Err(io::Error::other(format!(
@@ -120,17 +127,17 @@ impl Verifier {
         while self.raft.is_catching_up().await? {
             tokio::time::sleep(FIRST_PAUSE).await;
         }
-        let status = self.raft.integrity().status();
+        let is_replaced = !self.condition().needs_new_state();
         let (sources, differs) = self.sources(attempts.rejected_bytes(clock::now()).is_some()).await;
-        if !status.has_fenced_state() {
+        if is_replaced {
             // A catch-up is as good as a refill, and no reserve covers another copy beside its snapshot.
-            if !differs && self.raft.integrity().status().corruptions == 0 {
+            if !differs && !self.condition().is_corrupt() {
                 tracing::warn!("a snapshot of another member has replaced the quarantined state");
                 self.raft.remove_older_snapshots().await?;
                 return self.save_marker().await;
             }
             // No snapshot may be taken of the new state either.
-            self.raft.integrity().set_quarantined(true);
+            self.step(&mut self.state(), Event::ReplacementRejected);
         }
         let source = sources.get(attempts.failures % sources.len().max(1)).copied();
         let mut report = self.save_marker().await?;
@@ -179,8 +186,8 @@ impl Verifier {
         if let Some(mine) = newest {
             let ask = |id| async move { (id, self.ask_with_retries(id, Request::Mark(mine.index)).await) };
             answers = Answers::of(mine.index, join_all(others.iter().copied().map(ask)).await);
-            if let Some(majority) = verdict::witnesses(&roster, &FindingKind::Corrupt, mine, answers.votes()) {
-                self.set_witnesses(&majority);
+            if let Some(majority) = verdict::outvoting_majority(&roster, &Finding::Corrupt, mine, answers.votes()) {
+                self.set_majority(&majority);
             }
         }
         let report = self.state().report.clone().unwrap_or_default();
@@ -198,7 +205,7 @@ impl Verifier {
 
     async fn rebuild(&self, quarantine: &Path) -> io::Result<()> {
         // The startup has used the same sources. Unlike a rebuild here, it needs no space for a second state.
-        if self.raft.integrity().status().corruptions == 0 && self.state().is_rebuilt {
+        if self.condition().is_rebuilt() {
             return Ok(());
         }
         let path = self.raft.refill_path();
@@ -213,7 +220,7 @@ impl Verifier {
             self.raft.fatal().raise(&format!("the corrupt state can only be rebuilt by a restart: {error}"));
         }
         fits?;
-        self.state().is_rebuilt = false;
+        self.step(&mut self.state(), Event::RebuildRejected);
         self.raft.rebuild_state(quarantine).await
     }
 
@@ -297,17 +304,14 @@ impl Verifier {
         let kept = report.clone();
         host::blocking(move || evidence.finish(&kept)).await??;
         let mut state = self.state();
-        state.finding = None;
         state.repair_error = None;
         state.progress = None;
         state.needs_narrowing = false;
         state.report = Some(report.clone());
         state.repaired = Some(report);
         state.differing.clear();
-        state.is_rebuilt = false;
         self.metrics.repairs.inc();
-        self.metrics.quarantined.set(0);
-        self.raft.integrity().set_quarantined(false);
+        self.step(&mut state, Event::Repaired);
         self.wake_comparison.notify_one();
         Ok(())
     }

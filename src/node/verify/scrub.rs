@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use super::alarms::describe_lost;
 use super::messages::{Request, Response};
 use super::slices::{RETRIES, retry_pause};
-use super::verdict::{self, FindingKind};
-use super::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase, metrics};
+use super::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase, metrics, verdict};
 use crate::clock;
 use crate::host::{self, page_cache};
 use crate::raft::SnapshotHandle;
 use crate::rate_limit::ByteRateLimiter;
+use crate::replica::condition::{Event, Finding};
 use crate::state::snapshot::{SnapshotError, SnapshotScrub};
 use crate::state::{Slice, SliceContents};
 use crate::storage::{self, VerifiedValues};
@@ -110,7 +110,7 @@ impl Verifier {
             verifier: self,
             is_throttled: speed == ScrubSpeed::Throttled,
             limiter: ByteRateLimiter::new(Some(self.config.scrub_bytes_per_second)),
-            replacements: self.raft.integrity().status().replacements,
+            replacements: self.raft.integrity().replacements(),
             worked: Duration::ZERO,
             are_keys_confirmed: false,
             has_outvoted: false,
@@ -140,13 +140,13 @@ impl Verifier {
         };
         self.wake_comparison.notify_one();
         let mut scrub = self.new_scrub(speed);
-        let mut seen = self.raft.integrity().status();
+        let mut seen = self.condition();
         let result = tokio::select! {
             biased;
             result = scrub.run() => result,
             // A failed read is reported before its step returns. The repair would cancel this scrub without a result.
             reason = self.raft.integrity().next_corruption(&mut seen) => {
-                self.report_finding(FindingKind::Corrupt, seen.replacements, reason.clone());
+                self.report_finding(Finding::Corrupt, seen.replacements(), reason.clone());
                 ScrubResult::Corrupt(reason)
             }
         };
@@ -171,7 +171,7 @@ impl Scrub<'_> {
             Err(Fault::Corrupt(what)) => ScrubResult::Corrupt(what),
         };
         let verifier = self.verifier;
-        let checks_index = verifier.others().is_empty() || verifier.state().finding.is_some();
+        let checks_index = verifier.others().is_empty() || verifier.condition().finding().is_some();
         let records = result_of(self.judge_records(checks_index).await);
         if matches!(records, ScrubResult::Corrupt(_)) {
             return records;
@@ -184,11 +184,9 @@ impl Scrub<'_> {
         if matches!(keys, ScrubResult::Corrupt(_)) {
             return keys;
         }
-        verifier.state().finding.take_if(|finding| match finding.kind {
-            FindingKind::Corrupt => records == ScrubResult::Ok,
-            FindingKind::Keys(_) => keys == ScrubResult::Ok || self.are_keys_confirmed,
-            FindingKind::Hash => false,
-        });
+        let are_records_intact = records == ScrubResult::Ok;
+        let are_keys_confirmed = keys == ScrubResult::Ok || self.are_keys_confirmed;
+        verifier.step(&mut verifier.state(), Event::Scrubbed { are_records_intact, are_keys_confirmed });
         let values = verifier.raft.integrity().corrupt_values();
         values.wait_for_search().await;
         let lost = values.lost();
@@ -251,7 +249,7 @@ impl Scrub<'_> {
     async fn judge_records(&mut self, checks_index: bool) -> Result<(), Fault> {
         let checked = Box::pin(self.check_records(checks_index)).await;
         if let Err(Fault::Corrupt(what)) = &checked {
-            self.verifier.report_finding(FindingKind::Corrupt, self.replacements, what.clone());
+            self.verifier.report_finding(Finding::Corrupt, self.replacements, what.clone());
         }
         checked
     }
@@ -290,7 +288,7 @@ impl Scrub<'_> {
                 tokio::time::sleep(self.worked.min(REST_MAX)).await;
             }
             self.rest(step.bytes, self.is_throttled && can_wait).await;
-            if verifier.raft.integrity().status().replacements != self.replacements {
+            if verifier.raft.integrity().replacements() != self.replacements {
                 return Err(Fault::Incomplete("the state was replaced by a snapshot during the scrub".into()));
             }
         }
@@ -342,7 +340,7 @@ impl Scrub<'_> {
             let slice = Slice::Keys { at: reader.applied().revision, start: start.clone(), end: None, values: false };
             let read = self.work(move || reader.read_slice(&slice)).await.inspect_err(|fault| {
                 if let Fault::Corrupt(what) = fault {
-                    verifier.report_finding(FindingKind::Corrupt, self.replacements, what.clone());
+                    verifier.report_finding(Finding::Corrupt, self.replacements, what.clone());
                 }
             });
             let Ok(mine) = read? else {
@@ -379,14 +377,14 @@ impl Scrub<'_> {
         }
         let opposed = groups.into_values().max_by_key(BTreeSet::len).unwrap_or_default();
         let reason = format!("the index of keys differs from that of {}", self.verifier.names(&opposed).join(", "));
-        self.verifier.report_finding(FindingKind::Keys(opposed), self.replacements, reason.clone());
+        self.verifier.report_finding(Finding::Keys(opposed), self.replacements, reason.clone());
         Err(Fault::Corrupt(reason))
     }
 
     async fn check_snapshots(&mut self) -> Result<(), Fault> {
         let raft = &self.verifier.raft;
         let files = raft.snapshot_files();
-        if raft.integrity().status().replacements != self.replacements {
+        if raft.integrity().replacements() != self.replacements {
             // The directory may have been that of another state.
             self.verified = Arc::default();
         }

@@ -77,7 +77,7 @@ impl Verifier {
         let is_refill_urgent = async {
             let disk = self.raft.disk();
             disk.first_measurement.cancelled().await;
-            if !self.is_fenced() || disk.usage().is_none_or(|usage| !usage.is_tight()) {
+            if !self.is_out_of_service() || disk.usage().is_none_or(|usage| !usage.is_tight()) {
                 std::future::pending::<()>().await;
             }
         };
@@ -99,8 +99,9 @@ impl Verifier {
     fn references(&self) -> Vec<NodeId> {
         let mut others = self.others();
         let state = self.state();
-        let is_witness = |id: &NodeId| state.report.iter().flat_map(|report| &report.witnesses).any(|one| one.0 == *id);
-        others.sort_by_key(|id| (!is_witness(id), !state.differing.contains(id)));
+        let has_outvoted =
+            |id: &NodeId| state.report.iter().flat_map(|report| &report.witnesses).any(|one| one.0 == *id);
+        others.sort_by_key(|id| (!has_outvoted(id), !state.differing.contains(id)));
         others
     }
 }

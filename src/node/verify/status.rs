@@ -100,7 +100,8 @@ pub struct DifferenceReport {
     pub revision: Revision,
     /// A description of the difference.
     pub reason: String,
-    /// The majority that outvoted this replica, with names; empty without one.
+    /// The majority that outvoted this replica, with names; empty without one. It has nothing to do with the bucket
+    /// that serves as a witness.
     pub witnesses: Vec<(NodeId, String)>,
     /// The keys that differ, in order.
     pub ranges: Vec<DifferingRange>,

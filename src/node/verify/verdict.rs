@@ -6,36 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::raft::{Roster, StateMark};
+use crate::replica::condition::Finding;
 use crate::types::NodeId;
-
-/// Why this replica may be faulty.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Finding {
-    pub(super) kind: FindingKind,
-    /// Identifies the state that the finding is about: the number of times that the state had been replaced.
-    pub(super) replacements: u64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum FindingKind {
-    /// Its state hash differs from another member's, and no majority shares it.
-    Hash,
-    /// Its keys differ from those of these members, which agree with each other. No majority shares its keys.
-    Keys(BTreeSet<NodeId>),
-    /// Its stored records are unreadable, or do not match its own state hash.
-    Corrupt,
-}
-
-impl Finding {
-    pub(super) fn is_about_keys(&self) -> bool {
-        matches!(self.kind, FindingKind::Keys(_))
-    }
-
-    /// Whether the state hash may not show the fault. The replica must then neither outvote nor refill another.
-    pub(super) fn is_hidden(&self) -> bool {
-        self.kind != FindingKind::Hash
-    }
-}
 
 /// Whether a group of members that agree is large enough to outvote a replica.
 pub(super) fn is_majority(roster: &Roster, group: &BTreeSet<NodeId>) -> bool {
@@ -54,18 +26,18 @@ pub(super) fn groups<T: Ord>(answers: impl IntoIterator<Item = (NodeId, T)>) -> 
 
 /// The members that outvote a replica with this finding and mark. `healthy` has the marks of the other members at the
 /// same log position, except those of members that are in doubt themselves.
-pub(super) fn witnesses(
+pub(super) fn outvoting_majority(
     roster: &Roster,
-    finding: &FindingKind,
+    finding: &Finding,
     mine: StateMark,
     healthy: impl IntoIterator<Item = (NodeId, StateMark)>,
 ) -> Option<BTreeSet<NodeId>> {
     groups(healthy).into_iter().find_map(|(theirs, mut group)| {
         match finding {
             _ if theirs != mine => {}
-            FindingKind::Hash => return None,
-            FindingKind::Keys(opposed) => group.retain(|id| opposed.contains(id)),
-            FindingKind::Corrupt => {}
+            Finding::Hash => return None,
+            Finding::Keys(opposed) => group.retain(|id| opposed.contains(id)),
+            Finding::Corrupt => {}
         }
         is_majority(roster, &group).then_some(group)
     })
@@ -85,17 +57,17 @@ mod tests {
     }
 
     /// The verdict on member 1, whose hash is 0.
-    fn verdict(roster: &Roster, finding: &FindingKind, others: &[(u64, u128)]) -> Option<BTreeSet<NodeId>> {
+    fn verdict(roster: &Roster, finding: &Finding, others: &[(u64, u128)]) -> Option<BTreeSet<NodeId>> {
         let mark =
             |hash| StateMark { index: LogIndex::ZERO, revision: Revision::ZERO, compacted: Revision::ZERO, hash };
-        witnesses(roster, finding, mark(0), others.iter().map(|(id, hash)| (NodeId::new(*id), mark(*hash))))
+        outvoting_majority(roster, finding, mark(0), others.iter().map(|(id, hash)| (NodeId::new(*id), mark(*hash))))
     }
 
     #[test]
     fn a_different_hash_is_outvoted_only_by_an_agreeing_majority() {
         let three = roster(&[1, 2, 3]);
         let five = roster(&[1, 2, 3, 4, 5]);
-        let hash = FindingKind::Hash;
+        let hash = Finding::Hash;
         assert_eq!(verdict(&three, &hash, &[(2, 7), (3, 7)]), Some(ids(&[2, 3])));
         assert_eq!(verdict(&three, &hash, &[(2, 7), (3, 8)]), None, "all three differ");
         assert_eq!(verdict(&three, &hash, &[(2, 7)]), None, "one is down or in doubt");
@@ -106,7 +78,7 @@ mod tests {
 
     #[test]
     fn one_member_never_outvotes_another() {
-        for finding in [FindingKind::Hash, FindingKind::Corrupt, FindingKind::Keys(ids(&[2]))] {
+        for finding in [Finding::Hash, Finding::Corrupt, Finding::Keys(ids(&[2]))] {
             assert_eq!(verdict(&roster(&[1, 2]), &finding, &[(2, 7)]), None);
             assert_eq!(verdict(&roster(&[2]), &finding, &[(2, 7)]), None, "not even a learner");
         }
@@ -114,23 +86,23 @@ mod tests {
 
     #[test]
     fn learners_do_not_make_a_majority_but_can_be_outvoted() {
-        assert_eq!(verdict(&roster(&[1, 2]), &FindingKind::Hash, &[(2, 7), (8, 7), (9, 7)]), None);
-        assert_eq!(verdict(&roster(&[2, 3]), &FindingKind::Hash, &[(2, 7), (3, 7)]), Some(ids(&[2, 3])));
+        assert_eq!(verdict(&roster(&[1, 2]), &Finding::Hash, &[(2, 7), (8, 7), (9, 7)]), None);
+        assert_eq!(verdict(&roster(&[2, 3]), &Finding::Hash, &[(2, 7), (3, 7)]), Some(ids(&[2, 3])));
     }
 
     #[test]
     fn a_joint_membership_needs_both_majorities() {
         let joint = Roster { leaving_voters: Some(ids(&[1, 2, 4])), ..roster(&[1, 2, 3]) };
-        assert_eq!(verdict(&joint, &FindingKind::Hash, &[(2, 7), (3, 7)]), None);
-        assert!(verdict(&joint, &FindingKind::Hash, &[(2, 7), (3, 7), (4, 7)]).is_some());
+        assert_eq!(verdict(&joint, &Finding::Hash, &[(2, 7), (3, 7)]), None);
+        assert!(verdict(&joint, &Finding::Hash, &[(2, 7), (3, 7), (4, 7)]).is_some());
     }
 
     #[test]
     fn a_replica_fault_without_a_hash_mismatch_also_needs_a_healthy_majority_to_confirm_it() {
         let three = roster(&[1, 2, 3]);
-        assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
-        assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0)]), None);
-        assert_eq!(verdict(&three, &FindingKind::Keys(ids(&[2, 3])), &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
-        assert_eq!(verdict(&three, &FindingKind::Keys(ids(&[2])), &[(2, 0), (3, 0)]), None, "3 was not compared");
+        assert_eq!(verdict(&three, &Finding::Corrupt, &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
+        assert_eq!(verdict(&three, &Finding::Corrupt, &[(2, 0)]), None);
+        assert_eq!(verdict(&three, &Finding::Keys(ids(&[2, 3])), &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
+        assert_eq!(verdict(&three, &Finding::Keys(ids(&[2])), &[(2, 0), (3, 0)]), None, "3 was not compared");
     }
 }

@@ -78,8 +78,8 @@ impl EarlyCommit {
         if let Some(ticket) = ticket
             && let Some(early) = ticket.outcomes().await
         {
-            let integrity = self.0.state.integrity.status();
-            if !integrity.is_fenced && !integrity.is_disputed {
+            let condition = self.0.state.integrity.condition();
+            if !condition.is_out_of_service() && !condition.is_disputed() {
                 self.0.commands.inc_by(early.outcomes.len() as u64);
                 return early;
             }

@@ -282,7 +282,7 @@ impl Failover {
     }
 
     pub(in crate::raft) fn may_lead(&self) -> bool {
-        self.may_campaign.load(Ordering::Relaxed) && !self.state.integrity.is_fenced()
+        self.may_campaign.load(Ordering::Relaxed) && !self.state.integrity.is_out_of_service()
     }
 
     /// Whether a quorum would vote for this node. A voter with a longer log refuses, and campaigns itself. `witness`

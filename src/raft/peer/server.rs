@@ -274,7 +274,7 @@ impl PeerServer {
         origin: Option<Origin>,
     ) -> Result<Vec<Option<Outcome>>, ForwardRefusal> {
         let _in_progress = self.forwarded.token();
-        if self.state.integrity.is_fenced() {
+        if self.state.integrity.is_out_of_service() {
             // The outcomes would come from a state that can't be trusted. The sender retries with the next leader.
             return Err(ForwardRefusal::NotLeader(None));
         }
@@ -282,7 +282,7 @@ impl PeerServer {
             Batch::from(commands).commands().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
         let outcomes = self.proposer.submit_from(origin, commands, false, deadline).await;
-        if outcomes.is_ok() && self.state.integrity.is_fenced() {
+        if outcomes.is_ok() && self.state.integrity.is_out_of_service() {
             return Err(ForwardRefusal::Unknown("the leader's replica was quarantined during the write".into()));
         }
         let bytes_max = outcomes_bytes_max(self.state.reader().applied().level);

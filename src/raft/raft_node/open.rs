@@ -324,7 +324,7 @@ fn network(
     transport.close_misdirected(is_misdirected);
     let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
-    let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
+    let outgoing = Arc::new(outgoing.with_integrity(state.integrity.clone()));
     let notices = Default::default();
     let contacts = Contacts::new(config.timers);
     let book = AddressBook::default();

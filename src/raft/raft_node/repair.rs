@@ -7,7 +7,7 @@
 //! a catch-up.
 //!
 //! After a crash at any step, startup finds a state or a snapshot that the log continues. It may be the old one, so
-//! the caller must keep the member fenced across restarts until the refill has returned.
+//! the caller must keep the replica quarantined across restarts until the refill has returned.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,7 +49,7 @@ const REPLAY_ROUNDS: usize = 4;
 type Loader = Box<dyn FnOnce(&Generation) -> io::Result<()> + Send>;
 
 impl RaftNode {
-    /// The state marks and the fence of this replica.
+    /// The condition and the state marks of this replica.
     pub(crate) fn integrity(&self) -> &Integrity {
         &self.0.state.integrity
     }
@@ -119,8 +119,8 @@ impl RaftNode {
         Ok(host::blocking(move || snapshots.forget_before(newest)).await?)
     }
 
-    /// Replaces the state and the snapshots of this fenced member by the snapshot at [`Self::refill_path`], which must
-    /// cover everything that was applied here when it was fenced. The old ones move to the folder `quarantine`,
+    /// Replaces the state and the snapshots of this quarantined member by the snapshot at [`Self::refill_path`], which
+    /// must cover everything that was applied here before the quarantine. The old ones move to the folder `quarantine`,
     /// unless the local log does not reach that snapshot.
     pub(crate) async fn refill(&self, source: NodeId, sha256: [u8; 32], quarantine: &Path) -> io::Result<()> {
         let path = self.refill_path();

@@ -26,7 +26,7 @@ impl ReadIndexSource {
             return Err(GrantRefusal::LeasesDisabled);
         }
         // A quarantined leader is about to transfer its leadership, and that waits for the grants.
-        if state.integrity.is_fenced() {
+        if state.integrity.is_out_of_service() {
             return Err(GrantRefusal::Unavailable);
         }
         let lease = self.lease.clone();
@@ -91,7 +91,7 @@ impl ReadIndexSource {
                 problem = is_overdue.then(|| {
                     format!("they need format level {}; see 'quorate level raise --help'", Level::LOCAL_READS)
                 });
-            } else if self.local.is_enabled() && !state.integrity.is_fenced() {
+            } else if self.local.is_enabled() && !state.integrity.is_out_of_service() {
                 match self.call_for_lease(leader, member, &Request::ReadGrant, &mut pipe).await {
                     Ok(Response::ReadGrant(Ok(grant))) => {
                         *self.local.held.lock() = Some(HeldGrant { grant, requested });

@@ -35,6 +35,7 @@ use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
 use crate::raft::log_store::{DeferredReader, LogStore, Origins};
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::replica::checkpoint::{CheckpointDisk, CheckpointThread};
+use crate::replica::condition::Event;
 use crate::replica::fatal::Fatal;
 use crate::replica::generations::{Generation, Generations, StartedMachine};
 use crate::replica::integrity::Integrity;
@@ -189,6 +190,9 @@ impl StateStore {
         let integrity = Integrity::default();
         integrity.note_applied(machine.applied());
         generation.report_to(&integrity);
+        if generation.is_new {
+            integrity.step(Event::RebuiltAtStartup);
+        }
         let checkpoint = spawn_checkpoint_thread(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
         let access = StateAccess {
             reader: reader.clone(),
@@ -517,7 +521,7 @@ impl StateStore {
     /// The newest snapshot that is not known to be corrupt. If the only one is corrupt, a new one is taken.
     async fn valid_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
         let newest = self.snapshots.newest();
-        if newest.is_some() || !self.snapshots.any_corrupt() || self.integrity.is_fenced() {
+        if newest.is_some() || !self.snapshots.any_corrupt() || self.integrity.is_out_of_service() {
             // openraft stops if it gets none. A corrupt one is never sent.
             return Ok(newest.or_else(|| self.snapshots.all_with_corrupt().into_iter().next()));
         }
@@ -575,11 +579,11 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         if force {
             return Some(self.get_snapshot_builder().await);
         }
-        if self.integrity.status().has_fenced_state() {
+        if self.integrity.condition().needs_new_state() {
             return None;
         }
         let integrity = self.integrity.clone();
-        let replacements = self.integrity.status().replacements;
+        let replacements = self.integrity.replacements();
         let guard = SnapshotGuard { integrity, replacements, applied: self.applied.subscribe() };
         Some(SnapshotBuilder { guard: Some(guard), ..self.get_snapshot_builder().await })
     }

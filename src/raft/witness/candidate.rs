@@ -123,7 +123,8 @@ impl Candidate<'_> {
             timers.ask_after()
         };
         // These voters ask last. They must ask, because they vote for no member with a shorter log.
-        let asks_last = self.node.state.integrity.is_fenced() || contacts.own_health().is_unfit || !record.trusts(me);
+        let asks_last =
+            self.node.state.integrity.is_out_of_service() || contacts.own_health().is_unfit || !record.trusts(me);
         let wait = wait + timers.ask_last_delay() * u32::from(asks_last);
         // The writer of the record gets the same time to engage it, or the sites could depose each other forever.
         let is_settled = seen_at.elapsed() >= if record.vote().node_id == me { timers.election_max } else { wait };

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::raft::raft_node::CommittedError;
+use crate::replica::condition::Event;
 use crate::state::{LogContent, LogEntry};
 use crate::types::LogIndex;
 
@@ -95,8 +96,8 @@ async fn a_node_without_its_state_keeps_the_log_for_the_backup_targets_that_it_c
     let cluster = Cluster::start(1).await;
     let node = cluster.node(cluster.leader().await);
     node.retain_log_after(Some(LogIndex::ZERO));
-    let retained = [true, false].map(|is_unloaded| {
-        node.integrity().set_unloaded(is_unloaded);
+    let retained = [Event::LoadPostponed, Event::Loaded].map(|event| {
+        node.integrity().step(event);
         node.retain_log_after(None);
         node.log().retained_after()
     });

@@ -6,6 +6,7 @@ use super::*;
 use crate::raft::log_store::{LogMedium, MemoryLog};
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer};
 use crate::raft::types::Vote;
+use crate::replica::condition::Event;
 use crate::replica::retention::IDLE_AFTER;
 use crate::state::{Level, snapshot};
 
@@ -99,15 +100,19 @@ async fn a_member_far_behind_catches_up_from_a_snapshot() {
 async fn a_quarantined_replica_sends_no_snapshot_and_a_snapshot_of_a_suspect_replica_is_marked_unconfirmed() {
     let (mut cluster, lagging, _file) = one_behind(1).await;
     let running: Vec<RaftNode> = cluster.members.keys().map(|id| cluster.node(*id)).collect();
-    running.iter().for_each(|node| node.integrity().set_disputed(true));
-    running.iter().for_each(|node| node.integrity().set_quarantined(true));
+    for node in &running {
+        node.integrity().step(Event::Compared { is_disputed: true });
+        node.integrity().step(Event::Outvoted);
+    }
     cluster.open(lagging).await;
     // Long enough for the leader to find that the member needs a snapshot.
     let heartbeats = || cluster.gate(lagging).calls(Channel::Heartbeat);
     let before = heartbeats();
     until("the leader has called the member", || heartbeats() >= before + 15).await;
     assert_eq!(cluster.gate(lagging).calls(Channel::Snapshot), 0);
-    running.into_iter().for_each(|node| node.integrity().set_quarantined(false));
+    for node in running {
+        node.integrity().step(Event::Repaired);
+    }
     caught_up(&cluster, lagging).await;
     assert!(cluster.node(lagging).copy_marker().is_set());
     cluster.stop_all().await;

@@ -55,8 +55,8 @@ impl OutgoingTransfers {
         Self { throttle: Throttle::new(bytes_per_second), holds, metrics, integrity: Integrity::default() }
     }
 
-    /// Sends nothing while this replica is fenced, and logs a warning after sending a disputed one.
-    pub(in crate::raft) fn fenced_by(self, integrity: Integrity) -> Self {
+    /// Sends nothing while this replica is out of service, and logs a warning after sending a disputed one.
+    pub(in crate::raft) fn with_integrity(self, integrity: Integrity) -> Self {
         Self { integrity, ..self }
     }
 }

@@ -23,6 +23,7 @@ use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart
 use crate::raft::peer::peers::{PeerError, unexpected};
 use crate::raft::replication::network::PeerClient;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
+use crate::replica::condition::Condition;
 use crate::replica::snapshot_store::{ExportReader, SnapshotHandle};
 use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
@@ -81,14 +82,14 @@ pub(in crate::raft) async fn send(
     };
     let sent = tokio::select! {
         biased;
-        () = outgoing.integrity.wait_for(|status| status.is_fenced) => {
+        () = outgoing.integrity.wait_for(Condition::is_out_of_service) => {
             return Err(unreachable(&std::io::Error::other("this replica is quarantined, and sends no snapshot")).into());
         }
         sent = sent => sent,
     };
     match sent {
         Ok(response) => {
-            if outgoing.integrity.status().is_disputed {
+            if outgoing.integrity.condition().is_disputed() {
                 tracing::warn!("sent a snapshot of a replica that differs from another; run 'quorate verify --status'");
             }
             Ok(response)

@@ -461,13 +461,16 @@ async fn a_replay_that_finds_corruption_publishes_the_position_at_which_raft_con
 }
 
 #[tokio::test]
-async fn corruption_found_at_runtime_fences_the_replica_and_causes_a_rebuild_at_the_next_start() {
+async fn corruption_found_at_runtime_takes_the_replica_out_of_service_and_causes_a_rebuild_at_the_next_start() {
     let dir = with_corrupt_keys().await;
     let mut stores = Stores::open(dir.path()).await.unwrap();
     let generation = stores.generation;
     stores.write([entry_to(1, 20, "key-3")], 20).await;
-    let status = stores.access.integrity.status();
-    assert!(status.is_fenced && format!("{status:?}").contains("pointer can't be decoded"), "{status:?}");
+    let condition = stores.access.integrity.condition();
+    assert!(
+        condition.is_out_of_service() && format!("{condition:?}").contains("pointer can't be decoded"),
+        "{condition:?}"
+    );
     stores.close().await;
     let stores = Stores::open(dir.path()).await.unwrap();
     assert!(stores.generation > generation);

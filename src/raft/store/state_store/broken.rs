@@ -1,7 +1,8 @@
 //! Keeps a member voting whose state store is too corrupt to apply entries or to write checkpoints.
 //!
-//! The replica is then fenced, and only the applied position advances. The refill (`node::verify`) replays the skipped
-//! entries from the log into the new state. They can't be purged before, because a fenced state takes no snapshot.
+//! The replica is then out of service, and only the applied position advances. The refill (`node::verify`) replays the
+//! skipped entries from the log into the new state. They can't be purged before, because a broken state takes no
+//! snapshot.
 
 use std::io;
 
@@ -10,6 +11,7 @@ use openraft::storage::ApplyResponder;
 
 use super::StateStore;
 use crate::raft::types::{ApplyReply, Entry, StoredMembership, TypeConfig};
+use crate::replica::condition::Condition;
 
 impl StateStore {
     /// Returns `None` if the state is broken, or this entry has found it corrupt.
@@ -42,7 +44,7 @@ impl StateStore {
         tokio::select! {
             biased;
             () = self.checkpoint.wait_for_checkpoint() => {}
-            () = self.integrity.wait_for(|status| status.is_broken) => {}
+            () = self.integrity.wait_for(Condition::is_broken) => {}
         }
         self.fatal.check()
     }

@@ -1,7 +1,8 @@
 //! Keeps a member voting that had no disk space to load its snapshot at startup.
 //!
-//! The state is then an empty placeholder, and the replica is fenced. openraft and the other members see the position
-//! and the membership of the snapshot, which is verified and durable. Applying waits until the load has succeeded.
+//! The state is then an empty placeholder, and the replica is out of service. openraft and the other members see the
+//! position and the membership of the snapshot, which is verified and durable. Applying waits until the load has
+//! succeeded.
 
 use std::io;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use super::StateStore;
 use crate::clock;
 use crate::host::background;
 use crate::raft::store::membership::decode_membership;
+use crate::replica::condition::Event;
 use crate::replica::load::{load_postponed, mark_if_corrupt};
 
 /// After a load that did not fit, the next one waits for this multiple of its duration, within these limits.
@@ -23,7 +25,7 @@ impl StateStore {
         if self.generation.is_placeholder() {
             let snapshot = self.snapshots.newest().ok_or_else(|| io::Error::other("no snapshot is left to load"))?;
             self.membership = decode_membership(&snapshot.meta().membership).map_err(io::Error::other)?;
-            self.integrity.set_unloaded(true);
+            self.integrity.step(Event::LoadPostponed);
             self.snapshots.disk.set_checkpoint_waiting(true);
             self.applied.send_replace((&snapshot.meta().applied()).into());
             self.postponed = Some(snapshot);
@@ -61,7 +63,7 @@ impl StateStore {
         self.snapshots.disk.set_checkpoint_waiting(false);
         self.replace(started, None).await?;
         self.postponed = None;
-        self.integrity.set_unloaded(false);
+        self.integrity.step(Event::Loaded);
         tracing::warn!("there is disk space for the state again; it is loaded");
         Ok(None)
     }

@@ -1,7 +1,7 @@
 //! Writes a snapshot of a pinned state while writes continue.
 //!
 //! openraft treats a failed snapshot as fatal. So the builder retries with a newly pinned state if the disk is full. A
-//! background snapshot also retries if its state is fenced, replaced or corrupt.
+//! background snapshot also retries if its state is out of service, replaced or corrupt.
 
 use std::io;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use crate::latest_value;
 use crate::raft::store::membership::as_openraft;
 use crate::raft::types::{Snapshot, TypeConfig};
 use crate::replica::checkpoint::SPACE_POLL;
+use crate::replica::condition::Event;
 use crate::replica::corrupt_values::CorruptValues;
 use crate::replica::integrity::Integrity;
 use crate::replica::metrics::StateMetrics;
@@ -78,7 +79,7 @@ pub(in crate::raft) struct SnapshotBuilder {
     pub(super) metrics: StateMetrics,
 }
 
-/// Keeps a background snapshot from copying a state that is fenced, replaced or corrupt.
+/// Keeps a background snapshot from copying a state that is out of service, replaced or corrupt.
 pub(super) struct SnapshotGuard {
     pub(super) integrity: Integrity,
     /// How often the whole state had been replaced when it was pinned.
@@ -100,7 +101,7 @@ impl SnapshotGuard {
         // store would be loaded into a second store, which needs even more space.
         while let Some(overlay) = pinned.request_checkpoint()
             && !has_ample_space(&data_dir_of(snapshots.dir()), overlay)
-            && integrity.status().replacements == replacements
+            && integrity.replacements() == replacements
         {
             if tokio::time::timeout(SPACE_POLL, self.applied.wait_for(|_| false)).await.is_ok() {
                 return Err(io::Error::other("the node is stopping"));
@@ -108,15 +109,15 @@ impl SnapshotGuard {
         }
         // A shared snapshot waits too. The checkpoint puts the newest values into files, and a restart must not have to
         // load a large snapshot.
-        while snapshots.is_sharing() && !pinned.is_checkpointed() && integrity.status().replacements == replacements {
+        while snapshots.is_sharing() && !pinned.is_checkpointed() && integrity.replacements() == replacements {
             if tokio::time::timeout(CHECKPOINT_POLL, self.applied.wait_for(|_| false)).await.is_ok() {
                 return Err(io::Error::other("the node is stopping"));
             }
         }
         let lock = integrity.lock_snapshots().await;
-        let status = integrity.status();
+        let condition = integrity.condition();
         let mut pause = Duration::ZERO;
-        if status.has_fenced_state() || status.replacements != replacements {
+        if condition.needs_new_state() || condition.replacements() != replacements {
             drop(pinned);
         } else {
             snapshots.set_has_lost_values(integrity.corrupt_values().has_lost());
@@ -129,7 +130,7 @@ impl SnapshotGuard {
                 let Some(corruption) = corruption_to_repair(error) else { return Ok(Some(written)) };
                 // An error would stop Raft, and every restart would find the same records.
                 tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
-                integrity.note_corruption(replacements, &corruption);
+                integrity.step(Event::ReadFailed { replacements, error: corruption.into() });
                 pause = MISMATCH_PAUSE;
             }
         }
@@ -137,15 +138,15 @@ impl SnapshotGuard {
         let is_worth_retrying = async {
             // Until then, the log or an old snapshot may have the only intact copy of a value.
             integrity.corrupt_values().wait_for_search().await;
-            let _ = tokio::time::timeout(pause, integrity.wait_for(|now| now.replacements != replacements)).await;
-            integrity.wait_for(|now| !now.has_fenced_state()).await;
+            let _ = tokio::time::timeout(pause, integrity.replaced(replacements)).await;
+            integrity.wait_for(|now| !now.needs_new_state()).await;
         };
         tokio::select! {
             biased;
             () = is_worth_retrying => {}
             _ = self.applied.wait_for(|_| false) => return Err(io::Error::other("the node is stopping")),
         }
-        self.replacements = integrity.status().replacements;
+        self.replacements = integrity.replacements();
         Ok(None)
     }
 }

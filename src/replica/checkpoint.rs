@@ -16,14 +16,15 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task;
 
-use super::space::{DiskGauge, checkpoint_space, page_bytes};
+use super::space::gate::{self, Purpose};
+use super::space::{DiskGauge, page_bytes};
 use super::state_writes::is_simulated_hang;
 use crate::clock;
 use crate::host;
 use crate::host::background::lower_thread_priority;
 use crate::replica::fatal::Fatal;
 use crate::replica::metrics::StateMetrics;
-use crate::state::{CheckpointWork, Checkpointer};
+use crate::state::{CheckpointWork, Checkpointer, free_to_skip_flush, usable_space};
 use crate::storage;
 
 /// The interval at which a simulation, which has no threads, polls for checkpoint work.
@@ -53,6 +54,13 @@ const RESERVED_FLUSHES: u64 = 4;
 pub(crate) struct CheckpointDisk {
     pub(crate) folder: PathBuf,
     pub(crate) gauge: DiskGauge,
+}
+
+impl CheckpointDisk {
+    /// The space that a checkpoint or compaction may take, if that is at least `bytes`.
+    fn spare(&self, bytes: u64) -> Option<u64> {
+        gate::admit(Purpose::Checkpoint, &self.folder, bytes).ok()
+    }
 }
 
 /// A running checkpoint thread. Dropping this stops the thread after its current checkpoint.
@@ -146,7 +154,7 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
 
     /// Waits for disk space, because a failed write is fatal. Returns `None` if the state is closed meanwhile.
     fn wait_for_space(&self, bytes: u64) -> Option<u64> {
-        let mut space = checkpoint_space(&self.disk.folder, bytes);
+        let mut space = self.disk.spare(bytes);
         // A simulation has only one thread, so it starts the checkpoint again instead.
         if host::is_simulated() {
             self.disk.gauge.set_checkpoint_waiting(space.is_none());
@@ -157,7 +165,7 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
                 // Wakes a replay at startup, which stops instead of waiting for space.
                 self.done.notify_waiters();
                 thread::sleep(SPACE_POLL);
-                space = checkpoint_space(&self.disk.folder, bytes);
+                space = self.disk.spare(bytes);
             }
             self.disk.gauge.set_checkpoint_waiting(false);
         }
@@ -171,10 +179,10 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
         self.unflushed_bytes.get().min(measured.unwrap_or(u64::MAX))
     }
 
-    /// Flushes the pending compaction steps, unless the free space is twice what they and `bytes` need.
+    /// Flushes the pending compaction steps, unless `bytes` more fit beside them.
     fn flush_unless_free(&self, bytes: u64) -> Result<(), storage::Error> {
         let unflushed = self.space_for_steps();
-        if unflushed > 0 && checkpoint_space(&self.disk.folder, 2 * (unflushed + bytes)).is_none() {
+        if unflushed > 0 && self.disk.spare(free_to_skip_flush(unflushed, bytes)).is_none() {
             self.checkpointer.flush()?;
             self.unflushed_bytes.set(0);
         }
@@ -201,7 +209,7 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
     /// Postpones compaction instead of waiting for disk space, because later deletes may free some.
     fn postpone_compaction(&self) -> Result<(), storage::Error> {
         self.pause_compaction();
-        if checkpoint_space(&self.disk.folder, 1).is_some() {
+        if self.disk.spare(1).is_some() {
             // This removes the value files that are empty.
             self.checkpointer.flush()?;
         }
@@ -214,7 +222,8 @@ impl<C: Fn(&storage::Error) -> bool> CheckpointWorker<C> {
     fn compact(&self) -> Result<(), storage::Error> {
         let record_bytes = RECORD_PAGES * self.page_bytes.get();
         self.flush_unless_free(record_bytes * STEP_RECORDS_MAX)?;
-        let Some(space) = checkpoint_space(&self.disk.folder, record_bytes) else { return self.postpone_compaction() };
+        let Some(spare) = self.disk.spare(record_bytes) else { return self.postpone_compaction() };
+        let space = usable_space(spare, record_bytes);
         let records = STEP_RECORDS_MAX.min(space / record_bytes);
         let Some((report, changed)) = self.checkpointer.compact_within(records as usize, space)? else {
             self.pause_compaction();

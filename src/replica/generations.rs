@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::condition::Event;
 use super::corrupt_values::CorruptValues;
+use super::space::gate::{self, Purpose};
 use super::state_writes::StateWrites;
 use crate::encryption;
 use crate::host;
@@ -158,7 +159,7 @@ impl Generations {
         let is_paged = |number: &u64| storage::has_row_layout(&self.dir.join(number.to_string())).is_ok_and(|has| !has);
         self.dir.is_dir()
             && self.numbers().is_ok_and(|numbers| numbers.first().is_some_and(is_paged))
-            && self.dir.parent().is_some_and(|data_dir| super::space::has_ample_space(data_dir, 0))
+            && self.dir.parent().is_some_and(|data_dir| gate::has_ample_space(data_dir, 0))
     }
 
     /// Creates the next generation, empty.
@@ -287,13 +288,14 @@ impl Generations {
         }
     }
 
+    /// Whether a second state store may not fit beside the present ones.
     pub(crate) fn lacks_space_for_rebuild(&self) -> bool {
-        super::space::lacks_space_for_rebuild(&self.dir)
+        gate::admit(Purpose::Optional, &self.dir, storage::allocated_bytes(&self.dir).unwrap_or(0)).is_err()
     }
 
     /// Returns a check of whether a state that is being loaded may grow by some bytes.
     pub(crate) fn space_check(&self) -> impl Fn(u64) -> bool + Sync {
-        super::space::load_space_check(&self.dir)
+        gate::load_space_check(&self.dir)
     }
 
     /// Removes all generations. Call it only if none is open, and the state can be rebuilt.

@@ -42,7 +42,7 @@ pub use config::StateConfig;
 pub(crate) use disk::backlog::WriteBacklog;
 pub use disk::checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use disk::compaction::CompactionReport;
-pub(crate) use disk::disk_budget::{HasSpace, require_space};
+pub(crate) use disk::disk_budget::{HasSpace, free_to_skip_flush, require_space, usable_space};
 pub use disk::load::{LoadError, fill, load};
 pub(crate) use disk::load::{fill_from, fill_linking};
 pub(crate) use disk::long_values::GarbageLimits;

@@ -13,6 +13,7 @@ use super::engine::{BATCH_OPERATIONS_MAX, Engine, Error, Order, Scan, Write};
 use super::paged::{PagedEngine, SharedCache};
 use super::sled::{RowEngine, SledConfig, allocated_bytes, has_row_layout};
 use crate::encryption::{self, Keyring};
+use crate::host::disk_space;
 
 /// A conversion needs this multiple of the old rows' size as free disk space, plus [`FREE_BYTES_MIN`].
 const FREE_SPACE_FACTOR: u64 = 2;
@@ -72,7 +73,7 @@ pub(crate) fn copy_store(
 ) -> Result<(), Error> {
     let failed = |source| Error::Io { action: format!("copy {}", from_path.display()), source };
     let needed = allocated_bytes(&from_path.join("slabs")).map_err(failed)? * FREE_SPACE_FACTOR + FREE_BYTES_MIN;
-    if rustix::fs::statvfs(to_path).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < needed) {
+    if disk_space(to_path).is_some_and(|disk| disk.free < needed) {
         return Err(failed(io::ErrorKind::StorageFull.into()));
     }
     link_files(&from_path.join("values"), &to_path.join("values")).map_err(failed)?;

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::host::page_cache;
+use crate::host::{disk_space, page_cache};
 
 /// Positions and lengths of entries are multiples of this many bytes.
 const UNIT: usize = 16;
@@ -231,11 +231,8 @@ impl Spill {
     /// Whether the disk has enough free space for a file of `taken` bytes to grow to its capacity.
     fn has_free_space(&self, taken: u64) -> bool {
         let for_store = super::allocated_bytes(&self.folder).unwrap_or(0) * FREE_STORE_TIMES;
-        rustix::fs::statvfs(&self.folder).is_ok_and(|disk| {
-            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-            let size = bytes(disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail));
-            bytes(disk.f_bavail) >= (self.reserve)(size).saturating_add(for_store + self.capacity - taken)
-        })
+        let needed = for_store + self.capacity - taken;
+        disk_space(&self.folder).is_some_and(|disk| disk.free >= (self.reserve)(disk.size).saturating_add(needed))
     }
 
     /// Discards the cache file if little of it is live, or if the disk has failed or is nearly full. Call it

@@ -19,6 +19,7 @@ use crate::clock;
 use crate::encryption::DataFile;
 use crate::host;
 use crate::replica::condition::{Event, Finding};
+use crate::replica::space::gate::{self, Purpose, Shortage};
 use crate::state::StateReader;
 use crate::types::NodeId;
 
@@ -41,16 +42,14 @@ enum RefillSource {
 
 /// Refuses a refill that would fill the disk: the member would then exit, and its vote be lost.
 fn check_space(file: &Path, needed: u64) -> io::Result<()> {
-    // Some file systems report a size of zero.
-    match file.parent().and_then(host::disk_space).filter(|disk| disk.size > 0 && disk.free < needed) {
-        Some(disk) => Err(io::Error::other(format!(
-            "it needs about {} of disk space, and {} are free; add space, or see 'A replica is quarantined' in the \
-             runbooks",
-            bytesize::ByteSize(needed),
-            bytesize::ByteSize(disk.free)
-        ))),
-        None => Ok(()),
-    }
+    let Err(Shortage { free }) = gate::admit(Purpose::Refill, file.parent().unwrap_or(file), needed) else {
+        return Ok(());
+    };
+    Err(io::Error::other(format!(
+        "it needs about {} of disk space, and {} are free; add space, or see 'A replica is quarantined' in the runbooks",
+        bytesize::ByteSize(needed),
+        bytesize::ByteSize(free)
+    )))
 }
 
 /// A state from a recent snapshot does not get the garbage of the old one.

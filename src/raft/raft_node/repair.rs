@@ -28,7 +28,8 @@ use crate::replica::generations::{Generation, StartedMachine};
 use crate::replica::integrity::Integrity;
 use crate::replica::load::mark_if_corrupt;
 use crate::replica::snapshot_store::SnapshotHandle;
-use crate::replica::space::{checkpoint_space, load_space_check, page_bytes};
+use crate::replica::space::gate::{self, Purpose, load_space_check};
+use crate::replica::space::page_bytes;
 use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
 use crate::storage::Engine as _;
@@ -266,7 +267,7 @@ fn apply(mut machine: StateMachine, entries: Vec<LogEntry>, folder: &Path) -> io
             machine.publish();
             machine
                 .checkpointer()
-                .run_within(page_bytes(folder), &|bytes| checkpoint_space(folder, bytes))
+                .run_within(page_bytes(folder), &|bytes| gate::admit(Purpose::Checkpoint, folder, bytes).ok())
                 .map_err(io::Error::other)?;
         }
     }

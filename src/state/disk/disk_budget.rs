@@ -12,6 +12,20 @@ use crate::storage::{Batch, Engine, Error, Write};
 /// A row takes up to this multiple of its size, because pages are padded.
 const ROW_SIZE_FACTOR: u64 = 3;
 
+/// Estimates take at most the free space divided by this. The log, a snapshot and long values may grow meanwhile.
+const FREE_SPACE_DIVISOR: u64 = 2;
+
+/// The part of the free space to use before it is measured again. It is at least `needed`, which must be free.
+pub(crate) fn usable_space(free: u64, needed: u64) -> u64 {
+    needed.max(free / FREE_SPACE_DIVISOR)
+}
+
+/// The free space with which `bytes` may be written beside `unflushed` ones. With less, the writer flushes first, which
+/// turns their estimate into a measurement. A flush takes a dozen fsyncs, and writes may be waiting.
+pub(crate) fn free_to_skip_flush(unflushed: u64, bytes: u64) -> u64 {
+    (unflushed + bytes) * FREE_SPACE_DIVISOR
+}
+
 /// Returns the free bytes once at least the given number is free, or `None` to give up.
 pub(super) type WaitForSpace<'a> = &'a dyn Fn(u64) -> Option<u64>;
 
@@ -53,23 +67,26 @@ impl<'a> DiskBudget<'a> {
     /// Charges bytes that are about to be written.
     pub(in crate::state) fn take(&mut self, bytes: u64) -> Result<(), Error> {
         if self.left < Some(bytes) {
-            self.left = if self.left.is_some() { self.measure_again(bytes)? } else { (self.wait_for_space)(bytes) };
+            self.left = self.measure(bytes)?;
         }
         let full = || Error::Io { action: "write a checkpoint".to_owned(), source: io::ErrorKind::StorageFull.into() };
         self.left = Some(self.left.ok_or_else(full)?.saturating_sub(bytes));
         Ok(())
     }
 
-    /// Returns the space that is left, once that is at least `bytes`. Flushes only if the unflushed rows may need the
-    /// space, because a flush takes a dozen fsyncs, and writes may be waiting for this checkpoint.
-    fn measure_again(&self, bytes: u64) -> Result<Option<u64>, Error> {
-        let unflushed = self.engine.unflushed_bytes();
-        let left = unflushed.and_then(|unflushed| (self.wait_for_space)(0)?.checked_sub(unflushed));
-        if left >= Some(bytes) {
-            return Ok(left);
+    /// Returns the space that is left, once that is at least `bytes`.
+    fn measure(&self, bytes: u64) -> Result<Option<u64>, Error> {
+        let has_written = self.left.is_some();
+        if has_written {
+            if let Some(unflushed) = self.engine.unflushed_bytes()
+                && let Some(free) = (self.wait_for_space)(0)
+                && free >= free_to_skip_flush(unflushed, bytes)
+            {
+                return Ok(Some(usable_space(free, 0) - unflushed));
+            }
+            self.engine.flush()?;
         }
-        self.engine.flush()?;
-        Ok((self.wait_for_space)(bytes))
+        Ok((self.wait_for_space)(bytes).map(|free| usable_space(free, bytes)))
     }
 
     /// Commits a batch that need not be atomic to a section of the engine, in as many pieces as the space requires.
@@ -124,8 +141,7 @@ impl<'a> LoadBudget<'a> {
 
     pub(in crate::state) fn commit(&self, engine: &dyn Engine, batch: Batch) -> Result<(), Error> {
         let bytes = batch.iter().map(|write| Placement::Appended.cost(write, 0)).sum();
-        // The estimate takes at most half of the free space, so that it does not fail the long values.
-        if !(self.has_space)(2 * (bytes + self.unflushed.load(Ordering::Relaxed))) {
+        if !(self.has_space)(free_to_skip_flush(self.unflushed.load(Ordering::Relaxed), bytes)) {
             self.flush(engine)?;
             self.check(bytes)?;
         }
@@ -144,12 +160,12 @@ mod tests {
     use crate::storage::{MemoryEngine, PagedEngine, SharedCache, SledConfig};
 
     /// Changes 2,000 small rows, whose estimates add up to 32 MiB. Returns the number of flushes, and the most unflushed bytes.
-    fn unflushed_with(free: u64) -> (u64, u64) {
+    fn unflushed_with(usable: u64) -> (u64, u64) {
         let directory = tempfile::tempdir().unwrap();
         let config = SledConfig::default();
         let cache = SharedCache::new(&config);
         let engine = PagedEngine::simulated(MemoryEngine::new(), directory.path(), &config, cache).unwrap();
-        let wait_for_space = |_| Some(free);
+        let wait_for_space = |_| Some(usable * FREE_SPACE_DIVISOR);
         let mut budget = DiskBudget::new(&engine, 16 * 1024, &wait_for_space);
         let mut unflushed = vec![0];
         for number in 0..2_000 {

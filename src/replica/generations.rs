@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 
 use super::condition::Event;
 use super::corrupt_values::CorruptValues;
+use super::corruption_marker::{self, CorruptionKind};
 use super::space::gate::{self, Purpose};
 use super::state_writes::StateWrites;
-use crate::encryption;
 use crate::host;
 use crate::replica::integrity::Integrity;
 use crate::state::StateMachine;
@@ -38,12 +38,6 @@ const WRITTEN_PERCENT: usize = 25;
 
 /// The minimum memory for freshly written pages, in bytes. With less, every checkpoint would reopen sled.
 const WRITTEN_MIN: usize = 16 * 1024 * 1024;
-
-/// The suffix, after a generation's number, of the file that says why it must not be opened again.
-const CORRUPTION_MARKER: &str = host::data_files::CONDEMNED.name;
-
-/// In that file, it keeps a rebuild from linking the same corrupt value again.
-pub(crate) const UNREPAIRABLE: &str = "a value was not repaired";
 
 /// The extension of a directory that is not a generation yet.
 const TEMPORARY: &str = "tmp";
@@ -82,8 +76,7 @@ pub(crate) struct Generation {
     retired: AtomicBool,
     /// Where its directory is moved, instead of being removed.
     quarantine: OnceLock<PathBuf>,
-    /// Whether it was found corrupt.
-    corruption_marker: AtomicBool,
+    corruption: OnceLock<CorruptionKind>,
     /// Receives reports of corruption. The number is this state's count of replacements.
     integrity: OnceLock<(Integrity, u64)>,
     has_reported_read: AtomicBool,
@@ -152,6 +145,12 @@ impl Generations {
     /// Opens the newest generation; the first one if there is none.
     pub(crate) fn open_newest(&self) -> Result<Arc<Generation>, storage::Error> {
         self.open(self.numbers()?.first().copied().unwrap_or(1))
+    }
+
+    /// The corruption that an earlier run has recorded for the newest generation.
+    pub(crate) fn recorded_corruption(&self) -> Option<CorruptionKind> {
+        let newest = self.numbers().ok()?.first().copied().unwrap_or(1);
+        corruption_marker::read(&self.dir.join(newest.to_string())).ok()?.map(|(kind, _)| kind)
     }
 
     /// Whether there is a generation that startup opens as it is: without converting it, or freeing disk space first.
@@ -229,10 +228,10 @@ impl Generations {
 
     fn open(&self, number: u64) -> Result<Arc<Generation>, storage::Error> {
         let path = self.dir.join(number.to_string());
-        match std::fs::read_to_string(corruption_marker(&path)) {
-            Ok(reason) => return Err(storage::Error::Damaged(format!("detected during the previous run: {reason}"))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(self.error("check for a corruption marker in", error)),
+        let marker =
+            corruption_marker::read(&path).map_err(|error| self.error("check for a corruption marker in", error))?;
+        if let Some((_, reason)) = marker {
+            return Err(storage::Error::Damaged(format!("detected during the previous run: {reason}")));
         }
         let is_new = matches!(path.try_exists(), Ok(false));
         Ok(self.generation(number, is_new, self.engine_at(&path)?))
@@ -252,7 +251,7 @@ impl Generations {
             is_new,
             retired: AtomicBool::default(),
             quarantine: OnceLock::new(),
-            corruption_marker: AtomicBool::default(),
+            corruption: OnceLock::new(),
             integrity: OnceLock::new(),
             has_reported_read: AtomicBool::default(),
             writes: Arc::default(),
@@ -332,31 +331,9 @@ fn remove(path: &Path, engines: &Engines) {
         removed => removed,
     };
     let removed = unless_missing(std::fs::remove_dir_all(path))
-        .and_then(|()| unless_missing(std::fs::remove_file(corruption_marker(path))));
+        .and_then(|()| unless_missing(std::fs::remove_file(corruption_marker::path(path))));
     if let Err(error) = removed {
         tracing::warn!(path = %path.display(), %error, "can't remove an old state generation");
-    }
-}
-
-fn corruption_marker(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(CORRUPTION_MARKER);
-    PathBuf::from(name)
-}
-
-/// Makes the next start rebuild the generation. Logs an error if that fails.
-fn write_corruption_marker(path: &Path, reason: &storage::Error) {
-    let path = corruption_marker(path);
-    // The reason may contain a key, which must not be written as plaintext to an encrypted directory.
-    let mut reason = reason.to_string();
-    if encryption::keyring_of(&path).is_some() {
-        reason = format!(
-            "{}; see the log of that run",
-            if reason.contains(UNREPAIRABLE) { UNREPAIRABLE } else { "corruption" }
-        );
-    }
-    if let Err(error) = std::fs::write(&path, reason) {
-        tracing::error!(path = %path.display(), %error, "can't mark the state store as corrupt; remove state/ before the next start");
     }
 }
 
@@ -364,7 +341,7 @@ fn write_corruption_marker(path: &Path, reason: &storage::Error) {
 /// hold locks that a clean shutdown needs. As after a kill, the log has all acknowledged writes.
 #[expect(clippy::exit, reason = "see above")]
 fn exit_process(path: &Path, reason: &storage::Error) {
-    write_corruption_marker(path, reason);
+    corruption_marker::write(path, CorruptionKind::Other, reason);
     tracing::error!(%reason, "fatal local failure");
     // Exits as the command line does. A closed standard error is ignored.
     let _ = writeln!(io::stderr(), "quorate: exiting after a local failure: {reason}");
@@ -400,10 +377,21 @@ impl Generation {
     /// Marks this generation for a rebuild at the next start if the error is corruption, which would otherwise recur.
     /// Corruption that the engine itself detects is already marked.
     pub(crate) fn mark_corrupt(&self, error: &storage::Error) {
-        if !matches!(error, storage::Error::Damaged(_)) || self.corruption_marker.swap(true, Ordering::AcqRel) {
-            return;
+        if matches!(error, storage::Error::Damaged(_)) {
+            self.mark(CorruptionKind::Other, error);
         }
-        write_corruption_marker(&self.path, error);
+    }
+
+    /// Only the first corruption is recorded.
+    fn mark(&self, kind: CorruptionKind, error: &storage::Error) {
+        if self.corruption.set(kind).is_ok() {
+            corruption_marker::write(&self.path, kind, error);
+        }
+    }
+
+    /// The first corruption that was found in this generation.
+    pub(crate) fn corruption(&self) -> Option<CorruptionKind> {
+        self.corruption.get().copied()
     }
 
     /// Registers this generation as the present state, so that corruption which a read finds starts a repair.
@@ -566,7 +554,11 @@ impl Values for Generation {
             Err(error @ storage::Error::Damaged(_)) if self.is_truncated(at) => error,
             Err(storage::Error::Damaged(what)) => match self.corrupt_values.report(*owner, &what) {
                 Some(corrupt) => return Err(corrupt.into_error()),
-                None => storage::Error::Damaged(format!("{UNREPAIRABLE}: {what}")),
+                None => {
+                    let error = corruption_marker::unrepaired_value_error(&what);
+                    self.mark(CorruptionKind::UnrepairedValue, &error);
+                    error
+                }
             },
             read => return read,
         };
@@ -610,6 +602,7 @@ impl Values for Generation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::encryption;
     use crate::storage::Write;
 
     #[test]

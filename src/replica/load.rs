@@ -1,89 +1,125 @@
-//! Loads a local snapshot into the next generation of the state store. A load stops before it fills the disk.
+//! Loads a snapshot into a new generation of the state store: at startup, for a catch-up, and for a refill. A load stops
+//! before it fills the disk.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use super::generations::{Generation, Generations, StartedMachine};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
+use super::space::gate::load_space_check;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{self, HasSpace, LoadError, StateConfig, StateMachine};
-use crate::storage::Engine as _;
+use crate::storage::{self, Engine as _};
 
-/// Loads a snapshot into the next generation.
-pub(crate) fn load_snapshot(
-    generations: &Generations,
-    snapshot: &SnapshotHandle,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    let has_space = generations.space_check();
-    state::require_space(&has_space, 0)?;
-    let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
-    let generation = generations.open_fresh()?;
-    let folder = snapshot.folder().filter(|_| !snapshot.has_copies());
-    load_from(Arc::clone(&generation), &mut reader, folder, &has_space, config).inspect_err(|_| generation.discard())
+type LoadResult<T> = Result<T, LoadError<SnapshotError>>;
+
+/// What a load does with a corrupt value in a file that the snapshot links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnCorruptValue {
+    Fail,
+    /// The file is linked anyway, and the value is repaired once the state serves.
+    Repair,
 }
 
-/// Loads a snapshot beside the `old` state. If it does not fit there, it replaces that state and the older snapshots,
-/// which may link the same value files. If it does not fit even then, the result is a placeholder.
-pub(crate) fn load_or_replace(
-    generations: &Generations,
-    snapshots: &SnapshotStore,
-    snapshot: &SnapshotHandle,
-    old: &mut Option<StartedMachine>,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    match load_snapshot(generations, snapshot, config) {
-        Err(LoadError::Engine(error)) if error.is_no_space() => {}
-        loaded => return loaded,
+/// Creates the states of one member.
+#[derive(Clone)]
+pub(crate) struct Loader {
+    pub(crate) generations: Generations,
+    pub(crate) config: StateConfig,
+}
+
+impl Loader {
+    /// Opens the state in a generation.
+    pub(crate) fn open(&self, generation: Arc<Generation>) -> Result<StartedMachine, storage::Error> {
+        Ok(StartedMachine { machine: StateMachine::open(generation.clone(), self.config.clone())?, generation })
     }
-    // If the snapshot is corrupt, the old state may be the only copy of the data.
-    state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
-    *old = None;
-    generations.free_space_for_rebuild();
-    snapshots.forget_before(snapshot.meta().position.unwrap_or_default());
-    or_placeholder(load_snapshot(generations, snapshot, config), generations, config)
-}
 
-/// Replaces a load that does not fit by an empty state, with which the node can vote until [`load_postponed`] succeeds.
-fn or_placeholder(
-    loaded: Result<StartedMachine, LoadError<SnapshotError>>,
-    generations: &Generations,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    if !loaded.as_ref().is_err_and(LoadError::has_stopped_for_space) {
-        return loaded;
-    }
-    tracing::error!("no disk space for the state; this node only votes until you free space");
-    let generation = generations.placeholder();
-    Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
-}
-
-/// Loads the snapshot that startup has replaced by a placeholder.
-pub(crate) fn load_postponed(
-    generations: &Generations,
-    snapshot: &SnapshotHandle,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    match load_snapshot(generations, snapshot, config) {
-        Err(LoadError::Records(error)) if error.is_damage() && snapshot.has_links() => {
-            link_corrupt_values(generations, snapshot, config)
+    /// Loads a snapshot into the next generation, unless that was done while it was received. Value files are linked if
+    /// the snapshot allows that. A failed load leaves nothing behind.
+    pub(crate) fn load(&self, snapshot: &SnapshotHandle, on_corrupt: OnCorruptValue) -> LoadResult<StartedMachine> {
+        if let Some(started) = snapshot.take_preloaded().and_then(|state| state.open(&self.generations, &self.config)) {
+            return Ok(started);
         }
-        loaded => loaded,
+        let has_space = self.generations.space_check();
+        state::require_space(&has_space, 0)?;
+        let mut reader = open_reader(snapshot.path())?;
+        if on_corrupt == OnCorruptValue::Repair {
+            reader = reader.with_placeholders(Vec::new());
+        }
+        let generation = self.generations.open_fresh()?;
+        let links = snapshot.folder().filter(|_| snapshot.has_links());
+        let started = fill(&generation, &mut reader, links, &has_space)
+            .and_then(|()| Ok(self.open(Arc::clone(&generation))?))
+            .inspect_err(|_| generation.discard())?;
+        if on_corrupt == OnCorruptValue::Repair {
+            started.generation.corrupt_values.add_suspects(reader.lost_values().owners());
+        }
+        Ok(started)
+    }
+
+    /// Loads a snapshot beside the `old` state. If it does not fit there, it replaces that state. If it does not fit
+    /// even then, the result is an empty placeholder, with which the node votes until [`Self::load_postponed`] succeeds.
+    pub(crate) fn load_at_startup(
+        &self,
+        snapshots: &SnapshotStore,
+        snapshot: &SnapshotHandle,
+        on_corrupt: OnCorruptValue,
+        old: &mut Option<StartedMachine>,
+    ) -> LoadResult<StartedMachine> {
+        match self.load(snapshot, on_corrupt) {
+            Err(LoadError::Engine(error)) if error.is_no_space() => {}
+            loaded => return loaded,
+        }
+        // If the snapshot is corrupt, the old state may be the only copy of the data.
+        let verified = match on_corrupt {
+            OnCorruptValue::Fail => state::snapshot::verify(snapshot.path()).map(drop),
+            OnCorruptValue::Repair => snapshot.find_lost_values().map(drop),
+        };
+        verified.map_err(LoadError::Records)?;
+        *old = None;
+        self.generations.free_space_for_rebuild();
+        // Older snapshots may link the same value files. They stay if they may have the only intact copy of a value.
+        if on_corrupt == OnCorruptValue::Fail {
+            snapshots.forget_before(snapshot.meta().position.unwrap_or_default());
+        }
+        match self.load(snapshot, on_corrupt) {
+            Err(error) if error.has_stopped_for_space() => {
+                tracing::error!("no disk space for the state; this node only votes until you free space");
+                Ok(self.open(self.generations.placeholder())?)
+            }
+            loaded => loaded,
+        }
+    }
+
+    /// Loads the snapshot that startup has replaced by a placeholder.
+    pub(crate) fn load_postponed(&self, snapshot: &SnapshotHandle) -> LoadResult<StartedMachine> {
+        match self.load(snapshot, OnCorruptValue::Fail) {
+            Err(LoadError::Records(error)) if error.is_damage() && snapshot.has_links() => {
+                self.load(snapshot, OnCorruptValue::Repair)
+            }
+            loaded => loaded,
+        }
     }
 }
 
-/// As [`load_snapshot`], from a file that is open, into an empty generation. The files in `folder` are linked.
-pub(crate) fn load_from(
-    generation: Arc<Generation>,
+fn open_reader(path: &Path) -> LoadResult<SnapshotReader> {
+    Ok(SnapshotReader::open(path).map_err(LoadError::Records)?.without_sha256())
+}
+
+/// Fills an empty generation durably. The value files in the folder `links` are linked instead of copied.
+pub(crate) fn fill(
+    generation: &Generation,
     reader: &mut SnapshotReader,
-    folder: Option<&Path>,
+    links: Option<&Path>,
     has_space: HasSpace<'_>,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    state::fill_linking(&*generation, reader, folder, has_space)?;
-    generation.flush()?;
-    let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
-    Ok(StartedMachine { machine, generation })
+) -> LoadResult<()> {
+    state::fill_linking(generation, reader, links, has_space)?;
+    Ok(generation.flush()?)
+}
+
+/// Fills the empty generation of a refill. It links no file, so that it shares none with the quarantined state.
+pub(crate) fn fill_with_copy(generation: &Generation, snapshot: &Path) -> LoadResult<()> {
+    fill(generation, &mut open_reader(snapshot)?, None, &load_space_check(&generation.path))
 }
 
 /// Logs a failed load, and marks the snapshot as corrupt unless it is only temporarily unreadable or from a newer
@@ -93,36 +129,4 @@ pub(crate) fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<Snaps
     if matches!(error, LoadError::Records(error) if error.is_damage()) {
         snapshot.mark_corrupt(error);
     }
-}
-
-/// Like [`load_or_replace`], for a shared snapshot in which some values are corrupt.
-pub(crate) fn load_with_corrupt_values(
-    generations: &Generations,
-    snapshot: &SnapshotHandle,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    match link_corrupt_values(generations, snapshot, config) {
-        Err(LoadError::Engine(error)) if error.is_no_space() => {}
-        loaded => return loaded,
-    }
-    snapshot.find_lost_values().map_err(LoadError::Records)?;
-    generations.free_space_for_rebuild();
-    or_placeholder(link_corrupt_values(generations, snapshot, config), generations, config)
-}
-
-/// Links the value files of a shared snapshot although some values are corrupt, and schedules their repair.
-fn link_corrupt_values(
-    generations: &Generations,
-    snapshot: &SnapshotHandle,
-    config: &StateConfig,
-) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    let has_space = generations.space_check();
-    state::require_space(&has_space, 0)?;
-    let reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?;
-    let mut reader = reader.without_sha256().with_placeholders(Vec::new());
-    let generation = generations.open_fresh()?;
-    let started = load_from(Arc::clone(&generation), &mut reader, snapshot.folder(), &has_space, config)
-        .inspect_err(|_| generation.discard())?;
-    started.generation.corrupt_values.add_suspects(reader.lost_values().owners());
-    Ok(started)
 }

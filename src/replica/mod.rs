@@ -7,6 +7,7 @@ pub(crate) mod clocks;
 pub(crate) mod condition;
 pub(crate) mod copy_marker;
 pub(crate) mod corrupt_values;
+pub(crate) mod corruption_marker;
 pub(crate) mod disks;
 pub(crate) mod fatal;
 pub(crate) mod fingerprint;

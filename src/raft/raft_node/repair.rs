@@ -26,13 +26,12 @@ use crate::raft::{AppliedTo, LogError};
 use crate::replica::copy_marker::CopyMarker;
 use crate::replica::generations::{Generation, StartedMachine};
 use crate::replica::integrity::Integrity;
-use crate::replica::load::mark_if_corrupt;
+use crate::replica::load::{fill_with_copy, mark_if_corrupt};
 use crate::replica::snapshot_store::SnapshotHandle;
-use crate::replica::space::gate::{self, Purpose, load_space_check};
+use crate::replica::space::gate::{self, Purpose};
 use crate::replica::space::page_bytes;
-use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
-use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
-use crate::storage::Engine as _;
+use crate::state::snapshot;
+use crate::state::{LogContent, LogEntry, StateConfig, StateMachine};
 use crate::types::{LogPosition, NodeId};
 
 /// How long a refill waits for the local log to reach the snapshot.
@@ -47,7 +46,7 @@ const SKIP_POLL: Duration = Duration::from_millis(200);
 const REPLAY_ROUNDS: usize = 4;
 
 /// Fills an empty generation.
-type Loader = Box<dyn FnOnce(&Generation) -> io::Result<()> + Send>;
+type FillGeneration = Box<dyn FnOnce(&Generation) -> io::Result<()> + Send>;
 
 impl RaftNode {
     /// The condition and the state marks of this replica.
@@ -145,7 +144,7 @@ impl RaftNode {
         let snapshots = Arc::clone(&self.0.state.snapshots);
         let old_snapshots = quarantine.join("snapshots");
         let load = move |engine: &Generation| {
-            load_file(engine, &path).map_err(io::Error::other)?;
+            fill_with_copy(engine, &path).map_err(io::Error::other)?;
             // Replace the local snapshots only after the load has proven that the new file is valid.
             snapshots.replace_with_copy(&path, sha256, &old_snapshots)
         };
@@ -184,12 +183,14 @@ impl RaftNode {
         let snapshots = Arc::clone(&self.0.state.snapshots);
         let load = move |engine: &Generation| {
             let Some(file) = snapshots.newest() else { return Ok(()) };
-            load_file(engine, file.path()).inspect_err(|error| mark_if_corrupt(&file, error)).map_err(io::Error::other)
+            fill_with_copy(engine, file.path())
+                .inspect_err(|error| mark_if_corrupt(&file, error))
+                .map_err(io::Error::other)
         };
         self.replace_state(Box::new(load), quarantine).await
     }
 
-    async fn replace_state(&self, load: Loader, quarantine: &Path) -> io::Result<()> {
+    async fn replace_state(&self, load: FillGeneration, quarantine: &Path) -> io::Result<()> {
         let _snapshots = self.integrity().lock_snapshots().await;
         // Open the generation on the state machine's task, so that it can't race with a snapshot installation.
         let opened = self.0.raft.with_state_machine(|store: &mut StateStore| Box::pin(store.open_generation()));
@@ -202,7 +203,7 @@ impl RaftNode {
         &self,
         generation: Arc<Generation>,
         config: StateConfig,
-        load: Loader,
+        load: FillGeneration,
         quarantine: PathBuf,
     ) -> io::Result<()> {
         let engine = Arc::clone(&generation);
@@ -243,12 +244,6 @@ impl RaftNode {
         // Fails only if Raft has stopped.
         let _ = self.0.raft.trigger().snapshot().await;
     }
-}
-
-fn load_file(engine: &Generation, path: &Path) -> Result<(), LoadError<SnapshotError>> {
-    let mut reader = SnapshotReader::open(path).map_err(LoadError::Records)?.without_sha256();
-    state::fill_linking(engine, &mut reader, None, &load_space_check(&engine.path))?;
-    Ok(engine.flush()?)
 }
 
 /// Applies entries to a machine that has no checkpoint thread yet.

@@ -27,7 +27,7 @@ use crate::raft::store::membership::{decode_membership, encode_membership};
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
 use crate::raft::witness::record::WitnessLocation;
 use crate::replica::generations::Generations;
-use crate::replica::load::load_from;
+use crate::replica::load::fill;
 use crate::replica::snapshot_store::{file_name, file_name_at};
 use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotReader, SnapshotSummary};
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
@@ -298,15 +298,16 @@ async fn load_initial_state(
         };
         let mut reader = snapshot.open_for_recovery().map_err(LoadError::Records)?;
         reader.copy_to(draft.unless_shareable(may_link));
-        let machine = match load_from(generation, &mut reader, None, &|_| true, &config) {
+        match fill(&generation, &mut reader, None, &|_| true) {
             Err(LoadError::Records(error)) if !matches!(error, snapshot::SnapshotError::Io { .. }) => {
                 return Err(unusable(snapshot.path(), error.into()));
             }
             Err(LoadError::Records(error)) => {
                 return Err(RecoverError::io("load", snapshot.path())(std::io::Error::other(error)));
             }
-            loaded => loaded?.machine,
-        };
+            filled => filled?,
+        }
+        let machine = StateMachine::open(generation, config).map_err(LoadError::<snapshot::SnapshotError>::Engine)?;
         let placeholders = Placeholders::new(reader.lost_values());
         draft = reader.into_draft().expect("the loaded snapshot was read to its end");
         Ok((machine, draft, placeholders))

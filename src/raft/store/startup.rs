@@ -21,8 +21,9 @@ use tokio::task::JoinError;
 use crate::host;
 use crate::raft::log_store::LogStore;
 use crate::raft::types::LogId;
-use crate::replica::generations::{Generations, StartedMachine, UNREPAIRABLE};
-use crate::replica::load::{load_or_replace, load_with_corrupt_values, mark_if_corrupt};
+use crate::replica::corruption_marker::CorruptionKind;
+use crate::replica::generations::{Generation, Generations, StartedMachine};
+use crate::replica::load::{Loader, OnCorruptValue, mark_if_corrupt};
 use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::state::{Applied, LoadError, StateConfig, StateMachine};
 use crate::storage;
@@ -72,7 +73,19 @@ struct LogExtent {
 }
 
 /// The result of opening the newest generation, which is not yet compared with the log.
-pub(in crate::raft) struct UncheckedState(Result<Result<StartedMachine, storage::Error>, JoinError>);
+pub(in crate::raft) struct UncheckedState(Result<Result<StartedMachine, OpenFailure>, JoinError>);
+
+/// Why the newest generation can't be opened.
+struct OpenFailure {
+    error: storage::Error,
+    corruption: Option<CorruptionKind>,
+}
+
+/// The result of checking the newest generation.
+enum CheckedState {
+    Trusted(Box<StartedMachine>),
+    Untrusted { reason: String, corruption: Option<CorruptionKind> },
+}
 
 impl UncheckedState {
     /// Has no time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
@@ -103,12 +116,14 @@ pub(in crate::raft) async fn open_machine(
         Some(unchecked) => unchecked,
         None => UncheckedState::open(&generations, &config).await,
     };
+    let loader = Loader { generations, config };
     let started = match check(unchecked, &extent, log).await? {
-        Ok(started) => with_newer_snapshot(started, &generations, snapshots, &config).await?,
-        Err(reason) => {
+        CheckedState::Trusted(started) => with_newer_snapshot(*started, &loader, snapshots).await?,
+        CheckedState::Untrusted { reason, corruption } => {
             tracing::warn!(reason, "the state store can't be trusted; rebuilding it from snapshot and log");
             let snapshots = Arc::clone(snapshots);
-            host::blocking(move || rebuild(&generations, &snapshots, &extent, &config, !reason.contains(UNREPAIRABLE)))
+            let may_repair_values = corruption != Some(CorruptionKind::UnrepairedValue);
+            host::blocking(move || rebuild(&loader, &snapshots, &extent, may_repair_values))
                 .await
                 .map_err(|panic| StartupError::Log(panic.into()))??
         }
@@ -124,21 +139,21 @@ pub(in crate::raft) async fn open_machine(
     Ok(started)
 }
 
-/// The state of the newest generation, or why it can't be trusted.
+/// Decides whether the state of the newest generation can be trusted.
 async fn check(
     UncheckedState(opened): UncheckedState,
     extent: &LogExtent,
     log: &mut LogStore,
-) -> Result<Result<StartedMachine, String>, StartupError> {
+) -> Result<CheckedState, StartupError> {
     Ok(match opened {
         Ok(Ok(started)) => match mismatch_with_log(started.machine.applied(), extent, log).await? {
-            None => Ok(started),
-            Some(reason) => Err(reason),
+            None => CheckedState::Trusted(Box::new(started)),
+            Some(reason) => CheckedState::Untrusted { reason, corruption: None },
         },
         // A rebuild would discard a valid state, and need even more of the missing resource.
-        Ok(Err(error)) if error.is_resource_error() => return Err(StartupError::Shortage(error)),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(panic) => Err(format!("opening it panicked: {panic}")),
+        Ok(Err(OpenFailure { error, .. })) if error.is_resource_error() => return Err(StartupError::Shortage(error)),
+        Ok(Err(OpenFailure { error, corruption })) => CheckedState::Untrusted { reason: error.to_string(), corruption },
+        Err(panic) => CheckedState::Untrusted { reason: format!("opening it panicked: {panic}"), corruption: None },
     })
 }
 
@@ -146,18 +161,16 @@ async fn check(
 /// load it too, but fails if it is corrupt. This function then falls back to the state and the log.
 async fn with_newer_snapshot(
     started: StartedMachine,
-    generations: &Generations,
+    loader: &Loader,
     snapshots: &Arc<SnapshotStore>,
-    config: &StateConfig,
 ) -> Result<StartedMachine, StartupError> {
     let position = started.machine.applied().position;
     let mut old = Some(started);
     for snapshot in newest_first(snapshots).take_while(|snapshot| snapshot.meta().position > position) {
-        let generations = generations.clone();
+        let loader = loader.clone();
         let snapshots = Arc::clone(snapshots);
-        let config = config.clone();
         let loading = host::blocking(move || {
-            let loaded = load_or_replace(&generations, &snapshots, &snapshot, &mut old, &config);
+            let loaded = loader.load_at_startup(&snapshots, &snapshot, OnCorruptValue::Fail, &mut old);
             (loaded.inspect_err(|error| mark_if_corrupt(&snapshot, error)), old)
         });
         match loading.await.map_err(|panic| StartupError::Log(panic.into()))? {
@@ -203,15 +216,24 @@ async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogS
     log.reset_to(position).await.map_err(|error| StartupError::Log(std::io::Error::other(error)))
 }
 
-fn open_newest(generations: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
-    let generation = generations.open_newest()?;
+fn open_newest(generations: &Generations, config: StateConfig) -> Result<StartedMachine, OpenFailure> {
+    let generation = generations
+        .open_newest()
+        .map_err(|error| OpenFailure { error, corruption: generations.recorded_corruption() })?;
+    match open_complete(&generation, config) {
+        Ok(machine) => Ok(StartedMachine { machine, generation }),
+        Err(error) => Err(OpenFailure { error, corruption: generation.corruption() }),
+    }
+}
+
+fn open_complete(generation: &Arc<Generation>, config: StateConfig) -> Result<StateMachine, storage::Error> {
     // Records without an applied marker come from an interrupted load or first checkpoint. Their format is unknown.
-    if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
+    if Applied::of(&**generation)?.is_none() && !generation.is_empty()? {
         return Err(storage::Error::Damaged(
             "the store has records but no applied marker, as after a stop during its first checkpoint".into(),
         ));
     }
-    Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config)?, generation })
+    StateMachine::open(generation.clone(), config)
 }
 
 /// Why the state at this marker can't be continued with this log; `None` if it can.
@@ -250,10 +272,9 @@ fn show(id: Option<LogId>) -> String {
 /// Loads the newest intact snapshot that the log continues into a new generation. If there is none, and
 /// `may_repair_values`, a snapshot will do in which only linked values are corrupt.
 fn rebuild(
-    generations: &Generations,
+    loader: &Loader,
     snapshots: &SnapshotStore,
     extent: &LogExtent,
-    config: &StateConfig,
     may_repair_values: bool,
 ) -> Result<StartedMachine, StartupError> {
     let mut unread = snapshots.unread(extent.purged.map(Into::into));
@@ -262,7 +283,7 @@ fn rebuild(
         if snapshot.meta().position < extent.purged.map(Into::into) {
             break;
         }
-        match load_or_replace(generations, snapshots, &snapshot, &mut None, config) {
+        match loader.load_at_startup(snapshots, &snapshot, OnCorruptValue::Fail, &mut None) {
             Ok(started) => return Ok(started),
             Err(LoadError::Engine(error)) => return Err(error.into()),
             Err(error) => {
@@ -284,7 +305,7 @@ fn rebuild(
     }
     if let Some(purged) = extent.purged.map(|purged| purged.index) {
         for snapshot in linked {
-            match load_with_corrupt_values(generations, &snapshot, config) {
+            match loader.load_at_startup(snapshots, &snapshot, OnCorruptValue::Repair, &mut None) {
                 Ok(started) => {
                     snapshot.clear_corrupt();
                     return Ok(started);
@@ -296,11 +317,10 @@ fn rebuild(
         // An unreadable snapshot may be intact, so it does not make the member unrecoverable.
         return Err(unread.map_or(StartupError::Unrecoverable { purged }, |why| StartupError::Unread { purged, why }));
     }
-    if generations.lacks_space_for_rebuild() {
-        generations.free_space_for_rebuild();
+    if loader.generations.lacks_space_for_rebuild() {
+        loader.generations.free_space_for_rebuild();
     }
-    let generation = generations.open_fresh()?;
-    Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
+    Ok(loader.open(loader.generations.open_fresh()?)?)
 }
 
 #[cfg(test)]

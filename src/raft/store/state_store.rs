@@ -39,7 +39,7 @@ use crate::replica::condition::Event;
 use crate::replica::fatal::Fatal;
 use crate::replica::generations::{Generation, Generations, StartedMachine};
 use crate::replica::integrity::Integrity;
-use crate::replica::load::load_snapshot;
+use crate::replica::load::{Loader, OnCorruptValue};
 use crate::replica::metrics::StateMetrics;
 use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::replica::throttle::WriteThrottle;
@@ -146,11 +146,10 @@ pub(in crate::raft) struct StateStore {
     pub(in crate::raft) shutdown: CancellationToken,
     checkpoint: CheckpointThread,
     throttle: WriteThrottle,
-    generations: Generations,
+    loader: Loader,
     origins: Arc<Origins>,
     /// Set if openraft passes placeholders instead of entries.
     pub(in crate::raft) deferred: Option<DeferredReader>,
-    config: StateConfig,
     reader: Arc<ArcSwap<StateReader>>,
     applied: latest_value::Sender<AppliedTo>,
     targets: latest_value::Sender<Targets>,
@@ -216,10 +215,9 @@ impl StateStore {
             shutdown: CancellationToken::new(),
             checkpoint,
             throttle: WriteThrottle::default(),
-            generations,
+            loader: Loader { generations, config },
             origins,
             deferred: None,
-            config,
             reader,
             applied,
             targets,
@@ -436,21 +434,19 @@ impl StateStore {
     }
 
     async fn install(&mut self, snapshot: SnapshotHandle) -> io::Result<()> {
-        let generations = self.generations.clone();
-        let config = self.config.clone();
+        let loader = self.loader.clone();
         let snapshots = self.snapshots.clone();
         let loaded = background::run("snapshot-load", move || {
             snapshots.keep(&snapshot).map_err(io::Error::other)?;
-            let preloaded = snapshot.take_preloaded().and_then(|state| state.open(&generations, &config));
-            preloaded.map_or_else(|| load_snapshot(&generations, &snapshot, &config).map_err(io::Error::other), Ok)
+            loader.load(&snapshot, OnCorruptValue::Fail).map_err(io::Error::other)
         });
         self.replace(loaded.await??, None).await
     }
 
     /// Opens an empty generation for a refill.
     pub(in crate::raft) async fn open_generation(&mut self) -> io::Result<(Arc<Generation>, StateConfig)> {
-        let generations = self.generations.clone();
-        Ok((host::blocking(move || generations.open_fresh()).await?.map_err(io::Error::other)?, self.config.clone()))
+        let Loader { generations, config } = self.loader.clone();
+        Ok((host::blocking(move || generations.open_fresh()).await?.map_err(io::Error::other)?, config))
     }
 
     /// Replaces the state by another one at the same log position, and moves the old one to `quarantine`.

@@ -38,6 +38,20 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// the newest file. It is long enough to restart a member.
 const STALLED_MAX: Duration = Duration::from_mins(2);
 
+/// Why a member has rejected a request. The peer message carries only a text.
+#[derive(PartialEq, Eq)]
+enum Refusal {
+    NoSpace,
+    Other,
+}
+
+impl Refusal {
+    fn of(error: &PeerError) -> Option<Self> {
+        let PeerError::Refused(reason) = error else { return None };
+        Some(if reason == NO_SPACE { Self::NoSpace } else { Self::Other })
+    }
+}
+
 /// Why a transfer did not complete.
 enum SendError {
     /// The file can't be read here.
@@ -106,7 +120,7 @@ pub(in crate::raft) async fn send(
         }
         Err(SendError::NotInstalled(error)) => {
             // The member may have rejected the file as corrupt, so verify the local copy.
-            if matches!(&error, PeerError::Refused(reason) if reason != NO_SPACE) {
+            if Refusal::of(&error) == Some(Refusal::Other) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;
             }
@@ -192,7 +206,7 @@ impl<'a> Transfer<'a> {
                 done => return done,
             };
             // A held snapshot keeps this node from freeing its own disk, which may be just as full.
-            let is_full = matches!(&error, PeerError::Refused(reason) if reason == NO_SPACE);
+            let is_full = Refusal::of(&error) == Some(Refusal::NoSpace);
             // Also give up if the member never accepted the transfer, or has been unreachable for too long.
             if is_full || self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
                 return Err(error.into());

@@ -12,7 +12,7 @@ use crate::clock;
 use crate::host::background;
 use crate::raft::store::membership::decode_membership;
 use crate::replica::condition::Event;
-use crate::replica::load::{load_postponed, mark_if_corrupt};
+use crate::replica::load::mark_if_corrupt;
 
 /// After a load that did not fit, the next one waits for this multiple of its duration, within these limits.
 const RETRY_PAUSE_TIMES: u32 = 4;
@@ -50,10 +50,9 @@ impl StateStore {
     /// Returns the pause before the next attempt, if one is needed.
     async fn try_load(&mut self) -> io::Result<Option<Duration>> {
         let Some(snapshot) = self.postponed.clone() else { return Ok(None) };
-        let generations = self.generations.clone();
-        let config = self.config.clone();
+        let loader = self.loader.clone();
         let began_at = clock::now();
-        let load = move || match load_postponed(&generations, &snapshot, &config) {
+        let load = move || match loader.load_postponed(&snapshot) {
             Err(error) if error.has_stopped_for_space() => Ok(None),
             loaded => loaded.map(Some).inspect_err(|error| mark_if_corrupt(&snapshot, error)),
         };

@@ -14,8 +14,8 @@ use super::super::ExportReader;
 use super::*;
 use crate::encryption::{self, Keyring};
 use crate::host;
-use crate::replica::generations::Generations;
-use crate::replica::load::load_snapshot;
+use crate::replica::generations::{Generations, StartedMachine};
+use crate::replica::load::{Loader, OnCorruptValue};
 use crate::replica::membership::with_voters;
 use crate::replica::policy::FilePolicy;
 use crate::replica::retention::Pressure;
@@ -28,6 +28,10 @@ use crate::test_support::golden;
 use crate::types::{ClusterId, Key, LeaseId, LogPosition, NodeId, Term, WallTime};
 
 const CLUSTER: ClusterId = ClusterId::new(7);
+
+fn load(generations: &Generations, snapshot: &SnapshotHandle, on_corrupt: OnCorruptValue) -> StartedMachine {
+    Loader { generations: generations.clone(), config: StateConfig::default() }.load(snapshot, on_corrupt).unwrap()
+}
 const VALUE_BYTES: u64 = 1_000;
 
 /// Snapshots are shared from two values on.
@@ -194,7 +198,7 @@ fn a_rebuilt_state_links_the_value_files_of_its_snapshot_and_later_frees_them() 
         // The file grows beyond the snapshot.
         fixture.put(0..5);
         let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
-        fixture.machine = load_snapshot(&generations, &file, &StateConfig::default()).unwrap().machine;
+        fixture.machine = load(&generations, &file, OnCorruptValue::Fail).machine;
         let linked = fixture.dir.path().join("rebuilt/1/values/1");
         assert_eq!((fixture.records(), linked.metadata().unwrap().nlink()), (records.clone(), 3));
         fixture.overwrite();
@@ -220,7 +224,7 @@ fn a_sole_voter_copies_each_value_once_and_rebuilds_a_corrupt_state_from_the_cop
         let second = fixture.write().unwrap();
         assert!(inode(&second) == first && second.file_bytes() < 2 * VALUE_BYTES && !fixture.review());
         let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
-        fixture.machine = load_snapshot(&generations, &second, &StateConfig::default()).unwrap().machine;
+        fixture.machine = load(&generations, &second, OnCorruptValue::Fail).machine;
         assert_eq!(fixture.dir.path().join("rebuilt/1/values/1").metadata().unwrap().nlink(), 1);
         assert_eq!(fixture.records(), records);
         fixture.put(40..41);

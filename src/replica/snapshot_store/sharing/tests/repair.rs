@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::*;
 use crate::replica::corrupt_values::CorruptValues;
 use crate::replica::integrity::Integrity;
-use crate::replica::load::load_with_corrupt_values;
 use crate::state::{Compare, CompareOperator, CompareTarget, LostValues, WantedValue};
 use crate::types::{KeyRange, Selector};
 
@@ -33,7 +32,7 @@ fn with_corrupt_value(open: fn(&Path) -> Arc<dyn Engine>) -> (Fixture, CorruptVa
     let value = fixture.machine.reader().view().get(&key(0)).unwrap().unwrap().value;
     fixture.corrupt_value(0);
     let generations = Generations::new(&fixture.dir.path().join("rebuilt"), 1 << 20);
-    let started = load_with_corrupt_values(&generations, &file, &StateConfig::default()).unwrap();
+    let started = load(&generations, &file, OnCorruptValue::Repair);
     started.generation.report_to(&Integrity::default());
     fixture.machine = started.machine;
     let values = started.generation.corrupt_values.clone();

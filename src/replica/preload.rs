@@ -73,6 +73,15 @@ pub(crate) struct PreloadedState {
     summary: SnapshotSummary,
 }
 
+/// How the load of a complete file has ended.
+pub(crate) enum PreloadOutcome {
+    Loaded(Box<PreloadedState>),
+    /// The state does not fit on the disk.
+    OutOfSpace,
+    /// The file is not verified yet.
+    NotLoaded,
+}
+
 impl Preloader {
     pub(crate) fn new(generations: Generations, tasks: &TaskTracker, shutdown: &CancellationToken) -> Self {
         Self {
@@ -151,6 +160,17 @@ impl Preload {
     /// Reports that the first `bytes` of the file were received.
     pub(crate) fn extend_to(&self, bytes: u64) {
         self.growing.extend_to(&self.file, bytes);
+    }
+
+    /// Waits for the load of a complete file with this length.
+    pub(crate) async fn finish_at(self, bytes: u64) -> PreloadOutcome {
+        self.extend_to(bytes);
+        let out_of_space = self.out_of_space.clone();
+        match self.finish().await {
+            _ if out_of_space.is_cancelled() => PreloadOutcome::OutOfSpace,
+            Some(state) => PreloadOutcome::Loaded(Box::new(state)),
+            None => PreloadOutcome::NotLoaded,
+        }
     }
 
     /// Reports at once that the file is complete. The future waits for the load, and returns `None` if it failed.

@@ -16,6 +16,7 @@ use crate::raft::peer::server::PeerServer;
 use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
+use crate::replica::preload::PreloadOutcome;
 use crate::replica::snapshot_store::{Fingerprint, SnapshotStore};
 use crate::transport::Channel;
 use crate::types::{LogPosition, NodeId};
@@ -167,12 +168,16 @@ async fn install(
     file: ReceivedFile,
     (vote, last): (Vote, Option<LogId>),
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let ReceivedFile { path: incoming, fingerprint, preloaded, is_out_of_space } = file;
-    // Once the file has its final name, the node can't run without loading it.
-    if is_out_of_space {
-        receiver.abandon().await?;
-        return Err(reject(&snapshots, last));
-    }
+    let ReceivedFile { path: incoming, fingerprint, preloaded } = file;
+    let preloaded = match preloaded {
+        PreloadOutcome::Loaded(state) => Some(*state),
+        PreloadOutcome::NotLoaded => None,
+        // Once the file has its final name, the node can't run without loading it.
+        PreloadOutcome::OutOfSpace => {
+            receiver.abandon().await?;
+            return Err(reject(&snapshots, last));
+        }
+    };
     let path = incoming.clone();
     let is_preloaded = preloaded.is_some();
     let adopt = move || match (preloaded, fingerprint) {

@@ -1,4 +1,4 @@
-//! Adapts the state machine to openraft: applies entries, and pins and installs snapshots.
+//! Adapts the state machine to openraft: applies entries, and pins snapshots.
 //!
 //! - All ready entries are applied together and become visible at once, before their writers get a response.
 //! - An entry that may take long is applied on a blocking thread, so that heartbeats and other requests continue.
@@ -6,130 +6,50 @@
 //! - An entry that needs a corrupt value waits for its repair.
 //! - A corrupt state skips entries until it is refilled (`broken`).
 //! - A snapshot is pinned between two applies, and written by `snapshot_builder` while writes continue.
-//! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
+//!
+//! `access` publishes the applied state, `replay` applies the log at startup, and `replace` swaps in another state.
 
+mod access;
 mod broken;
 mod postponed;
+mod replace;
+mod replay;
 mod snapshot_builder;
 
 use std::io;
-use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use futures::future::Either;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _};
+use openraft::{EntryPayload, RaftSnapshotBuilder as _};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+pub use self::access::AppliedTo;
+use self::access::Publisher;
+pub(in crate::raft) use self::access::StateAccess;
 use self::snapshot_builder::{SnapshotBuilder, SnapshotGuard};
 use super::membership::{as_openraft, decode_membership, encode_membership};
 use crate::clock;
 use crate::host;
-use crate::host::background;
-use crate::latest_value;
 use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
-use crate::raft::log_store::{DeferredReader, LogStore, Origins};
+use crate::raft::log_store::{DeferredReader, Origins};
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::replica::checkpoint::{CheckpointDisk, CheckpointThread};
 use crate::replica::condition::Event;
 use crate::replica::fatal::Fatal;
 use crate::replica::generations::{Generation, Generations, StartedMachine};
 use crate::replica::integrity::Integrity;
-use crate::replica::load::{Loader, OnCorruptValue};
+use crate::replica::load::Loader;
 use crate::replica::metrics::StateMetrics;
 use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::replica::throttle::WriteThrottle;
 use crate::state::command::Command;
-use crate::state::{
-    Applied, Batch, INLINE_COST_MAX, Level, Mirrors, Outcome, Quotas, StateConfig, StateMachine, StateReader, Targets,
-    Users, WriteBacklog,
-};
+use crate::state::{Applied, Batch, INLINE_COST_MAX, Outcome, StateConfig, StateMachine, StateReader, WriteBacklog};
 use crate::storage::{self, CorruptValue, Engine};
-use crate::types::{InternalRevision, LogPosition, Revision};
-
-/// The entries that a replay applies together.
-const REPLAY_ENTRIES: usize = 64;
-
-/// With rows of this size, most keys of a replay need a page from the disk. [`READ_AHEAD_ENTRIES`] then load theirs in
-/// parallel.
-const READ_AHEAD_ROW_BYTES_MIN: u64 = if cfg!(test) { 64 * 1024 } else { 128 * 1024 * 1024 };
-const READ_AHEAD_ENTRIES: usize = 8;
-
-/// How far this node has applied the log.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct AppliedTo {
-    /// The last applied entry.
-    pub position: Option<LogPosition>,
-    /// The revision of the store after it.
-    pub revision: Revision,
-    /// The state hash after it.
-    pub hash: u128,
-}
-
-impl From<&Applied> for AppliedTo {
-    fn from(applied: &Applied) -> Self {
-        Self { position: applied.position, revision: applied.revision, hash: applied.hash }
-    }
-}
-
-/// Read access to the state for the rest of the node, while openraft owns the state machine.
-#[derive(Clone)]
-pub(in crate::raft) struct StateAccess {
-    reader: Arc<ArcSwap<StateReader>>,
-    applied: latest_value::Receiver<AppliedTo>,
-    targets: latest_value::Receiver<Targets>,
-    levels: latest_value::Receiver<Level>,
-    quotas: latest_value::Receiver<Quotas>,
-    internal_revisions: latest_value::Receiver<InternalRevision>,
-    users: latest_value::Receiver<Users>,
-    mirrors: latest_value::Receiver<Mirrors>,
-    pub(in crate::raft) snapshots: Arc<SnapshotStore>,
-    pub(in crate::raft) integrity: Integrity,
-    pub(in crate::raft) outcomes: AwaitedOutcomes,
-}
-
-impl StateAccess {
-    pub(in crate::raft) fn reader(&self) -> Arc<StateReader> {
-        self.reader.load_full()
-    }
-
-    /// The bytes that `apply` has copied from the state since startup. They take disk space, but are not in the log.
-    pub(in crate::raft) fn copied_bytes(&self) -> u64 {
-        self.snapshots.disk.copied_bytes(&self.reader.load())
-    }
-
-    pub(in crate::raft) fn applied(&self) -> latest_value::Receiver<AppliedTo> {
-        self.applied.clone()
-    }
-
-    pub(in crate::raft) fn targets(&self) -> latest_value::Receiver<Targets> {
-        self.targets.clone()
-    }
-
-    pub(in crate::raft) fn levels(&self) -> latest_value::Receiver<Level> {
-        self.levels.clone()
-    }
-
-    pub(in crate::raft) fn quotas(&self) -> latest_value::Receiver<Quotas> {
-        self.quotas.clone()
-    }
-
-    pub(in crate::raft) fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
-        self.internal_revisions.clone()
-    }
-
-    pub(in crate::raft) fn users(&self) -> &latest_value::Receiver<Users> {
-        &self.users
-    }
-
-    pub(in crate::raft) fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
-        self.mirrors.clone()
-    }
-}
+use crate::types::LogPosition;
 
 /// The single writer of the state.
 pub(in crate::raft) struct StateStore {
@@ -151,13 +71,7 @@ pub(in crate::raft) struct StateStore {
     /// Set if openraft passes placeholders instead of entries.
     pub(in crate::raft) deferred: Option<DeferredReader>,
     reader: Arc<ArcSwap<StateReader>>,
-    applied: latest_value::Sender<AppliedTo>,
-    targets: latest_value::Sender<Targets>,
-    levels: latest_value::Sender<Level>,
-    quotas: latest_value::Sender<Quotas>,
-    internal_revisions: latest_value::Sender<InternalRevision>,
-    users: latest_value::Sender<Users>,
-    mirrors: latest_value::Sender<Mirrors>,
+    publisher: Publisher,
     snapshots: Arc<SnapshotStore>,
     integrity: Integrity,
     outcomes: AwaitedOutcomes,
@@ -179,13 +93,7 @@ impl StateStore {
         generations.remove_others(&generation);
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let reader = Arc::new(ArcSwap::from_pointee(machine.reader()));
-        let (applied, applied_rx) = latest_value::channel(machine.applied().into());
-        let (targets, targets_rx) = latest_value::channel(machine.applied().targets.declarations_only());
-        let (levels, levels_rx) = latest_value::channel(machine.applied().level);
-        let (quotas, quotas_rx) = latest_value::channel(machine.applied().quotas.clone());
-        let (internal_revisions, internal_revisions_rx) = latest_value::channel(machine.applied().internal.turn);
-        let (users, users_rx) = latest_value::channel(machine.applied().users.clone());
-        let (mirrors, mirrors_rx) = latest_value::channel(machine.applied().mirrors.clone());
+        let publisher = Publisher::new(machine.applied());
         let integrity = Integrity::default();
         integrity.note_applied(machine.applied());
         generation.report_to(&integrity);
@@ -193,19 +101,7 @@ impl StateStore {
             integrity.step(Event::RebuiltAtStartup);
         }
         let checkpoint = spawn_checkpoint_thread(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
-        let access = StateAccess {
-            reader: reader.clone(),
-            applied: applied_rx,
-            targets: targets_rx,
-            levels: levels_rx,
-            quotas: quotas_rx,
-            internal_revisions: internal_revisions_rx,
-            users: users_rx,
-            mirrors: mirrors_rx,
-            snapshots: snapshots.clone(),
-            integrity: integrity.clone(),
-            outcomes: AwaitedOutcomes::default(),
-        };
+        let access = StateAccess::new(&publisher, reader.clone(), snapshots.clone(), integrity.clone());
         let store = Self {
             machine: Arc::new(Mutex::new(machine)),
             membership,
@@ -219,13 +115,7 @@ impl StateStore {
             origins,
             deferred: None,
             reader,
-            applied,
-            targets,
-            levels,
-            quotas,
-            internal_revisions,
-            users,
-            mirrors,
+            publisher,
             snapshots,
             integrity,
             outcomes: access.outcomes.clone(),
@@ -289,40 +179,6 @@ impl StateStore {
         let waited = self.throttle.wait(|| reader.write_backlog()).await;
         self.metrics.throttled_seconds.inc_by(waited.as_secs_f64());
         reader.write_backlog()
-    }
-
-    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or a
-    /// value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
-    /// meanwhile.
-    pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
-        if self.postponed.is_some() {
-            return Ok(false);
-        }
-        let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
-        let from = next(self.applied.borrow().position);
-        let to = next(log.committed());
-        let reader = self.reader.load_full();
-        let started = clock::now();
-        let is_large = reader.row_bytes().is_ok_and(|bytes| bytes >= READ_AHEAD_ROW_BYTES_MIN);
-        for first in (from..to).step_by(REPLAY_ENTRIES) {
-            // If the log has a gap, leave it to openraft to report.
-            if first != next(self.applied.borrow().position) || first < next(log.purged()) {
-                break;
-            }
-            let entries = log.entries_stream(first..to.min(first + REPLAY_ENTRIES as u64)).await;
-            let reader = is_large.then(|| Arc::clone(&reader));
-            let entries = entries.map_ok(move |entry| read_ahead(reader.clone(), entry));
-            let entries = pin!(entries.try_buffered(READ_AHEAD_ENTRIES).map_ok(|entry| (entry, None)));
-            if !self.apply_all(entries, true).await.inspect_err(|error| self.fail(error))? {
-                return Ok(false);
-            }
-        }
-        tracing::debug!(
-            entries = to.saturating_sub(from),
-            seconds = started.elapsed().as_secs_f64(),
-            "replayed the log"
-        );
-        Ok(true)
     }
 
     fn fail(&self, error: &io::Error) {
@@ -395,90 +251,9 @@ impl StateStore {
         Ok(true)
     }
 
-    /// Publishes the applied state to all subscribers.
     fn notify_subscribers(&self, applied: &Applied) {
         self.metrics.writes.note(self.reader.load().take_write_counts());
-        // The applied position is published last, so a task that sees it also sees all these changes.
-        self.targets.send_if_modified(|targets| {
-            let changed = !targets.is_same(&applied.targets);
-            if changed {
-                *targets = applied.targets.declarations_only();
-            }
-            changed
-        });
-        self.levels.send_if_modified(|level| std::mem::replace(level, applied.level) != applied.level);
-        self.quotas.send_if_modified(|quotas| {
-            let changed = !quotas.is_copy_of(&applied.quotas);
-            if changed {
-                quotas.clone_from(&applied.quotas);
-            }
-            changed
-        });
-        self.users.send_if_modified(|users| {
-            let changed = !users.is_copy_of(&applied.users);
-            if changed {
-                users.clone_from(&applied.users);
-            }
-            changed
-        });
-        self.mirrors.send_if_modified(|mirrors| {
-            let changed = !mirrors.is_copy_of(&applied.mirrors);
-            if changed {
-                mirrors.clone_from(&applied.mirrors);
-            }
-            changed
-        });
-        let turn = applied.internal.turn;
-        self.internal_revisions.send_if_modified(|before| std::mem::replace(before, turn) != turn);
-        self.applied.send_replace(applied.into());
-    }
-
-    async fn install(&mut self, snapshot: SnapshotHandle) -> io::Result<()> {
-        let loader = self.loader.clone();
-        let snapshots = self.snapshots.clone();
-        let loaded = background::run("snapshot-load", move || {
-            snapshots.keep(&snapshot).map_err(io::Error::other)?;
-            loader.load(&snapshot, OnCorruptValue::Fail).map_err(io::Error::other)
-        });
-        self.replace(loaded.await??, None).await
-    }
-
-    /// Opens an empty generation for a refill.
-    pub(in crate::raft) async fn open_generation(&mut self) -> io::Result<(Arc<Generation>, StateConfig)> {
-        let Loader { generations, config } = self.loader.clone();
-        Ok((host::blocking(move || generations.open_fresh()).await?.map_err(io::Error::other)?, config))
-    }
-
-    /// Replaces the state by another one at the same log position, and moves the old one to `quarantine`.
-    pub(in crate::raft) async fn swap(&mut self, started: StartedMachine, quarantine: PathBuf) -> io::Result<()> {
-        if started.machine.applied().position != self.applied.borrow().position {
-            return Err(io::Error::other("the new state is not at the log position of the old one"));
-        }
-        self.replace(started, Some(quarantine)).await
-    }
-
-    async fn replace(&mut self, started: StartedMachine, quarantine: Option<PathBuf>) -> io::Result<()> {
-        let StartedMachine { machine, generation } = started;
-        let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
-        self.membership = membership;
-        self.has_skipped = false;
-        // The entries that a refill has replayed are already counted.
-        machine.reader().take_write_counts();
-        self.reader.store(Arc::new(machine.reader()));
-        self.integrity.note_replaced(machine.applied());
-        self.notify_subscribers(machine.applied());
-        generation.report_to(&self.integrity);
-        let checkpoint =
-            spawn_checkpoint_thread(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone());
-        let checkpoint = checkpoint.inspect_err(|error| self.fatal.raise(&format!("can't start a thread: {error}")))?;
-        let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
-        self.machine = Arc::new(Mutex::new(machine));
-        // The old engine closes, and its directory is removed, once its last reader drops it.
-        replaced.end().await;
-        quarantine.into_iter().for_each(|folder| self.generation.quarantine_in(folder));
-        self.generation.retire();
-        self.generation = generation;
-        Ok(())
+        self.publisher.publish(applied);
     }
 
     /// Checkpoints all applied entries to the engine.
@@ -537,15 +312,6 @@ fn corrupt_value(error: &io::Error) -> Option<CorruptValue> {
     error.get_ref()?.downcast_ref::<storage::Error>()?.corrupt_value()
 }
 
-/// Returns an entry once `reader`, if there is one, has cached what applying it looks up.
-async fn read_ahead(reader: Option<Arc<StateReader>>, entry: Entry) -> io::Result<Entry> {
-    if let (Some(reader), EntryPayload::Normal(batch)) = (reader, &entry.payload) {
-        let batch = batch.clone();
-        host::blocking(move || reader.read_ahead_for(&batch)).await?;
-    }
-    Ok(entry)
-}
-
 impl RaftStateMachine<TypeConfig> for StateStore {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = SnapshotBuilder;
@@ -553,7 +319,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let position = match &self.postponed {
             Some(snapshot) => snapshot.meta().position,
-            None => self.applied.borrow().position,
+            None => self.publisher.applied.borrow().position,
         };
         Ok((position.map(Into::into), self.membership.clone()))
     }
@@ -580,7 +346,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         }
         let integrity = self.integrity.clone();
         let replacements = self.integrity.replacements();
-        let guard = SnapshotGuard { integrity, replacements, applied: self.applied.subscribe() };
+        let guard = SnapshotGuard { integrity, replacements, applied: self.publisher.applied.subscribe() };
         Some(SnapshotBuilder { guard: Some(guard), ..self.get_snapshot_builder().await })
     }
 

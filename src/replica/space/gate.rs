@@ -4,10 +4,15 @@
 //! stops, and the leader's data is rejected. A disk whose size is unknown admits everything.
 
 use std::path::Path;
+use std::time::Duration;
 
 use super::{DataSizes, ROWS_TIMES_MAX, floor, margin};
 use crate::host::{self, DiskSpace};
 use crate::replica::disks::{STATE, disk_of};
+
+/// After a load that did not fit, the next one waits for this multiple of its duration, up to a limit.
+const RETRY_PAUSE_TIMES: u32 = 4;
+const RETRY_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 /// What disk space is needed for.
 #[derive(Debug, Clone, Copy)]
@@ -83,6 +88,11 @@ pub(crate) fn load_space_check(folder: &Path) -> impl Fn(u64) -> bool + Sync {
         let _host = simulated.as_ref().map(host::SimulatedHost::enter);
         admit(Purpose::Load, folder, bytes).is_ok()
     }
+}
+
+/// The pause after a load that did not fit. The size of a state is known only once it is loaded.
+pub(crate) fn retry_pause(attempt: Duration, pause_min: Duration) -> Duration {
+    (attempt * RETRY_PAUSE_TIMES).clamp(pause_min, RETRY_PAUSE_MAX)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 
 mod holds;
 mod metrics;
+mod partial_file;
 mod parts;
 mod receiver;
 mod sender;

@@ -1,36 +1,27 @@
 //! Receives a snapshot file from the leader. `snapshot_handlers` then verifies and installs it.
 //!
-//! Each part is checked before it is stored. A partial file is kept if the same snapshot is offered again, even across
-//! a restart. If a power loss corrupted it, the final verification fails.
+//! It keeps track of the one transfer in progress. `partial_file` stores its parts, and `replica::preload` loads them.
 
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::TransferMetrics;
+use super::partial_file::{PartialFile, remove_partial_files};
 use crate::clock::{self, Instant};
-use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::peer::messages::{SnapshotOffer, SnapshotPart};
 use crate::raft::types::LeaderId;
-use crate::replica::preload::{Preload, PreloadedState, Preloader};
+use crate::replica::preload::{Preload, PreloadOutcome, Preloader};
 use crate::replica::snapshot_store::Fingerprint;
+use crate::replica::space::gate::retry_pause;
 use crate::types::LogPosition;
 
 /// If no part arrives for this long, the preload is aborted to free its threads and memory. The next part restarts it.
 const STALL_MAX: Duration = Duration::from_mins(2);
 
-/// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
-/// that disk.
-const SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
-
-/// After a transfer that did not fit on the disk, offers are rejected for this multiple of its duration, within these
-/// limits. The size of a state is known only once it is loaded.
-const RETRY_PAUSE_TIMES: u32 = 4;
+/// After a transfer that did not fit on the disk, offers are rejected for at least this long.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
-const RETRY_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 /// Why a part of a snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
@@ -69,10 +60,7 @@ struct Incoming {
     fingerprint: Fingerprint,
     /// The announced length; `None` for a stream.
     file_bytes: Option<u64>,
-    path: PathBuf,
-    file: Arc<DataFile>,
-    received: u64,
-    synced: u64,
+    partial: PartialFile,
     /// Starts with the first part that is stored, and is aborted with the transfer.
     preload: Option<Preload>,
     last_part_at: Instant,
@@ -82,26 +70,7 @@ struct Incoming {
 pub(in crate::raft) struct ReceivedFile {
     pub(in crate::raft) path: PathBuf,
     pub(in crate::raft) fingerprint: Fingerprint,
-    /// Without it, the file is not verified yet.
-    pub(in crate::raft) preloaded: Option<PreloadedState>,
-    /// Whether its state does not fit on the disk.
-    pub(in crate::raft) is_out_of_space: bool,
-}
-
-/// The name of a file that is being received. It contains the SHA-256, so that an interrupted transfer can resume.
-fn incoming_name(offer: &SnapshotOffer) -> String {
-    let digest: String = offer.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    format!("incoming-{digest}.part")
-}
-
-/// Whether a file name is one of a snapshot that is being received.
-fn is_incoming(name: &str) -> bool {
-    name.starts_with("incoming-")
-}
-
-/// Runs file operations on a blocking thread.
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    host::blocking(work).await.map_err(io::Error::from)?
+    pub(in crate::raft) preloaded: PreloadOutcome,
 }
 
 impl Receiver {
@@ -142,8 +111,7 @@ impl Receiver {
         }
         // A failed removal is not retried, because a leftover file only takes space.
         self.swept = true;
-        let dir = self.dir.clone();
-        run_blocking(move || remove_others(&dir, "")).await
+        remove_partial_files(&self.dir).await
     }
 
     /// Begins a transfer, or resumes an interrupted one. Returns the number of bytes already stored.
@@ -166,8 +134,7 @@ impl Receiver {
             current.offer.vote.leader_id < leader || current.last_part_at.elapsed() > STALL_MAX
         };
         if self.current.take_if(is_over).is_some() {
-            let dir = self.dir.clone();
-            run_blocking(move || remove_others(&dir, "")).await?;
+            remove_partial_files(&self.dir).await?;
         }
         Ok(self.current.is_some())
     }
@@ -195,12 +162,11 @@ impl Receiver {
 
     /// Frees the disk space of a transfer that does not fit, and postpones the next one.
     pub(in crate::raft) async fn abandon(&mut self) -> io::Result<()> {
-        let pause = (self.began_at.elapsed() * RETRY_PAUSE_TIMES).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
+        let pause = retry_pause(self.began_at.elapsed(), RETRY_PAUSE_MIN);
         tracing::error!(retry_in_seconds = pause.as_secs(), "the leader's snapshot does not fit; free disk space");
         self.current = None;
         self.retry_at = clock::now() + pause;
-        let dir = self.dir.clone();
-        run_blocking(move || remove_others(&dir, "")).await
+        remove_partial_files(&self.dir).await
     }
 
     async fn open(
@@ -213,37 +179,15 @@ impl Receiver {
             && current.offer.sha256 == offer.sha256
         {
             current.offer.vote = offer.vote;
-            return Ok(current.received);
+            return Ok(current.partial.received);
         }
         self.current = None;
         self.swept = true;
         self.began_at = clock::now();
-        let dir = self.dir.clone();
-        let name = incoming_name(&offer);
-        let open = move || {
-            remove_others(&dir, &name)?;
-            let path = dir.join(name);
-            // A part that a crash left half written is still usable, because its checksum was verified before the
-            // write.
-            let mut file = DataFile::resume(&path)?;
-            if file.size()? > file_bytes.unwrap_or(u64::MAX) {
-                file = DataFile::create(&path)?;
-            }
-            let received = file.size()?;
-            Ok((path, file, received))
-        };
-        let (path, file, received) = run_blocking(open).await?;
-        self.current = Some(Incoming {
-            offer,
-            fingerprint,
-            file_bytes,
-            path,
-            file: Arc::new(file),
-            received,
-            synced: 0,
-            preload: None,
-            last_part_at: clock::now(),
-        });
+        let partial = PartialFile::resume(&self.dir, &offer, file_bytes).await?;
+        let received = partial.received;
+        self.current =
+            Some(Incoming { offer, fingerprint, file_bytes, partial, preload: None, last_part_at: clock::now() });
         Ok(received)
     }
 
@@ -255,26 +199,12 @@ impl Receiver {
             return Err(ReceiveError::NotAnnounced);
         }
         let end = part.offset.checked_add(part.bytes.len() as u64).ok_or(ReceiveError::Beyond(part.offset))?;
-        if part.offset == current.received && end > current.file_bytes.unwrap_or(u64::MAX) {
+        if part.offset == current.partial.received && end > current.file_bytes.unwrap_or(u64::MAX) {
             return Err(ReceiveError::Beyond(part.offset));
         }
-        let file = Arc::clone(&current.file);
         let offset = part.offset;
-        let is_next = offset == current.received;
-        let syncs = end.saturating_sub(current.synced) >= SYNC_EVERY_BYTES;
-        // A call that is cancelled during its write leaves the same bytes that the next call writes there.
-        let keep = move || {
-            let is_intact = crc32c::crc32c(&part.bytes) == part.crc;
-            if is_intact && is_next {
-                file.write_all_at(&part.bytes, offset)?;
-                file.write_back(offset..end);
-                if syncs {
-                    file.sync_data()?;
-                }
-            }
-            Ok(is_intact)
-        };
-        match run_blocking(keep).await {
+        let is_next = offset == current.partial.received;
+        match current.partial.store(part).await {
             Ok(true) => {}
             Ok(false) => return Err(ReceiveError::Checksum(offset)),
             Err(error) => {
@@ -285,29 +215,27 @@ impl Receiver {
             }
         }
         if is_next {
-            current.received = end;
             current.last_part_at = clock::now();
-            current.synced = if syncs { end } else { current.synced };
             self.metrics.received.inc_by(end - offset);
             // A simulation has no thread that could wait for the next part.
             if let Some(preloader) = self.preloader.as_ref().filter(|_| !host::is_simulated()) {
-                let Incoming { preload, file, fingerprint, .. } = current;
-                preload.get_or_insert_with(|| preloader.start(file, *fingerprint)).extend_to(end);
+                let Incoming { preload, partial, fingerprint, .. } = current;
+                preload.get_or_insert_with(|| preloader.start(&partial.file, *fingerprint)).extend_to(end);
             }
         }
-        Ok(current.received)
+        Ok(current.partial.received)
     }
 
     /// Ends the transfer: fsyncs the file, and waits for its load.
     pub(in crate::raft) async fn end(&mut self, offer: &SnapshotOffer) -> Result<ReceivedFile, ReceiveError> {
         let complete = |current: &Incoming| {
-            current.offer.sha256 == offer.sha256 && current.received == current.file_bytes.unwrap_or(offer.file_bytes)
+            current.offer.sha256 == offer.sha256
+                && current.partial.received == current.file_bytes.unwrap_or(offer.file_bytes)
         };
         let Some(current) = self.current.take_if(|current| complete(current)) else {
             return Err(ReceiveError::NotAnnounced);
         };
-        let Incoming { path, fingerprint, file, preload, .. } = current;
-        Ok(self.finish_load(path, fingerprint, file, preload).await?)
+        Ok(self.finish(current.partial, current.fingerprint, current.preload).await?)
     }
 
     /// Like [`Self::end`], for a complete file that did not come from this receiver. It ends the current transfer.
@@ -315,49 +243,31 @@ impl Receiver {
         // The load of an interrupted transfer would block this one.
         self.current = None;
         self.began_at = clock::now();
-        let dir = self.dir.clone();
-        let opened = path.clone();
-        let file =
-            Arc::new(run_blocking(move || remove_others(&dir, "").and_then(|()| DataFile::open(&opened))).await?);
-        self.finish_load(path, Fingerprint::File(sha256), file, None).await
+        let partial = PartialFile::open_complete(&self.dir, path).await?;
+        self.finish(partial, Fingerprint::File(sha256), None).await
     }
 
-    async fn finish_load(
+    async fn finish(
         &self,
-        path: PathBuf,
+        partial: PartialFile,
         fingerprint: Fingerprint,
-        file: Arc<DataFile>,
         preload: Option<Preload>,
     ) -> io::Result<ReceivedFile> {
-        let synced = Arc::clone(&file);
-        let bytes = run_blocking(move || synced.sync_all().and_then(|()| synced.size())).await?;
+        let bytes = partial.sync().await?;
         // A resumed transfer may have had no part left. Only a preload finds out whether the state fits.
-        let Some(preload) = preload.or_else(|| Some(self.preloader.as_ref()?.start(&file, fingerprint))) else {
-            return Ok(ReceivedFile { path, fingerprint, preloaded: None, is_out_of_space: false });
+        let preloaded = match preload.or_else(|| Some(self.preloader.as_ref()?.start(&partial.file, fingerprint))) {
+            Some(preload) => preload.finish_at(bytes).await,
+            None => PreloadOutcome::NotLoaded,
         };
-        preload.extend_to(bytes);
-        let out_of_space = preload.out_of_space.clone();
-        let preloaded = preload.finish().await;
-        Ok(ReceivedFile { path, fingerprint, preloaded, is_out_of_space: out_of_space.is_cancelled() })
+        Ok(ReceivedFile { path: partial.path, fingerprint, preloaded })
     }
-}
-
-/// Removes the leftovers of transfers of other files, also from before a restart.
-fn remove_others(dir: &Path, keep: &str) -> io::Result<()> {
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_name().to_str().is_some_and(|name| is_incoming(name) && name != keep) {
-            tracing::info!(file = %entry.path().display(), "removing a partially received snapshot");
-            std::fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
 
+    use super::super::partial_file::incoming_name;
     use super::*;
     use crate::raft::types::{SnapshotMeta, Vote};
     use crate::types::{LogIndex, NodeId, Term};

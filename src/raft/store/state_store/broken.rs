@@ -35,7 +35,7 @@ impl StateStore {
             self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
         }
         self.has_skipped = true;
-        self.applied.send_modify(|applied| applied.position = Some(entry.log_id.into()));
+        self.publisher.applied.send_modify(|applied| applied.position = Some(entry.log_id.into()));
         responder.into_iter().for_each(|responder| responder.send(ApplyReply::default()));
     }
 

@@ -13,11 +13,10 @@ use crate::host::background;
 use crate::raft::store::membership::decode_membership;
 use crate::replica::condition::Event;
 use crate::replica::load::mark_if_corrupt;
+use crate::replica::space::gate::retry_pause;
 
-/// After a load that did not fit, the next one waits for this multiple of its duration, within these limits.
-const RETRY_PAUSE_TIMES: u32 = 4;
+/// The shortest pause after a load that did not fit.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 impl StateStore {
     /// Does nothing unless the state is a placeholder.
@@ -27,7 +26,7 @@ impl StateStore {
             self.membership = decode_membership(&snapshot.meta().membership).map_err(io::Error::other)?;
             self.integrity.step(Event::LoadPostponed);
             self.snapshots.disk.set_checkpoint_waiting(true);
-            self.applied.send_replace((&snapshot.meta().applied()).into());
+            self.publisher.applied.send_replace((&snapshot.meta().applied()).into());
             self.postponed = Some(snapshot);
         }
         Ok(self)
@@ -57,7 +56,7 @@ impl StateStore {
             loaded => loaded.map(Some).inspect_err(|error| mark_if_corrupt(&snapshot, error)),
         };
         let Some(started) = background::run("snapshot-load", load).await?.map_err(io::Error::other)? else {
-            return Ok(Some((began_at.elapsed() * RETRY_PAUSE_TIMES).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)));
+            return Ok(Some(retry_pause(began_at.elapsed(), RETRY_PAUSE_MIN)));
         };
         self.snapshots.disk.set_checkpoint_waiting(false);
         self.replace(started, None).await?;

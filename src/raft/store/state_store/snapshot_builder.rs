@@ -10,7 +10,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use openraft::RaftSnapshotBuilder;
 
-use super::AppliedTo;
+use super::access::AppliedTo;
 use crate::clock;
 use crate::host::background;
 use crate::latest_value;

@@ -17,6 +17,8 @@ mod attempts;
 mod compare;
 mod confirm;
 mod digest_scope;
+mod donor;
+mod download;
 mod evidence;
 mod fault_record;
 mod handler;
@@ -25,6 +27,7 @@ mod metrics;
 mod repair;
 mod scrub;
 mod slices;
+mod sources;
 mod status;
 mod values;
 mod verdict;
@@ -36,15 +39,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 pub(crate) use self::confirm::Confirmation;
 use self::confirm::Confirmer;
 pub(crate) use self::digest_scope::DigestScope;
+use self::donor::Donor;
 use self::evidence::Evidence;
 pub(super) use self::evidence::check_not_quarantined;
 use self::fault_record::FaultRecord;
-use self::handler::Donor;
+use self::handler::SLICE_READS_MAX;
 use self::messages::{Request, Response};
 use self::metrics::VerifyMetrics;
 pub use self::status::{
@@ -145,6 +149,7 @@ pub(super) struct Verifier {
     confirmer: Confirmer,
     /// Held while the quarantine marker is written or removed.
     marker: tokio::sync::Mutex<()>,
+    slice_reads: Semaphore,
     wake_comparison: Notify,
     wake_worker: Notify,
 }
@@ -191,6 +196,7 @@ impl Verifier {
             fault,
             confirmer: Confirmer::default(),
             marker: tokio::sync::Mutex::default(),
+            slice_reads: Semaphore::new(SLICE_READS_MAX),
             wake_comparison: Notify::new(),
             wake_worker: Notify::new(),
         })

@@ -4,24 +4,17 @@
 //! the repair again, and serves nothing meanwhile. After [`REPAIRS_MAX`] repairs in a day, the replica stays
 //! quarantined. It is still refilled, because only snapshots of an intact state let it purge its log.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use futures::future::join_all;
-
 use super::attempts::Attempts;
-use super::compare::Answers;
-use super::evidence::remove_data;
-use super::messages::{Request, Response};
-use super::{DifferenceReport, Verifier, VerifyPhase, verdict};
+use super::download::check_space;
+use super::sources::{Agreement, RefillSource};
+use super::{DifferenceReport, Verifier, VerifyPhase};
 use crate::clock;
-use crate::encryption::DataFile;
 use crate::host;
-use crate::replica::condition::{Event, Finding};
-use crate::replica::space::gate::{self, Purpose, Shortage};
-use crate::state::StateReader;
-use crate::types::NodeId;
+use crate::replica::condition::Event;
 
 /// A machine that needs more repairs than this in [`REPAIRS_WINDOW_MS`] keeps corrupting its data.
 const REPAIRS_MAX: usize = 3;
@@ -29,33 +22,6 @@ const REPAIRS_WINDOW_MS: u64 = 24 * 3_600 * 1_000;
 
 /// The pause after the first failed attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
-
-/// A part of a snapshot is requested this often before the attempt fails.
-const PART_TRIES: usize = 3;
-
-/// Where the new state comes from.
-#[derive(Clone, Copy)]
-enum RefillSource {
-    Member(NodeId),
-    OwnLog,
-}
-
-/// Refuses a refill that would fill the disk: the member would then exit, and its vote be lost.
-fn check_space(file: &Path, needed: u64) -> io::Result<()> {
-    let Err(Shortage { free }) = gate::admit(Purpose::Refill, file.parent().unwrap_or(file), needed) else {
-        return Ok(());
-    };
-    Err(io::Error::other(format!(
-        "it needs about {} of disk space, and {} are free; add space, or see 'A replica is quarantined' in the runbooks",
-        bytesize::ByteSize(needed),
-        bytesize::ByteSize(free)
-    )))
-}
-
-/// A state from a recent snapshot does not get the garbage of the old one.
-fn new_state_bytes(reader: &StateReader) -> u64 {
-    reader.engine_bytes().unwrap_or(0).saturating_sub(reader.live_and_garbage_bytes().1)
-}
 
 impl Verifier {
     /// Returns once the replica is repaired and serves again.
@@ -127,10 +93,11 @@ impl Verifier {
             tokio::time::sleep(FIRST_PAUSE).await;
         }
         let is_replaced = !self.condition().needs_new_state();
-        let (sources, differs) = self.sources(attempts.rejected_bytes(clock::now()).is_some()).await;
+        let lacks_space = attempts.rejected_bytes(clock::now()).is_some();
+        let survey = self.survey_sources().await;
         if is_replaced {
             // A catch-up is as good as a refill, and no reserve covers another copy beside its snapshot.
-            if !differs && !self.condition().is_corrupt() {
+            if survey.agreement != Agreement::Differs && !self.condition().is_corrupt() {
                 tracing::warn!("a snapshot of another member has replaced the quarantined state");
                 self.raft.remove_older_snapshots().await?;
                 return self.save_marker().await;
@@ -138,6 +105,7 @@ impl Verifier {
             // No snapshot may be taken of the new state either.
             self.step(&mut self.state(), Event::ReplacementRejected);
         }
+        let sources = survey.sources(lacks_space);
         let source = sources.get(attempts.failures % sources.len().max(1)).copied();
         let mut report = self.save_marker().await?;
         let before = *self.raft.applied().borrow();
@@ -147,7 +115,7 @@ impl Verifier {
         let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
         let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
             RefillSource::Member(id) => {
-                let refill = async { self.raft.refill(id, self.fetch(id, &folder, attempts).await?, &folder).await };
+                let refill = async { self.raft.refill(id, self.download(id, &folder, attempts).await?, &folder).await };
                 (self.names(&[id].into()).concat(), Box::pin(refill).await)
             }
             RefillSource::OwnLog => ("its own snapshot and log".to_owned(), Box::pin(self.rebuild(&folder)).await),
@@ -174,34 +142,6 @@ impl Verifier {
         Ok(report)
     }
 
-    /// The refill sources to try in turn. An outvoted replica's own snapshots may contain its fault, so they are used
-    /// only if all members that outvoted it are now unhealthy or quarantined. If a download `lacks_space`, they are also
-    /// used if the healthy members have the same state hash. Also returns whether one of those has another.
-    async fn sources(&self, lacks_space: bool) -> (Vec<RefillSource>, bool) {
-        let others = self.others();
-        let roster = self.raft.roster();
-        let mut answers = Answers::default();
-        let newest = self.raft.integrity().newest_mark();
-        if let Some(mine) = newest {
-            let ask = |id| async move { (id, self.ask_with_retries(id, Request::Mark(mine.index)).await) };
-            answers = Answers::of(mine.index, join_all(others.iter().copied().map(ask)).await);
-            if let Some(majority) = verdict::outvoting_majority(&roster, &Finding::Corrupt, mine, answers.votes()) {
-                self.set_majority(&majority);
-            }
-        }
-        let report = self.state().report.clone().unwrap_or_default();
-        let mut members: Vec<NodeId> = report.witnesses.iter().map(|(id, _)| *id).collect();
-        let differs = answers.votes().any(|(_, theirs)| Some(theirs) != newest);
-        let is_confirmed = !differs && answers.votes().next().is_some();
-        let has_no_source = members.iter().all(|id| answers.is_unfit(*id));
-        let own_log = (has_no_source || lacks_space && is_confirmed).then_some(RefillSource::OwnLog);
-        members.retain(|id| others.contains(id));
-        if members.is_empty() {
-            members = others.into_iter().filter(|id| roster.voters.contains(id)).collect();
-        }
-        (own_log.into_iter().chain(members.into_iter().map(RefillSource::Member)).collect(), differs)
-    }
-
     async fn rebuild(&self, quarantine: &Path) -> io::Result<()> {
         // The startup has used the same sources. Unlike a rebuild here, it needs no space for a second state.
         if self.condition().is_rebuilt() {
@@ -221,79 +161,6 @@ impl Verifier {
         fits?;
         self.step(&mut self.state(), Event::RebuildRejected);
         self.raft.rebuild_state(quarantine).await
-    }
-
-    /// Downloads a snapshot that covers everything applied here, so that no local snapshot is needed any more, and the
-    /// entries that led to the difference are not replayed. Returns its SHA-256.
-    async fn fetch(&self, source: NodeId, quarantine: &Path, attempts: &mut Attempts) -> io::Result<[u8; 32]> {
-        let failure = |response: Option<Response>| {
-            io::Error::other(match response {
-                Some(Response::Failed(reason)) => reason,
-                Some(Response::Quarantined) => "it is quarantined too".to_owned(),
-                Some(Response::Unavailable) => "it has no recent snapshot yet".to_owned(),
-                _ => "it does not answer".to_owned(),
-            })
-        };
-        if let Some(file_bytes) = attempts.rejected_bytes(clock::now()) {
-            self.make_space(file_bytes, quarantine).await?;
-        }
-        let position = self.raft.applied().borrow().position;
-        let (sha256, file_bytes) = match self.ask_with_retries(source, Request::Offer(position)).await {
-            Some(Response::Offer { sha256, file_bytes }) => (sha256, file_bytes),
-            other => return Err(failure(other)),
-        };
-        let checked = self.make_space(file_bytes, quarantine).await;
-        attempts.note_offer(file_bytes, checked.is_ok(), clock::now());
-        checked?;
-        let path = self.raft.refill_path();
-        let mut file = host::blocking(move || DataFile::create(&path)).await??;
-        // That file keeps new transfers from beginning. No reserve covers two downloads.
-        if self.raft.is_catching_up().await? || !self.raft.integrity().awaits_refill() {
-            return Err(io::Error::other("this member is receiving the leader's snapshot instead"));
-        }
-        let mut offset = 0;
-        let mut tries = 0;
-        while offset < file_bytes {
-            match self.ask(source, Request::Part { sha256, offset }).await {
-                Some(Response::Part(bytes)) if !bytes.is_empty() => {
-                    offset += bytes.len() as u64;
-                    tries = 0;
-                    let disk = self.raft.disk().clone();
-                    let path = self.raft.refill_path();
-                    let write = move || {
-                        // The log has grown since the first check.
-                        disk.check_snapshot(&path, bytes.len() as u64)?;
-                        // Each part is synced, because one large fsync would delay those of the log.
-                        file.write_all(&bytes).and_then(|()| file.sync_all()).map(|()| file)
-                    };
-                    file = host::blocking(write).await??;
-                    self.set_progress(VerifyPhase::Refilling, offset, file_bytes);
-                }
-                None if tries + 1 < PART_TRIES => tries += 1,
-                other => return Err(failure(other)),
-            }
-        }
-        Ok(sha256)
-    }
-
-    /// Fails unless a snapshot of this size fits, with the state that it is loaded into.
-    async fn make_space(&self, file_bytes: u64, quarantine: &Path) -> io::Result<()> {
-        let path = self.raft.refill_path();
-        let reader = self.raft.reader();
-        let disk = self.raft.disk().clone();
-        let quarantine = quarantine.to_owned();
-        let work = move || {
-            let needed = file_bytes.saturating_add(new_state_bytes(&reader));
-            // The load leaves some space for the log, and would fail only after the whole download.
-            let check =
-                || check_space(&path, needed).and_then(|()| disk.check_snapshot(&path.with_file_name("."), needed));
-            // A restart just after the swap repeats the refill, and no reserve covers a third state.
-            if check().is_err() && quarantine.join("state").exists() {
-                remove_data(&quarantine)?;
-            }
-            check()
-        };
-        host::blocking(work).await?
     }
 
     /// Ends the quarantine.

@@ -1,36 +1,18 @@
 //! Live replica verification: finds a replica that differs from the others, and repairs it (ADR 21).
 //!
-//! - `compare` compares the state hash with the other members' at equal log positions, and judges this replica.
-//! - `scrub` rereads the disk. It checks the records against the state hash, and compares the index of keys.
-//! - `slices` narrows a difference down to key ranges.
-//! - `values` repairs single long values, without a quarantine.
-//! - `repair` refills a quarantined replica, and `evidence` keeps the quarantine across restarts.
-//! - `fault_record` has the cluster record a fault, for its feeds and mirrors.
-//! - `confirm` has a majority confirm data before it leaves the cluster.
+//! `check` finds faults, and `repair` repairs them. Both report to the replica's [`Condition`], which decides what
+//! follows.
 //!
 //! A member only ever quarantines itself: if it has proved its own records corrupt, or if a healthy majority has
-//! outvoted it (`verdict`). Otherwise it raises an alarm and keeps serving. A quarantined member keeps its log and its
-//! vote.
+//! outvoted it. Otherwise it raises an alarm and keeps serving. A quarantined member keeps its log and its vote.
 
 mod alarms;
-mod attempts;
-mod compare;
-mod confirm;
-mod digest_scope;
-mod donor;
-mod download;
-mod evidence;
-mod fault_record;
+mod check;
 mod handler;
 mod messages;
 mod metrics;
 mod repair;
-mod scrub;
-mod slices;
-mod sources;
 mod status;
-mod values;
-mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -41,16 +23,16 @@ use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
-pub(crate) use self::confirm::Confirmation;
-use self::confirm::Confirmer;
-pub(crate) use self::digest_scope::DigestScope;
-use self::donor::Donor;
-use self::evidence::Evidence;
-pub(super) use self::evidence::check_not_quarantined;
-use self::fault_record::FaultRecord;
+pub(crate) use self::check::confirm::Confirmation;
+use self::check::confirm::Confirmer;
+pub(crate) use self::check::digest_scope::DigestScope;
 use self::handler::SLICE_READS_MAX;
 use self::messages::{Request, Response};
 use self::metrics::VerifyMetrics;
+use self::repair::donor::Donor;
+use self::repair::evidence::Evidence;
+pub(super) use self::repair::evidence::check_not_quarantined;
+use self::repair::fault_record::FaultRecord;
 pub use self::status::{
     DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyPhase,
     VerifyProgress,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{DifferenceReport, Verifier};
 use crate::clock::{self, Instant};
+use crate::node::verify::{DifferenceReport, Verifier};
 use crate::raft::RaftNode;
 use crate::state::command::Command;
 use crate::types::Revision;
@@ -17,7 +17,7 @@ use crate::types::Revision;
 const GONE_AFTER: Duration = Duration::from_secs(10);
 
 /// The revisions that a wrong replica may have served.
-pub(super) struct FaultRecord(Mutex<Revisions>);
+pub(in crate::node::verify) struct FaultRecord(Mutex<Revisions>);
 
 struct Revisions {
     /// The highest revision that this replica may have served while it was wrong.
@@ -30,7 +30,7 @@ struct Revisions {
 
 impl FaultRecord {
     /// `report` is that of the last quarantine.
-    pub(super) fn at_startup(raft: &RaftNode, report: Option<&DifferenceReport>) -> Self {
+    pub(in crate::node::verify) fn at_startup(raft: &RaftNode, report: Option<&DifferenceReport>) -> Self {
         let found_at = report.map_or(Revision::ZERO, |report| report.revision);
         let applied = raft.reader().applied();
         // The replica kept serving for a moment after the difference was found.
@@ -40,12 +40,12 @@ impl FaultRecord {
     }
 
     /// Records that this replica has stopped serving at a revision.
-    pub(super) fn note_quarantine(&self, revision: Revision) {
+    pub(in crate::node::verify) fn note_quarantine(&self, revision: Revision) {
         self.0.lock().served_wrong = revision;
     }
 
     /// Records that another member has a different hash at a revision.
-    pub(super) fn note_differing(&self, revision: Revision) {
+    pub(in crate::node::verify) fn note_differing(&self, revision: Revision) {
         self.0.lock().last_differing = Some((clock::now(), revision));
     }
 
@@ -62,7 +62,7 @@ impl FaultRecord {
 impl Verifier {
     /// Tries once to commit a record of a replica fault, if one is unrecorded. It is called regularly instead of by the
     /// repair, because a repair must work without a quorum.
-    pub(super) async fn record_fault(&self) {
+    pub(in crate::node::verify) async fn record_fault(&self) {
         let unreported = {
             // A quarantine and its revision are set under this lock.
             let _state = self.state();

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::Verifier;
-use super::messages::{Response, TRANSFER_TIMEOUT};
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::node::verify::Verifier;
+use crate::node::verify::messages::{Response, TRANSFER_TIMEOUT};
 use crate::raft::{ExportReader, SnapshotHandle};
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{LogPosition, NodeId};
@@ -22,7 +22,7 @@ const PART_BYTES: (u64, u64) = (64 * 1024, 4 * 1024 * 1024);
 const OFFER_KEPT: Duration = Duration::from_mins(2);
 
 /// The snapshots that this member offers to others.
-pub(super) struct Donor {
+pub(in crate::node::verify) struct Donor {
     bandwidth: ByteRateLimiter,
     part_bytes: u64,
     offers: Mutex<BTreeMap<NodeId, Offer>>,
@@ -44,7 +44,7 @@ struct OfferedExport {
 }
 
 impl Donor {
-    pub(super) fn new(bytes_per_second: u64) -> Self {
+    pub(in crate::node::verify) fn new(bytes_per_second: u64) -> Self {
         Self {
             bandwidth: ByteRateLimiter::new(Some(bytes_per_second)),
             part_bytes: bytes_per_second.clamp(PART_BYTES.0, PART_BYTES.1),
@@ -53,11 +53,16 @@ impl Donor {
     }
 
     /// Releases the snapshots that are no longer being fetched.
-    pub(super) fn expire_offers(&self) {
+    pub(in crate::node::verify) fn expire_offers(&self) {
         self.offers.lock().retain(|_, offer| offer.used_at.elapsed() < OFFER_KEPT);
     }
 
-    pub(super) async fn part(&self, member: NodeId, sha256: [u8; 32], offset: u64) -> io::Result<Response> {
+    pub(in crate::node::verify) async fn part(
+        &self,
+        member: NodeId,
+        sha256: [u8; 32],
+        offset: u64,
+    ) -> io::Result<Response> {
         let export = self.offers.lock().get_mut(&member).and_then(|offer| {
             offer.export.clone().filter(|export| export.sha256 == sha256).inspect(|_| offer.used_at = clock::now())
         });
@@ -92,7 +97,11 @@ impl Donor {
 
 impl Verifier {
     /// Takes a snapshot if necessary. Writing it proves that its records match the state hash.
-    pub(super) async fn offer_snapshot(&self, member: NodeId, position: Option<LogPosition>) -> io::Result<Response> {
+    pub(in crate::node::verify) async fn offer_snapshot(
+        &self,
+        member: NodeId,
+        position: Option<LogPosition>,
+    ) -> io::Result<Response> {
         if self.raft.applied().borrow().position < position {
             return Ok(Response::Unavailable);
         }

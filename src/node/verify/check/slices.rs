@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::messages::{Request, Response};
-use super::{DifferingRange, Verifier, VerifyPhase};
 use crate::host;
+use crate::node::verify::messages::{Request, Response};
+use crate::node::verify::{DifferingRange, Verifier, VerifyPhase};
 use crate::state::{Slice, SliceContents, SliceEntry};
 use crate::types::{NodeId, Revision};
 
@@ -43,7 +43,7 @@ struct Search<'a> {
 
 impl Verifier {
     /// Like [`Self::ask`], but gives the member some time to apply the revision that the request names.
-    pub(super) async fn ask_with_retries(&self, member: NodeId, request: Request) -> Option<Response> {
+    pub(in crate::node::verify) async fn ask_with_retries(&self, member: NodeId, request: Request) -> Option<Response> {
         for _ in 0..ASKS_MAX {
             match self.ask(member, request.clone()).await {
                 Some(Response::Unavailable) => retry_pause().await,
@@ -54,7 +54,7 @@ impl Verifier {
     }
 
     /// Finds the key ranges that differ, and adds them to the newest difference report.
-    pub(super) async fn narrow(&self) {
+    pub(in crate::node::verify) async fn narrow(&self) {
         let Some(report) = ({
             let mut state = self.state();
             state.needs_narrowing = false;

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 
-use super::compare::Answers;
-use super::messages::Request;
-use super::{Verifier, verdict};
+use crate::node::verify::Verifier;
+use crate::node::verify::check::compare::Answers;
+use crate::node::verify::check::verdict;
+use crate::node::verify::messages::Request;
 use crate::replica::condition::Finding;
 use crate::types::NodeId;
 

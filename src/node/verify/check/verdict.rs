@@ -26,7 +26,7 @@ pub(super) fn groups<T: Ord>(answers: impl IntoIterator<Item = (NodeId, T)>) -> 
 
 /// The members that outvote a replica with this finding and mark. `healthy` has the marks of the other members at the
 /// same log position, except those of members that are in doubt themselves.
-pub(super) fn outvoting_majority(
+pub(in crate::node::verify) fn outvoting_majority(
     roster: &Roster,
     finding: &Finding,
     mine: StateMark,

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use super::attempts::Attempts;
 use super::evidence::remove_data;
-use super::messages::{Request, Response};
-use super::{Verifier, VerifyPhase};
 use crate::clock;
 use crate::encryption::DataFile;
 use crate::host;
+use crate::node::verify::messages::{Request, Response};
+use crate::node::verify::{Verifier, VerifyPhase};
 use crate::replica::space::gate::{self, Purpose, Shortage};
 use crate::state::StateReader;
 use crate::types::NodeId;

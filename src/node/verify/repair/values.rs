@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
-use super::messages::{QUICK_TIMEOUT_MIN, Request, Response};
-use super::{ScrubSpeed, Verifier};
+use crate::node::verify::messages::{QUICK_TIMEOUT_MIN, Request, Response};
+use crate::node::verify::{ScrubSpeed, Verifier};
 use crate::raft::Roster;
 use crate::replica::corrupt_values::CorruptValues;
 use crate::state::{StateReader, ValueCopy, WantedValue};
@@ -61,7 +61,7 @@ fn is_quorum(roster: &Roster, members: &BTreeSet<NodeId>) -> bool {
 }
 
 impl Verifier {
-    pub(super) async fn repair_values(self: Arc<Self>) {
+    pub(in crate::node::verify) async fn repair_values(self: Arc<Self>) {
         let mut retried = 0;
         loop {
             let values = self.raft.integrity().corrupt_values();
@@ -110,7 +110,7 @@ impl Verifier {
     }
 
     /// Answers [`Request::Value`].
-    pub(super) async fn copy_value(&self, key: Key, owner: ValueOwner) -> io::Result<Response> {
+    pub(in crate::node::verify) async fn copy_value(&self, key: Key, owner: ValueOwner) -> io::Result<Response> {
         let reader = self.raft.reader();
         Ok(match host::blocking(move || reader.copy_value(&key, owner)).await?.map_err(io::Error::other)? {
             ValueCopy::Intact(value) => Response::Value(Some(value)),

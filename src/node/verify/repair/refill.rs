@@ -11,9 +11,9 @@ use std::time::Duration;
 use super::attempts::Attempts;
 use super::download::check_space;
 use super::sources::{Agreement, RefillSource};
-use super::{DifferenceReport, Verifier, VerifyPhase};
 use crate::clock;
 use crate::host;
+use crate::node::verify::{DifferenceReport, Verifier, VerifyPhase};
 use crate::replica::condition::Event;
 
 /// A machine that needs more repairs than this in [`REPAIRS_WINDOW_MS`] keeps corrupting its data.
@@ -25,7 +25,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
 impl Verifier {
     /// Returns once the replica is repaired and serves again.
-    pub(super) async fn repair(&self) {
+    pub(in crate::node::verify) async fn repair(&self) {
         let mut pause = FIRST_PAUSE;
         let mut attempts = Attempts::default();
         loop {
@@ -55,7 +55,7 @@ impl Verifier {
     }
 
     /// Keeps the quarantine, if there is one, across a restart.
-    pub(super) async fn record_quarantine(&self) {
+    pub(in crate::node::verify) async fn record_quarantine(&self) {
         if let Err(error) = self.save_marker().await {
             tracing::error!(%error, "can't record the quarantine; do not restart this node before it is repaired");
         }
@@ -183,7 +183,7 @@ impl Verifier {
     }
 
     /// Clears the alarm about the last repair once an operator has removed the quarantined data.
-    pub(super) async fn forget_removed_evidence(&self) {
+    pub(in crate::node::verify) async fn forget_removed_evidence(&self) {
         let Some(folder) = self.state().repaired.as_ref().map(|report| self.evidence.folder(report)) else { return };
         let checked = folder.clone();
         if matches!(host::blocking(move || checked.try_exists()).await, Ok(Ok(false))) {

@@ -19,10 +19,10 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::DifferenceReport;
 use crate::clock;
 use crate::encryption::DataFile;
 use crate::node::datadir::error::DirectoryError;
+use crate::node::verify::DifferenceReport;
 use crate::types::{ClusterId, NodeId};
 
 const MARKER: &str = crate::host::data_files::QUARANTINED.name;
@@ -53,19 +53,19 @@ pub(super) fn remove_data(folder: &Path) -> io::Result<()> {
 
 /// The quarantine files of one member. All methods block on the disk.
 #[derive(Clone)]
-pub(super) struct Evidence {
+pub(in crate::node::verify) struct Evidence {
     data_dir: PathBuf,
     cluster: ClusterId,
     member: NodeId,
 }
 
 impl Evidence {
-    pub(super) fn new(data_dir: PathBuf, cluster: ClusterId, member: NodeId) -> Self {
+    pub(in crate::node::verify) fn new(data_dir: PathBuf, cluster: ClusterId, member: NodeId) -> Self {
         Self { data_dir, cluster, member }
     }
 
     /// The report of the quarantine, if this member is quarantined.
-    pub(super) fn read_marker(&self) -> Option<DifferenceReport> {
+    pub(in crate::node::verify) fn read_marker(&self) -> Option<DifferenceReport> {
         let path = self.data_dir.join(MARKER);
         match read::<Marker>(&path) {
             Ok(marker) if (marker.cluster, marker.member) == (self.cluster, self.member) => Some(marker.report),
@@ -87,14 +87,14 @@ impl Evidence {
     }
 
     /// The members that differed from this one before its restart, if no majority had decided.
-    pub(super) fn read_dispute(&self) -> BTreeSet<NodeId> {
+    pub(in crate::node::verify) fn read_dispute(&self) -> BTreeSet<NodeId> {
         match read::<(ClusterId, NodeId, BTreeSet<NodeId>)>(&self.data_dir.join(DISPUTE)) {
             Ok((cluster, member, others)) if (cluster, member) == (self.cluster, self.member) => others,
             Ok(_) | Err(_) => BTreeSet::new(),
         }
     }
 
-    pub(super) fn write_dispute(&self, others: &BTreeSet<NodeId>) -> io::Result<()> {
+    pub(in crate::node::verify) fn write_dispute(&self, others: &BTreeSet<NodeId>) -> io::Result<()> {
         match others.is_empty() {
             true => fs::remove_file(self.data_dir.join(DISPUTE)),
             false => write(&self.data_dir, DISPUTE, &(self.cluster, self.member, others)),
@@ -102,7 +102,7 @@ impl Evidence {
     }
 
     /// The folder that keeps the diverged data for `report`. Does not touch the disk.
-    pub(super) fn folder(&self, report: &DifferenceReport) -> PathBuf {
+    pub(in crate::node::verify) fn folder(&self, report: &DifferenceReport) -> PathBuf {
         self.data_dir.join(FOLDERS).join(report.detected_at.get().to_string())
     }
 
@@ -116,7 +116,7 @@ impl Evidence {
     }
 
     /// The reports of completed repairs, oldest first.
-    pub(super) fn repairs(&self) -> Vec<DifferenceReport> {
+    pub(in crate::node::verify) fn repairs(&self) -> Vec<DifferenceReport> {
         self.folders().iter().filter_map(|folder| read(&folder.join(REPORT)).ok()).collect()
     }
 

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::messages::{Request, Response};
-use super::{Verifier, metrics, verdict};
+use super::verdict;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::alarms::{AlarmSource, Board};
+use crate::node::verify::messages::{Request, Response};
+use crate::node::verify::{Verifier, metrics};
 use crate::raft::StateMark;
 use crate::replica::condition::{Condition, Event, Finding};
 use crate::types::{LogIndex, NodeId};
@@ -28,7 +29,7 @@ const SETTLE_HEARTBEATS: u32 = 2;
 
 /// What the other members have answered about one log position.
 #[derive(Default)]
-pub(super) struct Answers {
+pub(in crate::node::verify) struct Answers {
     marks: BTreeMap<NodeId, StateMark>,
     /// The members that have found a fault in their own replica, or whose replica is an unconfirmed copy.
     unhealthy: BTreeSet<NodeId>,
@@ -36,7 +37,7 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    pub(super) fn of(index: LogIndex, responses: Vec<(NodeId, Option<Response>)>) -> Self {
+    pub(in crate::node::verify) fn of(index: LogIndex, responses: Vec<(NodeId, Option<Response>)>) -> Self {
         let mut answers = Self::default();
         for (id, response) in responses {
             match response {
@@ -52,18 +53,18 @@ impl Answers {
     }
 
     /// Whether a member reported itself as unhealthy or quarantined, so that it can't help to outvote a replica.
-    pub(super) fn is_unfit(&self, id: NodeId) -> bool {
+    pub(in crate::node::verify) fn is_unfit(&self, id: NodeId) -> bool {
         self.unhealthy.contains(&id) || self.quarantined.contains(&id)
     }
 
     /// The state marks of the healthy members, which alone can outvote a replica.
-    pub(super) fn votes(&self) -> impl Iterator<Item = (NodeId, StateMark)> {
+    pub(in crate::node::verify) fn votes(&self) -> impl Iterator<Item = (NodeId, StateMark)> {
         self.marks.iter().map(|(id, mark)| (*id, *mark)).filter(|(id, _)| !self.is_unfit(*id))
     }
 }
 
 impl Verifier {
-    pub(super) async fn compare_regularly(self: Arc<Self>, board: Board) {
+    pub(in crate::node::verify) async fn compare_regularly(self: Arc<Self>, board: Board) {
         let tick = self.config.compare_interval.map_or(TICK, |interval| interval.min(TICK));
         let mut compared_at = None::<Instant>;
         let mut recorded = self.state().differing.clone();
@@ -99,7 +100,7 @@ impl Verifier {
 
     /// Turns corruption that a read or a snapshot has met into a finding. It does not wait for a comparison, which
     /// takes long while a member is down.
-    pub(super) async fn report_corruption(self: Arc<Self>) {
+    pub(in crate::node::verify) async fn report_corruption(self: Arc<Self>) {
         let mut seen = Condition::default();
         loop {
             let reason = self.raft.integrity().next_corruption(&mut seen).await;
@@ -208,7 +209,7 @@ impl Verifier {
     }
 
     /// Records the members that outvoted this replica in the difference report, and returns their names.
-    pub(super) fn set_majority(&self, majority: &BTreeSet<NodeId>) -> String {
+    pub(in crate::node::verify) fn set_majority(&self, majority: &BTreeSet<NodeId>) -> String {
         let names = self.names(majority);
         self.state().report.get_or_insert_default().witnesses = majority.iter().copied().zip(names.clone()).collect();
         names.join(",")

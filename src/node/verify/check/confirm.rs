@@ -15,9 +15,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::digest_scope::DigestScope;
-use super::messages::{Request, Response};
-use super::{ScrubSpeed, Verifier, verdict};
+use super::verdict;
 use crate::clock::{self, Instant};
+use crate::node::verify::messages::{Request, Response};
+use crate::node::verify::{ScrubSpeed, Verifier};
 use crate::state::{Digest, Level};
 use crate::types::{LogIndex, NodeId, Revision};
 
@@ -43,7 +44,7 @@ pub(crate) enum Confirmation {
 }
 
 /// What the confirmations of one member share.
-pub(super) struct Confirmer {
+pub(in crate::node::verify) struct Confirmer {
     digest_calls: Semaphore,
     /// When differing digests last started scrubs.
     scrubbed_at: Mutex<Option<Instant>>,

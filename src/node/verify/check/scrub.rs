@@ -13,12 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::alarms::describe_lost;
-use super::messages::{Request, Response};
 use super::slices::{RETRIES, retry_pause};
-use super::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase, metrics, verdict};
+use super::verdict;
 use crate::clock;
 use crate::host::{self, page_cache};
+use crate::node::verify::alarms::describe_lost;
+use crate::node::verify::messages::{Request, Response};
+use crate::node::verify::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase, metrics};
 use crate::raft::SnapshotHandle;
 use crate::rate_limit::ByteRateLimiter;
 use crate::replica::condition::{Event, Finding};
@@ -121,7 +122,7 @@ impl Verifier {
     }
 
     /// Scrubs only the log, after a repair: a corrupt value file may also be a chunk of the log. Cancel-safe.
-    pub(super) async fn scrub_log(&self) {
+    pub(in crate::node::verify) async fn scrub_log(&self) {
         let mut scrub = self.new_scrub(ScrubSpeed::Full);
         match scrub.check_log().await {
             Ok(()) => {}
@@ -131,7 +132,7 @@ impl Verifier {
     }
 
     /// Runs one scrub, and records its result. Cancel-safe.
-    pub(super) async fn scrub(&self, speed: ScrubSpeed) {
+    pub(in crate::node::verify) async fn scrub(&self, speed: ScrubSpeed) {
         let started = clock::now();
         let rounds = {
             let mut state = self.state();

@@ -4,8 +4,10 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod clocks;
+pub(crate) mod condition;
 pub(crate) mod copy_marker;
 pub(crate) mod corrupt_values;
+pub(crate) mod corruption_marker;
 pub(crate) mod disks;
 pub(crate) mod fatal;
 pub(crate) mod fingerprint;

@@ -23,6 +23,7 @@ use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart
 use crate::raft::peer::peers::{PeerError, unexpected};
 use crate::raft::replication::network::PeerClient;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
+use crate::replica::condition::Condition;
 use crate::replica::snapshot_store::{ExportReader, SnapshotHandle};
 use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
@@ -36,6 +37,20 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A transfer is abandoned, and its hold on the log released, after this time without progress. The next transfer uses
 /// the newest file. It is long enough to restart a member.
 const STALLED_MAX: Duration = Duration::from_mins(2);
+
+/// Why a member has rejected a request. The peer message carries only a text.
+#[derive(PartialEq, Eq)]
+enum Refusal {
+    NoSpace,
+    Other,
+}
+
+impl Refusal {
+    fn of(error: &PeerError) -> Option<Self> {
+        let PeerError::Refused(reason) = error else { return None };
+        Some(if reason == NO_SPACE { Self::NoSpace } else { Self::Other })
+    }
+}
 
 /// Why a transfer did not complete.
 enum SendError {
@@ -81,14 +96,14 @@ pub(in crate::raft) async fn send(
     };
     let sent = tokio::select! {
         biased;
-        () = outgoing.integrity.wait_for(|status| status.is_fenced) => {
+        () = outgoing.integrity.wait_for(Condition::is_out_of_service) => {
             return Err(unreachable(&std::io::Error::other("this replica is quarantined, and sends no snapshot")).into());
         }
         sent = sent => sent,
     };
     match sent {
         Ok(response) => {
-            if outgoing.integrity.status().is_disputed {
+            if outgoing.integrity.condition().is_disputed() {
                 tracing::warn!("sent a snapshot of a replica that differs from another; run 'quorate verify --status'");
             }
             Ok(response)
@@ -105,7 +120,7 @@ pub(in crate::raft) async fn send(
         }
         Err(SendError::NotInstalled(error)) => {
             // The member may have rejected the file as corrupt, so verify the local copy.
-            if matches!(&error, PeerError::Refused(reason) if reason != NO_SPACE) {
+            if Refusal::of(&error) == Some(Refusal::Other) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;
             }
@@ -191,7 +206,7 @@ impl<'a> Transfer<'a> {
                 done => return done,
             };
             // A held snapshot keeps this node from freeing its own disk, which may be just as full.
-            let is_full = matches!(&error, PeerError::Refused(reason) if reason == NO_SPACE);
+            let is_full = Refusal::of(&error) == Some(Refusal::NoSpace);
             // Also give up if the member never accepted the transfer, or has been unreachable for too long.
             if is_full || self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
                 return Err(error.into());

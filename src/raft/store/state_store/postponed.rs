@@ -1,7 +1,8 @@
 //! Keeps a member voting that had no disk space to load its snapshot at startup.
 //!
-//! The state is then an empty placeholder, and the replica is fenced. openraft and the other members see the position
-//! and the membership of the snapshot, which is verified and durable. Applying waits until the load has succeeded.
+//! The state is then an empty placeholder, and the replica is out of service. openraft and the other members see the
+//! position and the membership of the snapshot, which is verified and durable. Applying waits until the load has
+//! succeeded.
 
 use std::io;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use super::StateStore;
 use crate::clock;
 use crate::host::background;
 use crate::raft::store::membership::decode_membership;
-use crate::replica::load::{load_postponed, mark_if_corrupt};
+use crate::replica::condition::Event;
+use crate::replica::load::mark_if_corrupt;
+use crate::replica::space::gate::retry_pause;
 
-/// After a load that did not fit, the next one waits for this multiple of its duration, within these limits.
-const RETRY_PAUSE_TIMES: u32 = 4;
+/// The shortest pause after a load that did not fit.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 impl StateStore {
     /// Does nothing unless the state is a placeholder.
@@ -23,9 +24,9 @@ impl StateStore {
         if self.generation.is_placeholder() {
             let snapshot = self.snapshots.newest().ok_or_else(|| io::Error::other("no snapshot is left to load"))?;
             self.membership = decode_membership(&snapshot.meta().membership).map_err(io::Error::other)?;
-            self.integrity.set_unloaded(true);
+            self.integrity.step(Event::LoadPostponed);
             self.snapshots.disk.set_checkpoint_waiting(true);
-            self.applied.send_replace((&snapshot.meta().applied()).into());
+            self.publisher.applied.send_replace((&snapshot.meta().applied()).into());
             self.postponed = Some(snapshot);
         }
         Ok(self)
@@ -48,20 +49,19 @@ impl StateStore {
     /// Returns the pause before the next attempt, if one is needed.
     async fn try_load(&mut self) -> io::Result<Option<Duration>> {
         let Some(snapshot) = self.postponed.clone() else { return Ok(None) };
-        let generations = self.generations.clone();
-        let config = self.config.clone();
+        let loader = self.loader.clone();
         let began_at = clock::now();
-        let load = move || match load_postponed(&generations, &snapshot, &config) {
+        let load = move || match loader.load_postponed(&snapshot) {
             Err(error) if error.has_stopped_for_space() => Ok(None),
             loaded => loaded.map(Some).inspect_err(|error| mark_if_corrupt(&snapshot, error)),
         };
         let Some(started) = background::run("snapshot-load", load).await?.map_err(io::Error::other)? else {
-            return Ok(Some((began_at.elapsed() * RETRY_PAUSE_TIMES).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)));
+            return Ok(Some(retry_pause(began_at.elapsed(), RETRY_PAUSE_MIN)));
         };
         self.snapshots.disk.set_checkpoint_waiting(false);
         self.replace(started, None).await?;
         self.postponed = None;
-        self.integrity.set_unloaded(false);
+        self.integrity.step(Event::Loaded);
         tracing::warn!("there is disk space for the state again; it is loaded");
         Ok(None)
     }

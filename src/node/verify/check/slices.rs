@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::messages::{Request, Response};
-use super::{DifferingRange, Verifier, VerifyPhase};
 use crate::host;
+use crate::node::verify::messages::{Request, Response};
+use crate::node::verify::{DifferingRange, Verifier, VerifyPhase};
 use crate::state::{Slice, SliceContents, SliceEntry};
 use crate::types::{NodeId, Revision};
 
@@ -43,7 +43,7 @@ struct Search<'a> {
 
 impl Verifier {
     /// Like [`Self::ask`], but gives the member some time to apply the revision that the request names.
-    pub(super) async fn ask_with_retries(&self, member: NodeId, request: Request) -> Option<Response> {
+    pub(in crate::node::verify) async fn ask_with_retries(&self, member: NodeId, request: Request) -> Option<Response> {
         for _ in 0..ASKS_MAX {
             match self.ask(member, request.clone()).await {
                 Some(Response::Unavailable) => retry_pause().await,
@@ -54,7 +54,7 @@ impl Verifier {
     }
 
     /// Finds the key ranges that differ, and adds them to the newest difference report.
-    pub(super) async fn narrow(&self) {
+    pub(in crate::node::verify) async fn narrow(&self) {
         let Some(report) = ({
             let mut state = self.state();
             state.needs_narrowing = false;
@@ -77,7 +77,7 @@ impl Verifier {
         let is_refill_urgent = async {
             let disk = self.raft.disk();
             disk.first_measurement.cancelled().await;
-            if !self.is_fenced() || disk.usage().is_none_or(|usage| !usage.is_tight()) {
+            if !self.is_out_of_service() || disk.usage().is_none_or(|usage| !usage.is_tight()) {
                 std::future::pending::<()>().await;
             }
         };
@@ -99,8 +99,9 @@ impl Verifier {
     fn references(&self) -> Vec<NodeId> {
         let mut others = self.others();
         let state = self.state();
-        let is_witness = |id: &NodeId| state.report.iter().flat_map(|report| &report.witnesses).any(|one| one.0 == *id);
-        others.sort_by_key(|id| (!is_witness(id), !state.differing.contains(id)));
+        let has_outvoted =
+            |id: &NodeId| state.report.iter().flat_map(|report| &report.witnesses).any(|one| one.0 == *id);
+        others.sort_by_key(|id| (!has_outvoted(id), !state.differing.contains(id)));
         others
     }
 }

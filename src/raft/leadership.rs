@@ -26,6 +26,7 @@ use super::config::Timers;
 use super::election::detector::FailureDetector;
 use super::membership::change::Roster;
 use super::membership::quorum::witness_of;
+use super::rollback::findings::{Action, Findings};
 use super::types::{LeaderId, StoredMembership, TypeConfig, Vote};
 use crate::clock::{self, Instant};
 use crate::latest_value;
@@ -93,8 +94,8 @@ pub(super) struct Leadership {
     checkpoint_wait_ms: Arc<AtomicU64>,
     /// When this node rejected the leader's last entries or snapshot for lack of disk space.
     rejected_ms: Arc<AtomicU64>,
-    /// Whether the last leader's log is of another history than this node's.
-    is_forked: Arc<AtomicBool>,
+    /// The rollbacks that this node has detected.
+    pub(super) findings: Arc<Findings>,
     /// The latest result of [`Self::watch_quorum`].
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
@@ -103,7 +104,11 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    pub(super) fn new(me: NodeId, metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) -> Self {
+    pub(super) fn new(
+        me: NodeId,
+        metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+        findings: Arc<Findings>,
+    ) -> Self {
         let contacts = Default::default();
         let leader_lacks_quorum = Default::default();
         let outage = Default::default();
@@ -120,7 +125,7 @@ impl Leadership {
             leader_is_unreachable: Arc::default(),
             checkpoint_wait_ms: Arc::new(AtomicU64::new(NEVER)),
             rejected_ms: Arc::new(AtomicU64::new(NEVER)),
-            is_forked: Arc::default(),
+            findings,
             outage,
             detector: FailureDetector::default(),
             leader_changes: Counter::default(),
@@ -151,9 +156,8 @@ impl Leadership {
         self.leader_is_unreachable.store(is_unreachable, Ordering::Relaxed);
     }
 
-    /// While this is set, no other member counts as the leader. Its read indexes would refer to another history.
-    pub(super) fn set_forked(&self, is_forked: bool) {
-        self.is_forked.store(is_forked, Ordering::Relaxed);
+    /// Notifies the subscribers after a finding has changed the result of [`Self::leader`].
+    pub(super) fn announce_change(&self) {
         self.changes.send_replace(());
     }
 
@@ -338,7 +342,7 @@ impl Leadership {
         match metrics.current_leader {
             // openraft names the last leader it voted for; only a node in the leader state may propose.
             Some(id) if id == self.me && metrics.state.is_leader() => Leader::Me,
-            Some(_) if self.is_forked.load(Ordering::Relaxed) => Leader::None,
+            Some(_) if self.findings.forbids(Action::Follow) => Leader::None,
             Some(id) if id != self.me => match metrics.membership_config.membership().get_node(&id) {
                 Some(member) => Leader::Other(id, member.clone()),
                 None => Leader::None,

@@ -64,8 +64,8 @@ pub use recover::{
     begin_snapshot, create_cluster, first_engine, recover, survey,
 };
 pub(crate) use recover::{FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, survey_except};
-pub(crate) use rollback::forked_leader::disputed_entry;
-pub use rollback::lost_entries::LostEntries;
+pub use rollback::findings::LostEntries;
+pub(crate) use rollback::markers::disputed_entry;
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 pub(crate) use witness::objects::{RaceOutcome, WitnessStore, WitnessStores};

@@ -5,6 +5,7 @@
 
 mod auth;
 mod committed;
+mod findings;
 mod open;
 mod outage;
 mod peers;
@@ -36,7 +37,6 @@ use super::peer::server::PeerServer;
 use super::proposer::Proposer;
 use super::read::barrier::{BarrierError, ReadBarrier};
 use super::read::grants::GrantPause;
-use super::rollback::lost_entries::AckTracker;
 use super::store::state_store::{AppliedTo, StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
@@ -66,7 +66,6 @@ struct Inner {
     leadership: Leadership,
     leader_transfer: LeaderTransfer,
     server: Arc<PeerServer>,
-    acknowledged: Arc<AckTracker>,
     may_campaign: Arc<AtomicBool>,
     fatal: Fatal,
     shutdown: CancellationToken,

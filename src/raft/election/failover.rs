@@ -28,6 +28,7 @@ use crate::raft::peer::messages::{LeadershipStatus, Request, Response};
 use crate::raft::peer::peers::{PeerError, Peers};
 use crate::raft::peer::wire::VoteRequest;
 use crate::raft::read::lease::ReadLease;
+use crate::raft::rollback::findings::Action;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::transport::Channel;
@@ -296,7 +297,9 @@ impl Failover {
         let me = self.peers.me;
         let membership = self.leadership.membership();
         let request = VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), self.last_log_id());
-        if self.votes.has_reused_ids() || (witness.is_none() && self.peers.witness.bars_vote(&request, &membership)) {
+        if self.leadership.findings.forbids(Action::Campaign)
+            || (witness.is_none() && self.peers.witness.bars_vote(&request, &membership))
+        {
             return false;
         }
         let request = Request::PreVote(request);

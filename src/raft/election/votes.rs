@@ -4,7 +4,6 @@
 //! election of a leadership transfer is exempt, because the leader ends its lease before it starts one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::error::Fatal;
@@ -33,7 +32,6 @@ struct PromiseState {
     promised_until: Mutex<Option<Instant>>,
     /// Held from the check of a promise until the vote is cast, so that no promise is made in between.
     voting: tokio::sync::Mutex<()>,
-    has_reused_ids: AtomicBool,
 }
 
 impl VoteGate {
@@ -53,16 +51,6 @@ impl VoteGate {
     /// The end of the promise that binds this node now.
     fn promised_until(&self) -> Option<Instant> {
         self.0.promised_until.lock().filter(|until| clock::now() < *until)
-    }
-
-    /// Whether other members have different entries under this node's log ids (`history_check`). It then asks for no
-    /// vote, because as the leader it would take their logs for copies of its own.
-    pub(in crate::raft) fn has_reused_ids(&self) -> bool {
-        self.0.has_reused_ids.load(Ordering::Relaxed)
-    }
-
-    pub(in crate::raft) fn set_reused_ids(&self, has_reused_ids: bool) {
-        self.0.has_reused_ids.store(has_reused_ids, Ordering::Relaxed);
     }
 
     /// Returns once no promise binds this node.

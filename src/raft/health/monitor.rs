@@ -20,6 +20,7 @@ use crate::raft::election::failover::Failover;
 use crate::raft::health::contacts::{Distances, OwnHealth};
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::{data_members, is_quorum, voters, witness_of};
+use crate::raft::rollback::findings::Action;
 use crate::raft::suspension::Suspension;
 use crate::raft::types::{StoredMembership, Vote};
 use crate::raft::witness::candidate::has_witness_vote;
@@ -67,7 +68,7 @@ pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
 
 impl Monitor {
     fn tick(&mut self) {
-        let Failover { peers, leadership, log, timers, votes, .. } = &self.node;
+        let Failover { peers, leadership, log, timers, .. } = &self.node;
         let contacts = peers.contacts.clone();
         let timers = *timers;
         let membership = leadership.membership();
@@ -80,7 +81,9 @@ impl Monitor {
         let reached = others.clone().filter(|id| contacts.responds_in_time(*id));
         let report = HealthReport {
             vote: Some(leadership.vote().leader_id),
-            disk: if disk == DiskHealth::Fast && (leadership.rejects_data() || votes.has_reused_ids()) {
+            disk: if disk == DiskHealth::Fast
+                && (leadership.rejects_data() || leadership.findings.forbids(Action::Campaign))
+            {
                 DiskHealth::Slow
             } else {
                 disk

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +33,6 @@ use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
 use crate::raft::replication::heartbeat;
 use crate::raft::replication::snapshot_transfer::Receiver;
-use crate::raft::rollback::forked_leader::ForkedLeader;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::state::{Batch, Level, Outcome};
@@ -68,7 +68,8 @@ pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) decompressor: MessageDecompressor,
-    pub(in crate::raft) forked_leader: ForkedLeader,
+    /// The number of accepted appends that have reached this node's last applied entry.
+    pub(in crate::raft) log_matches: AtomicU64,
 }
 
 impl PeerHandler for PeerServer {

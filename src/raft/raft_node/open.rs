@@ -42,7 +42,7 @@ use crate::raft::replication::snapshot_transfer::{
     LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
 };
 use crate::raft::replication::voter_logs::VoterLogs;
-use crate::raft::rollback::forked_leader::ForkedLeader;
+use crate::raft::rollback::findings::Findings;
 use crate::raft::rollback::lost_entries::AckTracker;
 use crate::raft::store::corrupt_log;
 use crate::raft::store::startup::{StartupError, UncheckedState, open_machine};
@@ -151,25 +151,23 @@ impl RaftNode {
         let me = identity.me;
         let timers = config.timers;
         let (log, (store, state)) = open_or_repair_stores(config, cluster, metrics, &fatal).await?;
-        let forked_leader = ForkedLeader::open(config.data_dir.join("log"))?;
+        let findings = Arc::new(Findings::open(&config.data_dir)?);
 
         let holds = LogHolds::default();
         let transfers = metrics.register(SnapshotTransferMetrics::register);
         let counters = metrics.register(LatencyMetrics::register);
         let votes = VoteGate::new(log.voted_in().is_some());
-        votes.set_reused_ids(forked_leader.is_id_reused());
         let lease = ReadLease::new(counters.lease_reads.clone(), timers);
-        let network = network(config, identity, (&state, &log), (&holds, &transfers), (&votes, &lease), metrics);
+        let network =
+            network(config, identity, (&state, &log), (&holds, &transfers), (&votes, &lease), &findings, metrics);
         let peers = network.peers.clone();
         let refusals = network.refusals.clone();
-        let acknowledged = network.acknowledged.clone();
         let shutdown = store.shutdown.clone();
         let tasks = TaskTracker::new();
         let serving = ServingRuntime::new(serving);
         let raft = start_openraft(config, network, log.clone(), store).await?;
 
-        let leadership = Leadership::new(me, raft.server_metrics());
-        leadership.set_forked(forked_leader.get().is_some());
+        let leadership = Leadership::new(me, raft.server_metrics(), findings);
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
         let proposals = metrics.register(ProposerMetrics::register);
         let (proposer, proposer_loop) = Proposer::new(&source, &log, proposals, serving.clone(), shutdown.clone());
@@ -190,7 +188,7 @@ impl RaftNode {
             refusals,
             votes,
             decompressor: MessageDecompressor::default(),
-            forked_leader,
+            log_matches: 0.into(),
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
         tasks.spawn(proposer_loop.run());
@@ -210,7 +208,6 @@ impl RaftNode {
             barrier,
             leadership,
             server,
-            acknowledged,
             may_campaign,
             fatal,
             shutdown,
@@ -318,6 +315,7 @@ fn network(
     (state, log): (&StateAccess, &LogStore),
     (holds, transfers): (&LogHolds, &SnapshotTransferMetrics),
     (votes, lease): (&VoteGate, &ReadLease),
+    findings: &Arc<Findings>,
     metrics: &Metrics,
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
@@ -341,12 +339,13 @@ fn network(
         contacts,
         witness: Arc::default(),
     };
-    let acknowledged = Arc::new(metrics.register(AckTracker::register));
+    let acknowledged = Arc::new(metrics.register(|registry| AckTracker::register(registry, findings.clone())));
+    let findings = findings.clone();
     let votes = votes.clone();
     let lease = lease.clone();
     let refusals = Arc::default();
     let voter_logs = VoterLogs::default();
-    NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs, log: log.progress() }
+    NetworkFactory { peers, outgoing, refusals, acknowledged, findings, votes, lease, voter_logs, log: log.progress() }
 }
 
 async fn start_openraft(

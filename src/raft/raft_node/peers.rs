@@ -1,7 +1,6 @@
-//! What this node has learned about other members: new addresses, rejected messages and lost entries.
+//! What this node has learned about other members: new addresses and rejected messages.
 
 use super::RaftNode;
-use crate::raft::rollback::lost_entries::LostEntries;
 use crate::types::{ClusterId, NodeId};
 
 impl RaftNode {
@@ -27,16 +26,5 @@ impl RaftNode {
     /// Another cluster that has recently called this node as one of its members.
     pub(crate) fn calling_cluster(&self) -> Option<ClusterId> {
         self.0.server.refusals.recent_foreign_cluster()
-    }
-
-    /// Current members that lost entries which they had acknowledged to this node as leader, since it started.
-    #[must_use]
-    pub fn lost_entries(&self) -> Vec<LostEntries> {
-        let lost = self.0.acknowledged.lost_entries();
-        if lost.is_empty() {
-            return lost;
-        }
-        let members = self.roster().members;
-        lost.into_iter().filter(|one| members.contains_key(&one.id)).collect()
     }
 }

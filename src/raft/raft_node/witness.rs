@@ -11,7 +11,6 @@ use crate::clock;
 use crate::raft::membership::change::Roster;
 use crate::raft::peer::messages::{Request, Response};
 use crate::raft::peer::peers::{Peers, unexpected};
-use crate::raft::types::LogId;
 use crate::raft::witness::objects::WitnessStores;
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};
 use crate::raft::witness::state::StopPhase;
@@ -76,32 +75,6 @@ impl RaftNode {
     /// Whether the witness's store can be read and written now. Also updates [`Self::witness_report`].
     pub(crate) async fn probe_witness(&self, witness: NodeId) -> bool {
         self.peers().witness.probe(witness).await
-    }
-
-    /// What in the witness's record shows that this member was rolled back.
-    pub(crate) fn rollback_evidence(&self) -> Option<String> {
-        self.peers().witness.rollback_evidence()
-    }
-
-    /// An entry that the witness's record required, and that this node lacked while it led.
-    pub(crate) fn lost_floor(&self) -> Option<LogPosition> {
-        *self.peers().witness.lost_floor.lock()
-    }
-
-    /// A leader that this node has rejected, and the committed entry that it lacks.
-    pub(crate) fn forked_leader(&self) -> Option<(NodeId, LogPosition)> {
-        self.0.server.forked_leader.get()
-    }
-
-    /// Returns a check of whether the leader's log has matched this node's applied entries since this call.
-    pub(crate) fn watch_log_match(&self) -> impl Fn() -> bool {
-        let before = self.0.server.forked_leader.matches();
-        move || {
-            let leadership = &self.0.leadership;
-            let applied = self.applied().borrow().position.map(LogId::from);
-            let leads = leadership.leads() && applied.is_some_and(|id| id.leader_id == leadership.vote().leader_id);
-            self.forked_leader().is_none() && (leads || self.0.server.forked_leader.matches() > before)
-        }
     }
 
     /// Lets the data voters elect a leader that lacks this entry, if it is the floor in the witness's record.

@@ -32,6 +32,7 @@ use crate::raft::peer::peers::{PeerError, Peers, unexpected};
 use crate::raft::peer::rejections::Rejections;
 use crate::raft::peer::wire;
 use crate::raft::read::lease::ReadLease;
+use crate::raft::rollback::findings::{Action, Findings};
 use crate::raft::rollback::lost_entries::AckTracker;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::raft::witness::adapter::{self, WitnessClient};
@@ -48,6 +49,7 @@ pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) outgoing: Arc<OutgoingTransfers>,
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) acknowledged: Arc<AckTracker>,
+    pub(in crate::raft) findings: Arc<Findings>,
     pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) lease: ReadLease,
     pub(in crate::raft) voter_logs: VoterLogs,
@@ -67,6 +69,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             was_stranded: AtomicBool::new(false),
             refusals: self.refusals.clone(),
             acknowledged: self.acknowledged.clone(),
+            findings: self.findings.clone(),
             votes: self.votes.clone(),
             lease: self.lease.clone(),
             voter_logs: self.voter_logs.clone(),
@@ -95,6 +98,7 @@ pub(in crate::raft) struct PeerClient {
     outgoing: Arc<OutgoingTransfers>,
     /// Whether an append was abandoned as stranded (`contacts`) since the member last responded to an append.
     was_stranded: AtomicBool,
+    findings: Arc<Findings>,
     votes: VoteGate,
     lease: ReadLease,
     voter_logs: VoterLogs,
@@ -259,7 +263,7 @@ impl PeerClient {
     }
 
     fn check_log_ids(&self) -> Result<(), PeerError> {
-        if self.votes.has_reused_ids() {
+        if self.findings.forbids(Action::Campaign) {
             return Err(PeerError::Refused("not sent: another history has reused this log's ids".into()));
         }
         Ok(())

@@ -317,11 +317,13 @@ mod tests {
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
         let refusals = Default::default();
         let acknowledged = Default::default();
+        let findings = Default::default();
         let votes = Default::default();
         let lease = Default::default();
         let voter_logs = Default::default();
         let log = Default::default();
-        let mut network = NetworkFactory { peers, outgoing, refusals, acknowledged, votes, lease, voter_logs, log };
+        let mut network =
+            NetworkFactory { peers, outgoing, refusals, acknowledged, findings, votes, lease, voter_logs, log };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
         let taken = |answer: Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();

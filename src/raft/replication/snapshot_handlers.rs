@@ -13,6 +13,7 @@ use crate::host;
 use crate::host::background;
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::peer::server::PeerServer;
+use crate::raft::rollback::findings::Action;
 use crate::raft::store::membership::as_openraft;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
@@ -118,7 +119,8 @@ impl PeerServer {
     /// not committed that entry. No leader after `committed_by` has committed the snapshot.
     pub(in crate::raft) fn vote_for_install(&self, last: LogId, committed_by: Option<LeaderId>) -> Option<Vote> {
         let vote = self.leadership.vote();
-        let is_follower = vote.committed && vote.leader_id.node_id != self.me && self.forked_leader.get().is_none();
+        let may_follow = !self.leadership.findings.forbids(Action::Follow);
+        let is_follower = vote.committed && vote.leader_id.node_id != self.me && may_follow;
         // A leader has all that was committed before it. It may lack an old entry that a later leader has committed.
         let is_older = last.leader_id < vote.leader_id && committed_by.is_some_and(|leader| leader <= vote.leader_id);
         let has_entry = last.leader_id == vote.leader_id || is_older;

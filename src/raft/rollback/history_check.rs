@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{AppendError, AppendResult};
 
-use super::forked_leader::{FILE, Fork};
+use super::findings::Fork;
 use crate::raft::log_store::READ_BYTES_MAX;
 use crate::raft::peer::messages::{Request, Response};
 use crate::raft::peer::server::PeerServer;
@@ -74,7 +74,7 @@ impl PeerServer {
     /// Records that the leader's log matches this node's up to `last`.
     pub(in crate::raft) fn note_match(&self, last: Option<LogId>) {
         if last >= self.last_applied() {
-            self.forked_leader.matches.fetch_add(1, Ordering::Relaxed);
+            self.log_matches.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -86,7 +86,7 @@ impl PeerServer {
             let own_vote = self.leadership.vote().leader_id;
             rpc.leader_commit.take_if(|commit| !is_trusted(*commit, sender, own_vote));
         }
-        let mut known = *self.forked_leader.fork.lock();
+        let mut known = self.leadership.findings.fork();
         let has_won = |fork: &Fork| self.last_applied().is_some_and(|applied| applied.leader_id > fork.leader);
         if known.take_if(|fork| !fork.is_id_reused && has_won(fork)).is_some() {
             self.set_fork(None).await;
@@ -156,12 +156,10 @@ impl PeerServer {
     }
 
     async fn set_fork(&self, fork: Option<Fork>) {
-        *self.forked_leader.fork.lock() = fork;
-        self.leadership.set_forked(fork.is_some());
-        self.votes.set_reused_ids(self.forked_leader.is_id_reused());
-        if let Err(error) = self.forked_leader.save().await {
-            tracing::error!(file = FILE, %error, "can't record whether the leader's history differs from this node's");
-        }
+        let findings = &self.leadership.findings;
+        findings.set_fork(fork);
+        self.leadership.announce_change();
+        findings.save_fork().await;
     }
 }
 

@@ -9,35 +9,24 @@
 //! count. Each member is logged once.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
+use super::findings::{Findings, LostEntries};
 use crate::clock;
 use crate::raft::peer::wire::AppendResponse;
 use crate::raft::types::{LogId, Vote};
-use crate::types::{LogIndex, NodeId, WallTime};
+use crate::types::{LogIndex, NodeId};
 
-/// A member that has lost entries which it had acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LostEntries {
-    /// The member's id.
-    pub id: NodeId,
-    /// The last entry that it had acknowledged.
-    pub acknowledged: LogIndex,
-    /// An entry that it does not have any more.
-    pub missing: LogIndex,
-    /// When this node first detected the loss, since it started.
-    pub since: WallTime,
-}
-
-/// What each member has acknowledged to this leader, and which members have lost some of it.
+/// What each member has acknowledged to this leader.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct AckTracker {
     /// By member: the leader's vote, and the last entry that the member has acknowledged under it.
     upto: Mutex<BTreeMap<NodeId, (Vote, LogId)>>,
-    lost_entries: Mutex<BTreeMap<NodeId, LostEntries>>,
+    findings: Arc<Findings>,
     found: Counter,
 }
 
@@ -53,8 +42,8 @@ pub(in crate::raft) struct PendingAppend {
 }
 
 impl AckTracker {
-    pub(in crate::raft) fn register(registry: &mut Registry) -> Self {
-        let this = Self::default();
+    pub(in crate::raft) fn register(registry: &mut Registry, findings: Arc<Findings>) -> Self {
+        let this = Self { findings, ..Self::default() };
         let help = "Times a member was found to have lost entries that it had acknowledged to this node";
         registry.register("raft_acknowledged_lost", help, this.found.clone());
         this
@@ -116,14 +105,7 @@ impl AckTracker {
             "a member has lost entries that it had acknowledged; resending them, but its disk is unreliable: \
              replace the member"
         );
-        let mut lost_entries = self.lost_entries.lock();
-        let since = lost_entries.get(&id).map_or_else(clock::wall, |before| before.since);
-        lost_entries.insert(id, LostEntries { id, acknowledged, missing, since });
-    }
-
-    /// The losses detected since this node started.
-    pub(in crate::raft) fn lost_entries(&self) -> Vec<LostEntries> {
-        self.lost_entries.lock().values().copied().collect()
+        self.findings.report_lost_entries(LostEntries { id, acknowledged, missing, since: clock::wall() });
     }
 }
 
@@ -149,20 +131,20 @@ mod tests {
         let begin_append = |term, prev, last| acknowledged.begin_append(OTHER, vote(term), id(prev), id(last));
         let conflict = AppendResponse::Conflict;
         acknowledged.record_response(&begin_append(1, 9, 9), &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "the leader is searching for the member's last entry");
+        assert_eq!(acknowledged.findings.lost_entries(), [], "the leader is searching for the member's last entry");
         let early = begin_append(1, 7, 7);
         acknowledged.record_response(&begin_append(1, 5, 8), &AppendResponse::Success);
         acknowledged.record_response(&early, &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "the append was sent before the acknowledgement");
+        assert_eq!(acknowledged.findings.lost_entries(), [], "the append was sent before the acknowledgement");
         acknowledged.record_response(&begin_append(1, 9, 9), &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "the conflict is after the acknowledged entries");
+        assert_eq!(acknowledged.findings.lost_entries(), [], "the conflict is after the acknowledged entries");
         acknowledged.record_response(&begin_append(2, 8, 8), &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "another leader may have removed it in between");
+        assert_eq!(acknowledged.findings.lost_entries(), [], "another leader may have removed it in between");
         let first = begin_append(1, 8, 8);
         let second = begin_append(1, 8, 9);
         acknowledged.record_response(&first, &conflict);
         acknowledged.record_response(&second, &conflict);
-        let reported = acknowledged.lost_entries();
+        let reported = acknowledged.findings.lost_entries();
         assert_eq!(
             (reported.len(), reported[0].id, reported[0].acknowledged.get(), reported[0].missing.get()),
             (1, OTHER, 8, 8)

@@ -9,12 +9,13 @@ use std::time::Duration;
 use openraft::raft::VoteRequest;
 
 use super::record::Record;
-use super::rollback::{LocalState, Rollback};
+use super::rollback::LocalState;
 use super::series::{Series, Version};
 use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::{is_voter, voters};
+use crate::raft::rollback::findings::{Action, Rollback};
 use crate::raft::types::{LeaderId, LogId, Vote};
 use crate::types::{NodeId, Term};
 
@@ -56,7 +57,7 @@ pub(in crate::raft) fn has_witness_vote(node: &Failover) -> bool {
     let series = state.series.lock().1.upgrade().filter(|series| series.report().is_reachable());
     let Some(Version { record, .. }) = series.and_then(|series| series.cached()) else { return false };
     let local = local_state(node);
-    let earlier = state.rollback.lock().clone().filter(|known| known.is_certain);
+    let earlier = node.leadership.findings.rollback().filter(|known| known.is_certain);
     let is_intact = earlier.into_iter().chain(Rollback::find(&record, &local)).all(|found| found.is_repaired(&local));
     is_intact && record.trusts(local.me) && record.accepts(local.last)
 }
@@ -64,13 +65,11 @@ pub(in crate::raft) fn has_witness_vote(node: &Failover) -> bool {
 /// Whether this record or an earlier one shows that this member has lost data, which it has not received again.
 pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
     let local = local_state(node);
-    // Certain evidence is kept, because a later term or a later record would hide it.
-    let mut known = node.peers.witness.rollback.lock();
-    known.take_if(|known| !known.is_certain);
-    if known.is_none() && !record.floor.is_some_and(|floor| node.peers.witness.ignores(floor)) {
-        *known = Rollback::find(record, &local);
-    }
-    known.as_ref().is_some_and(|known| !known.is_repaired(&local))
+    let is_ignored = record.floor.is_some_and(|floor| node.peers.witness.ignores(floor));
+    let found = if is_ignored { None } else { Rollback::find(record, &local) };
+    let findings = &node.leadership.findings;
+    findings.report_rollback(found, |rollback| rollback.is_repaired(&local));
+    findings.forbids(Action::UseWitness)
 }
 
 impl Candidate<'_> {

@@ -10,7 +10,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
 use super::candidate::{adopt_term, is_rolled_back};
-use super::lost_floor;
 use super::progress::{Decision, ProgressTracker, Sample};
 use super::series::{Series, Version};
 use super::state::{Engagement, StopPhase, WitnessState};
@@ -19,7 +18,7 @@ use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::membership::quorum::voters;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
-use crate::types::NodeId;
+use crate::types::{LogPosition, NodeId};
 
 /// How often the floor follows the log during an engagement. Each time adds an object.
 const FLOOR_INTERVAL: Duration = Duration::from_mins(10);
@@ -144,10 +143,16 @@ impl WitnessLeader<'_> {
         if let Some(floor) = newest.record.floor.map(LogId::from) {
             let is_lost = floor.leader_id < self.vote.leader_id && (self.lacked_at_election)(floor);
             if is_lost || self.has_led_before_as(floor.leader_id) {
-                lost_floor::record(self.node, floor.into()).await;
+                self.report_lost_floor(floor.into()).await;
             }
         }
         Some(newest)
+    }
+
+    async fn report_lost_floor(&self, floor: LogPosition) {
+        if !self.state().ignores(floor) {
+            self.node.leadership.findings.clone().report_lost_floor(floor).await;
+        }
     }
 
     /// Whether a floor of this leader is from before a rollback. Otherwise no member leads in one term twice.
@@ -199,7 +204,7 @@ impl WitnessLeader<'_> {
     async fn write_vote(&self) -> Option<()> {
         let floor_leader = self.series.cached()?.record.floor.map(|floor| LogId::from(floor).leader_id);
         if floor_leader.is_some_and(|leader| self.has_led_before_as(leader)) {
-            lost_floor::record(self.node, self.series.cached()?.record.floor?).await;
+            self.report_lost_floor(self.series.cached()?.record.floor?).await;
         }
         if floor_leader < Some(self.vote.leader_id)
             && let Some(entry) = self.higher_floor(&[self.node.peers.me].into())

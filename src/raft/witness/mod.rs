@@ -9,7 +9,6 @@ pub(super) mod candidate;
 mod fence;
 mod highest;
 mod leader;
-mod lost_floor;
 pub(super) mod objects;
 mod progress;
 pub(super) mod record;

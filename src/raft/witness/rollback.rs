@@ -1,7 +1,8 @@
 //! Finds evidence in the witness's record that this member's disk was rolled back, as by a VM snapshot (W11).
 
 use super::record::Record;
-use crate::raft::types::{LeaderId, LogId};
+use crate::raft::rollback::findings::Rollback;
+use crate::raft::types::LogId;
 use crate::types::{NodeId, Term};
 
 /// What a member has on disk. Read it after the record, or the record may just be newer.
@@ -11,16 +12,6 @@ pub(super) struct LocalState {
     pub(super) last: Option<LogId>,
     /// Whether the data voters have no quorum without this member.
     pub(super) is_in_every_quorum: bool,
-}
-
-/// Evidence of a rollback.
-#[derive(Debug, Clone)]
-pub(super) struct Rollback {
-    pub(super) evidence: String,
-    /// `false` if a change of the membership that this member has missed would explain the evidence too.
-    pub(super) is_certain: bool,
-    /// The record's vote at that time.
-    vote: LeaderId,
 }
 
 impl Rollback {
@@ -55,6 +46,7 @@ impl Rollback {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::types::LeaderId;
 
     fn entry(term: u64, leader: u64, index: u64) -> LogId {
         LogId { leader_id: LeaderId { term: Term::new(term), node_id: NodeId::new(leader) }, index }

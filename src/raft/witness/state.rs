@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::objects::WitnessStores;
 use super::record::{Record, WitnessLocation, WitnessReport};
-use super::rollback::Rollback;
 use super::series::Series;
 use crate::clock::{self, Instant};
 use crate::latest_value;
@@ -55,14 +54,10 @@ pub(in crate::raft) struct WitnessState {
     pub(super) voters: latest_value::Sender<BTreeMap<NodeId, LeaderId>>,
     /// The witness that last voted for this node, and the record of that vote.
     pub(super) granted_vote: Mutex<Option<(NodeId, Record)>>,
-    /// The evidence that this member was rolled back. Certain evidence stays.
-    pub(super) rollback: Mutex<Option<Rollback>>,
-    /// A floor that this node's log lacked while it led. It was elected while the store could not be read.
-    pub(in crate::raft) lost_floor: Mutex<Option<LogPosition>>,
     /// The floor whose loss the operator has accepted.
     pub(in crate::raft) ignored_floor: OnceLock<LogPosition>,
-    /// Whether this member needs a leader, and that evidence keeps it from asking for the vote.
-    pub(super) is_barred: AtomicBool,
+    /// Whether this member needs a leader, and a rollback keeps it from asking for the vote.
+    pub(in crate::raft) is_barred: AtomicBool,
     /// The last notice of each member that is stopping, and whether it may stop.
     stop_notices: Mutex<BTreeMap<NodeId, (Instant, bool)>>,
 }
@@ -117,17 +112,6 @@ impl WitnessState {
     pub(in crate::raft) fn bars_vote(&self, request: &VoteRequest, membership: &StoredMembership) -> bool {
         WitnessLocation::of(membership).is_some_and(|(witness, _)| self.series_of(witness).is_none())
             || self.is_below_floor(request)
-    }
-
-    /// What shows that this member was rolled back.
-    pub(in crate::raft) fn rollback_evidence(&self) -> Option<String> {
-        let Rollback { evidence, is_certain, .. } = self.rollback.lock().clone()?;
-        if is_certain {
-            return Some(evidence);
-        }
-        self.is_barred
-            .load(Ordering::Relaxed)
-            .then(|| format!("{evidence} (unless the voters were changed without it)"))
     }
 
     /// Whether the newest record that this node has seen is an engagement.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::candidate::Candidate;
 use super::highest;
 use super::leader::WitnessLeader;
-use super::lost_floor;
 use super::record::WitnessLocation;
 use super::series::Series;
 use super::state::StopPhase;
@@ -33,7 +32,6 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 pub(in crate::raft) async fn run(node: Failover) {
     let node = &node;
     let state = &node.peers.witness;
-    lost_floor::load(node);
     let Ok(Some(stores)) = state.stores.subscribe().wait_for(Option::is_some).await else { return };
     let current = || WitnessLocation::of(&node.leadership.membership());
     restart_on_change(&node.leadership, current, |(witness, location)| {

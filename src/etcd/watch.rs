@@ -79,13 +79,15 @@ pub(super) fn resumable(mut error: Error) -> Error {
 enum Refusal {
     /// Only this watch is rejected. The stream stays open.
     Reason(String),
+    /// Like [`Self::Reason`], and the denial is audited.
+    Denied,
     EndsStream(Error),
 }
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         match error.code {
-            Code::PermissionDenied => Self::Reason(PERMISSION_DENIED.to_owned()),
+            Code::PermissionDenied => Self::Denied,
             Code::ResourceExhausted => Self::Reason(error.message.into_owned()),
             _ => Self::EndsStream(error),
         }
@@ -178,11 +180,13 @@ impl Session {
     }
 
     fn send_canceled(&mut self, id: i64, created: bool, cancel_reason: String) {
-        if cancel_reason == PERMISSION_DENIED {
-            self.call.record_denial();
-        }
         let response = WatchResponse { created, canceled: true, cancel_reason, ..WatchResponse::default() };
         self.send(id, self.call.service.revision(), response);
+    }
+
+    fn send_denied(&mut self, id: i64, created: bool) {
+        self.call.record_denial();
+        self.send_canceled(id, created, PERMISSION_DENIED.to_owned());
     }
 
     fn enqueue(&mut self, request: Result<WatchRequest, Error>) {
@@ -222,6 +226,7 @@ impl Session {
         match outcome {
             Ok(()) => {}
             Err(Refusal::Reason(reason)) => self.send_canceled(NO_WATCH, true, reason),
+            Err(Refusal::Denied) => self.send_denied(NO_WATCH, true),
             Err(Refusal::EndsStream(error)) => return Err(error),
         }
         for _ in 0..REQUEST_BUDGET {
@@ -312,7 +317,7 @@ impl Session {
                 let response = WatchResponse { canceled: true, compact_revision, ..WatchResponse::default() };
                 return self.send(id, Revision::ZERO, response);
             }
-            EndReason::Denied => PERMISSION_DENIED.to_owned(),
+            EndReason::Denied => return self.send_denied(id, false),
             EndReason::PreviousTooLarge(revision) => format!(
                 "quorate: the previous values of revision {revision} are too large to send; list the keys again, or watch without prev_kv"
             ),

@@ -14,11 +14,15 @@ const UNPACKED_BYTES_MAX: u64 = 512 << 20;
 
 pub(super) const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
-/// The first bytes of files that can't be imported, and what to do instead.
-const UNSUPPORTED: &[(&[u8], &str)] = &[
+/// The first bytes of files that are for `quorate restore`, and what to do with them.
+const BACKUPS: &[(&[u8], &str)] = &[
     (b"\x89QSN", "this is a Quorate snapshot; use 'quorate restore', with --prefix to restore into a running cluster"),
     (b"\x89QLG", "this is a log segment of a Quorate archive; use 'quorate restore' with the archive's URL"),
     (b"age-encryption.org/", "this file is encrypted with age; decrypt it, or use 'quorate restore' if it is a backup"),
+];
+
+/// The first bytes of other files that can't be imported, and what to do instead.
+const UNSUPPORTED: &[(&[u8], &str)] = &[
     (b"PK\x03\x04", "this is a workbook (.xlsx, .ods) or a zip archive; save the sheet as CSV, or unzip the archive"),
     (b"\xd0\xcf\x11\xe0", "this is an Excel workbook (.xls); save the sheet as CSV"),
     (b"\x28\xb5\x2f\xfd", "this file is compressed with zstd; use 'zstd -dc FILE | quorate import -'"),
@@ -67,16 +71,29 @@ fn gunzip(bytes: &[u8], bytes_max: u64) -> Result<Vec<u8>, String> {
     Ok(unpacked)
 }
 
-pub(super) fn unsupported(bytes: &[u8]) -> Option<&'static str> {
-    // A tar archive begins with a file name that is padded with zeros.
-    if bytes.get(257..262) == Some(b"ustar") && bytes[99] == 0 {
+/// What to do with a backup of Quorate; `None` for any other file.
+pub(super) fn backup_advice(bytes: &[u8]) -> Option<&'static str> {
+    advice_in(BACKUPS, bytes).filter(|_| !is_tar(bytes))
+}
+
+fn advice_in(table: &[(&[u8], &'static str)], bytes: &[u8]) -> Option<&'static str> {
+    table.iter().find(|(magic, _)| bytes.starts_with(magic)).map(|(_, advice)| *advice)
+}
+
+/// A tar archive begins with a file name that is padded with zeros.
+fn is_tar(bytes: &[u8]) -> bool {
+    bytes.get(257..262) == Some(b"ustar") && bytes[99] == 0
+}
+
+fn unsupported(bytes: &[u8]) -> Option<&'static str> {
+    if is_tar(bytes) {
         return Some(if bytes.starts_with(b"meta.json\0") {
             "this is a Consul snapshot; load it with 'consul snapshot restore', then use 'consul kv export | quorate import -'"
         } else {
             "this is a tar archive; unpack it, and import the folder"
         });
     }
-    UNSUPPORTED.iter().find(|(magic, _)| bytes.starts_with(magic)).map(|(_, advice)| *advice)
+    advice_in(BACKUPS, bytes).or_else(|| advice_in(UNSUPPORTED, bytes))
 }
 
 #[cfg(test)]

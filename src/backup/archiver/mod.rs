@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 
-pub(crate) use rollback::ROLLED_BACK;
 pub use source::{AppliedState, LogSource, SourceError, SourceSnapshot};
+pub(crate) use status::BrokenCause;
 pub use status::{
     ArchiveLoss, ArchivedPosition, ArchiverFailure, ArchiverHandle, ArchiverStatus, EXPOSURE_BUCKETS, Gap,
     SnapshotStatus, UploadStats,
@@ -267,9 +267,11 @@ impl<S: LogSource> Archiver<S> {
 
     fn record_failure(&self, error: &AttemptError) {
         let (lost, broken) = match error {
-            AttemptError::Archive(ArchiveError::Chain(error)) => (error.is_loss(), error.is_unreadable()),
-            AttemptError::Archive(_) => (false, false),
-            AttemptError::RolledBack(_) => (false, true),
+            AttemptError::Archive(ArchiveError::Chain(error)) => {
+                (error.is_loss(), error.is_unreadable().then_some(BrokenCause::Unreadable))
+            }
+            AttemptError::Archive(_) => (false, None),
+            AttemptError::RolledBack(_) => (false, Some(BrokenCause::RolledBack)),
         };
         let backup = &self.context.settings.name;
         let error = error.to_string();
@@ -287,9 +289,8 @@ impl<S: LogSource> Archiver<S> {
                 status.full = None;
                 status.covered_at = None;
             }
-            if broken {
-                let since = status.broken.take().map_or_else(clock::wall, |broken| broken.since);
-                status.broken = Some(ArchiverFailure { since, error: error.clone() });
+            if let Some(cause) = broken {
+                self.handle.mark_broken(status, cause, error.clone());
             }
             status.full_under_way = false;
             status.errors += 1;

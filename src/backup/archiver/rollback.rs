@@ -17,8 +17,8 @@ use crate::backup::restore::point_in_time;
 use crate::host;
 use crate::types::LogPosition;
 
-/// How the error of a rolled-back cluster begins.
-pub(crate) const ROLLED_BACK: &str = "the cluster's data was rolled back to an earlier copy";
+/// How the error of a rolled-back cluster begins. A file without these words is corrupt.
+const ROLLED_BACK: &str = "the cluster's data was rolled back to an earlier copy";
 
 /// How much of the log is read at a time.
 const READ_BYTES: u64 = 1 << 20;

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::Notify;
 
@@ -41,6 +42,15 @@ pub struct ArchiverFailure {
     pub since: WallTime,
     /// The most recent error.
     pub error: String,
+}
+
+/// Why an archive can't be continued.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BrokenCause {
+    /// Its chain of manifests can't be read.
+    Unreadable,
+    /// It has entries that the cluster lacks.
+    RolledBack,
 }
 
 /// Entries that were removed from the log before they were archived.
@@ -128,6 +138,9 @@ impl ArchiverStatus {
 #[derive(Debug)]
 pub struct ArchiverHandle {
     status: latest_value::Sender<ArchiverStatus>,
+    /// The cause of the last [`ArchiverStatus::broken`], whose released type has no field for it. It is used only while
+    /// `status` is locked.
+    broken_cause: Mutex<BrokenCause>,
     notify: Notify,
     /// The highest revision that an off-site write is waiting for.
     wanted: AtomicU64,
@@ -151,13 +164,27 @@ impl ArchiverHandle {
     pub fn new(exposure: Histogram) -> Self {
         let status = latest_value::Sender::default();
         let notify = Notify::new();
-        Self { status, notify, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
+        let broken_cause = Mutex::new(BrokenCause::Unreadable);
+        Self { status, broken_cause, notify, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
     }
 
     /// Subscribes to the archiver's status.
     #[must_use]
     pub fn status(&self) -> latest_value::Receiver<ArchiverStatus> {
         self.status.subscribe()
+    }
+
+    /// [`ArchiverStatus::broken`], with its cause.
+    pub(crate) fn broken(&self) -> Option<(BrokenCause, ArchiverFailure)> {
+        let status = self.status.borrow();
+        status.broken.clone().map(|failure| (*self.broken_cause.lock(), failure))
+    }
+
+    /// Sets [`ArchiverStatus::broken`] within [`Self::update_status`].
+    pub(super) fn mark_broken(&self, status: &mut ArchiverStatus, cause: BrokenCause, error: String) {
+        let since = status.broken.take().map_or_else(clock::wall, |broken| broken.since);
+        status.broken = Some(ArchiverFailure { since, error });
+        *self.broken_cause.lock() = cause;
     }
 
     /// Asks for an upload as soon as this revision is applied here, because a write is waiting for it.

@@ -15,7 +15,7 @@ use crate::etcd_proto::StoredLease;
 use crate::etcd_proto::mvccpb::KeyValue;
 use crate::migrate::Error;
 use crate::migrate::etcd_snapshot::{Database, NO_KEYS, REVISION_BYTES, is_revision_bump};
-use crate::migrate::input::{GZIP_MAGIC, unsupported};
+use crate::migrate::input::{GZIP_MAGIC, backup_advice};
 use crate::state::snapshot::EmbeddedSnapshot;
 
 /// Enough of a file's start to detect its format.
@@ -74,7 +74,7 @@ impl SnapshotInput {
             (head, stream) = peek(MultiGzDecoder::new(stream)).map_err(unreadable)?;
         }
         if !bbolt::is_database(&head) {
-            let advice = unsupported(&head).filter(|advice| advice.contains("quorate restore")).unwrap_or(
+            let advice = backup_advice(&head).unwrap_or(
                 "this is not an etcd snapshot; give a file from 'etcdctl snapshot save', as it is or compressed with \
                  gzip, or use 'quorate import' for other formats",
             );

@@ -65,8 +65,7 @@ impl WitnessAlarms {
 
         let is_overdue = self.failing_since.is_some_and(|since| since.elapsed() >= FAILING_MAX);
         // A learner needs the store only once it is promoted.
-        let error = report.error.as_ref().filter(|_| is_overdue && raft.roster().voters.contains(&raft.id()));
-        let error = error.filter(|error| *error != WitnessReport::ROLLED_BACK);
+        let error = report.store_error().filter(|_| is_overdue && raft.roster().voters.contains(&raft.id()));
         let engaged = (!report.replicas.is_empty()).then(|| engaged(raft, &report, has_leader));
         let causes = error.map(unreachable).into_iter().chain(engaged).map(|cause| ("witness".to_owned(), cause));
         causes.chain(rolled_back(raft, has_leader)).chain(forked_leader(raft).or_else(|| lost_floor(raft))).collect()
@@ -150,7 +149,7 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
             format!("new writes may be stored only on {names}; if that site fails, there is no failover"),
             if members.keys().all(|id| report.replicas.contains(id)) {
                 "add members in the other site, or run 'quorate member remove witness'"
-            } else if report.error.as_ref().is_some_and(|error| error != WitnessReport::ROLLED_BACK) {
+            } else if report.store_error().is_some() {
                 "bring back any member that is down, and repair or replace the witness; redundancy needs both"
             } else {
                 "start the other members, repair the link to them, or replace them; redundancy then returns by itself"
@@ -172,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_witness_that_cannot_be_read_is_not_reported_as_on_standby() {
-        let unread = WitnessReport { error: Some("timeout".to_owned()), ..WitnessReport::default() };
+        let unread = WitnessReport { error: Some("timeout".to_owned().into()), ..WitnessReport::default() };
         assert_eq!([is_engaged(&unread, false), is_engaged(&unread, true)], [None, None]);
         let outdated = WitnessReport { number: Some(1), ..unread };
         assert_eq!([is_engaged(&outdated, false), is_engaged(&outdated, true)], [None, Some(false)]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::declared::{IdleReason, IdleTarget};
 use super::messages::ArchivingFailure;
 use super::target::BackupTarget;
-use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, Gap, ROLLED_BACK};
+use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, BrokenCause, Gap};
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
@@ -95,7 +95,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
             action: "keep the object store reachable, or let the nodes keep more log (--snapshot-log-bytes)",
         });
     }
-    causes.extend(broken_or_lost(status.broken.as_ref(), status.lost.as_ref(), &target.url));
+    causes.extend(broken_or_lost(target.handle.broken().as_ref(), status.lost.as_ref(), &target.url));
     let bound = BEHIND_MAX.max(settings.flush_interval * BEHIND_FLUSHES_MAX);
     if let Some(rpo) = rpo.filter(|rpo| settings.log && *rpo > bound) {
         causes.push(Cause {
@@ -128,8 +128,12 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
 }
 
 /// The alarm for an archive that is unreadable, or has lost objects.
-fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, url: &str) -> Option<Cause> {
-    if let Some(ArchiverFailure { since, error }) = broken.filter(|broken| broken.error.starts_with(ROLLED_BACK)) {
+fn broken_or_lost(
+    broken: Option<&(BrokenCause, ArchiverFailure)>,
+    lost: Option<&ArchiveLoss>,
+    url: &str,
+) -> Option<Cause> {
+    if let Some((BrokenCause::RolledBack, ArchiverFailure { since, error })) = broken {
         return Some(Cause {
             name: "backup_broken",
             since: Some(*since),
@@ -139,7 +143,7 @@ fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, 
                      instead, archive to another prefix",
         });
     }
-    if let Some(ArchiverFailure { since, error }) = broken {
+    if let Some((BrokenCause::Unreadable, ArchiverFailure { since, error })) = broken {
         return Some(Cause {
             name: "backup_broken",
             since: Some(*since),
@@ -250,9 +254,12 @@ mod tests {
         let alarm = |broken, lost| {
             broken_or_lost(broken, lost, "file:///b").map(|cause| (cause.name, cause.since, cause.action))
         };
-        let (name, since, action) = alarm(Some(&failing), Some(&lost)).unwrap();
+        let unreadable = (BrokenCause::Unreadable, failing.clone());
+        let (name, since, action) = alarm(Some(&unreadable), Some(&lost)).unwrap();
         assert_eq!((name, since), ("backup_broken", Some(failing.since)), "active for as long as the chain is broken");
         assert!(action.contains("put that manifest back") && action.contains("another prefix"), "{action}");
+        let rolled_back = (BrokenCause::RolledBack, failing.clone());
+        assert!(alarm(Some(&rolled_back), None).unwrap().2.contains("quorate restore"));
         assert_eq!(alarm(None, Some(&lost)).unwrap().0, "backup_lost");
         assert_eq!(alarm(None, Some(&ArchiveLoss { since: days_ago(2), ..lost.clone() })), None);
     }

@@ -9,8 +9,9 @@
 
 use std::time::Duration;
 
+use super::conflict::was_removed;
 use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve};
-use super::{Change, ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember, WAS_REMOVED};
+use super::{Change, ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
 use crate::node::datadir::directory::Identity;
@@ -166,10 +167,7 @@ impl Membership {
             Response::Identified { identity, .. } if roster.members.contains_key(&identity.id) => {
                 Ok(ProbedNode::Current(identity.id))
             }
-            Response::Identified { identity, initialized: true, .. } => conflict(format!(
-                "{name} was member {} {WAS_REMOVED}; ids are never reused, so give it an empty directory",
-                identity.id
-            )),
+            Response::Identified { identity, initialized: true, .. } => conflict(was_removed(name, identity.id)),
             Response::Identified { member, identity, .. } => Ok(ProbedNode::Known(member, identity.id)),
             Response::Refused(why) => conflict(why),
             Response::EtcdOrigin(_) => conflict(UNEXPECTED.into()),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use super::conflict::ConflictKind;
 use super::joining::{REQUEST_TIMEOUT, request_through};
 use super::quorums::majority;
 use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, Membership};
@@ -170,7 +171,7 @@ impl Membership {
             }
             let asked = request_through(&*self.peers.transport, address, Some(self.peers.cluster), change).await;
             result = match asked {
-                Ok(Err(error)) if error.is_from_other_cluster() => {
+                Ok(Err(error)) if ConflictKind::of(&error) == Some(ConflictKind::OtherCluster) => {
                     Err(MemberError::Unreachable(format!("{address}: {error}")))
                 }
                 Ok(result) => result,

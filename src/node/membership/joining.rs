@@ -10,9 +10,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::conflict::ConflictKind;
 use super::{
-    Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, WAS_REMOVED,
-    describe_decode_error,
+    Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, describe_decode_error,
 };
 use crate::clock;
 use crate::node::lifecycle::bootstrap::{BootstrapError, LocalIdentity};
@@ -48,19 +48,36 @@ impl Join {
     }
 }
 
+/// Why a node has not joined. Each variant holds a [`BootstrapError::NotTaken`].
+#[derive(Debug, thiserror::Error)]
+pub(in crate::node) enum JoinError {
+    /// The leader has refused the node's id, because that member was removed.
+    #[error(transparent)]
+    Removed(BootstrapError),
+    /// Any other failure. It can be transient: a stale name may have led this node's request, or the leader's probe, to
+    /// the wrong node.
+    #[error(transparent)]
+    Other(BootstrapError),
+}
+
+impl From<JoinError> for BootstrapError {
+    fn from(error: JoinError) -> Self {
+        let (JoinError::Removed(error) | JoinError::Other(error)) = error;
+        error
+    }
+}
+
 /// Asks to join until the node is added, or until `timeout` if there is one. If a request is refused, the next one in
 /// `requests` is tried.
-///
-/// # Errors
-/// [`BootstrapError::NotTaken`].
 pub(in crate::node) async fn join(
     local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     requests: &[Join],
     timeout: Option<Duration>,
-) -> Result<(), BootstrapError> {
+) -> Result<(), JoinError> {
     let had_identity = local.identity().is_some();
-    let not_joined = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
+    let not_taken = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
+    let not_joined = |why: String| JoinError::Other(not_taken(why));
     let [join, others @ ..] = requests else { return Err(not_joined("it knows no other member".into())) };
     let until = timeout.map(|timeout| clock::now() + timeout);
     for attempt in 1_u32.. {
@@ -74,13 +91,16 @@ pub(in crate::node) async fn join(
                     return Ok(());
                 }
                 Ok(Ok(_)) => return Err(not_joined(another_process(local))),
-                Ok(Err(error)) if error.is_from_other_cluster() && candidates > 1 => {
+                Ok(Err(error)) if ConflictKind::of(&error) == Some(ConflictKind::OtherCluster) && candidates > 1 => {
                     candidates -= 1;
                     reasons.push(format!("{address}: {error}"));
                 }
                 Ok(Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. }))) => {
                     if others.is_empty() {
-                        return Err(not_joined(error.to_string()));
+                        return Err(match ConflictKind::of(&error) {
+                            Some(ConflictKind::Removed) => JoinError::Removed(not_taken(error.to_string())),
+                            _ => not_joined(error.to_string()),
+                        });
                     }
                     tracing::info!(%error, "asking to join as a new member");
                     return Box::pin(self::join(local, transport, others, timeout)).await;
@@ -111,12 +131,6 @@ pub(in crate::node) async fn join(
         tokio::time::sleep(ATTEMPT_PAUSE).await;
     }
     unreachable!("the range of attempts has no end")
-}
-
-/// Whether a failed [`join`] proves that this node was removed. Other refusals can be transient: a stale name may have
-/// led this node's request, or the leader's probe, to the wrong node.
-pub(in crate::node) fn proves_removal(refusal: &str) -> bool {
-    refusal.contains(WAS_REMOVED)
 }
 
 /// Asks the member of `cluster` at `address` once. If a request is refused, the next one in `requests` is tried.
@@ -217,7 +231,7 @@ mod tests {
         }
     }
 
-    async fn join_through(nodes: Vec<Vec<Answer>>) -> Result<(), String> {
+    async fn join_through(nodes: Vec<Vec<Answer>>) -> Result<(), JoinError> {
         let network = Network::new();
         let dir = crate::test_support::files::store_dir().unwrap();
         let addresses: Vec<String> = (0..nodes.len()).map(|number| format!("h{number}:1")).collect();
@@ -230,7 +244,7 @@ mod tests {
         let local = LocalIdentity::new(Member::default(), None, directory, Some(identity));
         let transport: Arc<dyn Transport> = Arc::new(network.endpoint("own:1"));
         let requests = [Join::returning(addresses, "n3")];
-        join(&local, &transport, &requests, Some(REQUEST_TIMEOUT)).await.map_err(|error| error.to_string())
+        join(&local, &transport, &requests, Some(REQUEST_TIMEOUT)).await
     }
 
     #[tokio::test(start_paused = true)]
@@ -242,14 +256,16 @@ mod tests {
             let added = ChangeOutcome { id: None, done: true, before, after, warnings: Vec::new(), position: None };
             vec![Err(MemberError::Busy), Ok(added)]
         };
-        assert_eq!(join_through(vec![busy_once(), foreign()]).await, Ok(()));
-        assert_eq!(join_through(vec![foreign(), busy_once()]).await, Ok(()));
+        join_through(vec![busy_once(), foreign()]).await.unwrap();
+        join_through(vec![foreign(), busy_once()]).await.unwrap();
 
         let error = join_through(vec![foreign(), foreign()]).await.unwrap_err();
+        assert!(matches!(error, JoinError::Other(_)), "{error}");
+        let error = error.to_string();
         assert!(error.contains("the request is for cluster 7, this is cluster 8"), "{error}");
-        assert!(!error.contains("Rejoining needs a majority") && !proves_removal(&error), "{error}");
+        assert!(!error.contains("Rejoining needs a majority"), "{error}");
 
-        let error = join_through(vec![foreign(), vec![Err(MemberError::NoLeader)]]).await.unwrap_err();
+        let error = join_through(vec![foreign(), vec![Err(MemberError::NoLeader)]]).await.unwrap_err().to_string();
         assert!(error.contains("run 'quorate node rejoin'"), "{error}");
     }
 
@@ -261,7 +277,7 @@ mod tests {
             ("the directory of n3 belongs to cluster 8, this is cluster 7; give it an empty one", false),
         ] {
             let error = join_through(vec![vec![Err(MemberError::Conflict(why.into()))]]).await.unwrap_err();
-            assert_eq!(proves_removal(&error), expected, "{error}");
+            assert_eq!(matches!(error, JoinError::Removed(_)), expected, "{error}");
         }
     }
 }

@@ -14,6 +14,7 @@
 
 mod adding;
 mod address_change;
+mod conflict;
 mod joining;
 mod own_entry;
 mod plan;
@@ -32,8 +33,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use self::conflict::other_cluster;
 pub use self::joining::Join;
-pub(super) use self::joining::{join, join_once, proves_removal};
+pub(super) use self::joining::{JoinError, join, join_once};
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember};
 use self::plan::{Plan, Refusal};
 pub use self::quorums::{Quorums, ZoneQuorum};
@@ -49,12 +51,6 @@ use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// The prefix by which a caller recognizes the refusal of a request for another cluster. It is unchanged since 0.2.0.
-const OTHER_CLUSTER: &str = "the request is for cluster";
-
-/// The words by which a node recognizes the refusal of its id because it was removed. They are unchanged since 0.2.0.
-const WAS_REMOVED: &str = "of this cluster and has been removed";
 
 /// The options of a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,13 +117,6 @@ pub enum MemberError {
     /// The node that received the request is not the leader.
     #[error("the node that received the request is not the leader")]
     NotLeader,
-}
-
-impl MemberError {
-    /// Whether a node of another cluster has responded. That says nothing about the request.
-    fn is_from_other_cluster(&self) -> bool {
-        matches!(self, Self::Conflict(why) if why.starts_with(OTHER_CLUSTER))
-    }
 }
 
 impl From<Refusal> for MemberError {
@@ -467,11 +456,6 @@ impl Membership {
 /// The response of a node that is starting or rejoining.
 pub(super) fn not_ready(why: &str) -> Bytes {
     ChangeRequest::encode_response(&Err(MemberError::NotReady(why.to_owned())))
-}
-
-/// The refusal of a request for another cluster.
-fn other_cluster(theirs: ClusterId, ours: ClusterId) -> String {
-    format!("{OTHER_CLUSTER} {theirs}, this is cluster {ours}; nothing was changed")
 }
 
 fn describe_decode_error(error: DecodeError) -> String {

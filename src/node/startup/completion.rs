@@ -10,7 +10,7 @@ use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::requests::JoinRequest;
 use crate::node::lifecycle::etcd_origin::EtcdOrigin;
 use crate::node::lifecycle::start_error::StartError;
-use crate::node::membership;
+use crate::node::membership::{self, JoinError};
 use crate::raft::RaftNode;
 use crate::types::NodeId;
 
@@ -33,17 +33,19 @@ impl Startup<'_> {
                 // A node that is known to have been a member only asks whether it still is one.
                 let was_member = local.was_member();
                 let requests = if was_member { &joins[..joins.len().min(1)] } else { &joins[..] };
+                let mut is_removed = false;
                 let refused = match &mut search {
                     Some(search) if !was_member => Box::pin(search.ask_again()).await.err(),
                     _ if requests.is_empty() => None,
-                    _ => membership::join(local, &context.transport, requests, None)
-                        .await
-                        .err()
-                        .map(|why| why.to_string()),
+                    _ => {
+                        let refused = membership::join(local, &context.transport, requests, None).await.err();
+                        is_removed = matches!(refused, Some(JoinError::Removed(_)));
+                        refused.map(|error| error.to_string())
+                    }
                 };
                 if let Some(error) = refused.filter(|_| !is_member()) {
                     tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
-                    if was_member && membership::proves_removal(&error) {
+                    if was_member && is_removed {
                         let _ = removal.set(error);
                     }
                 }

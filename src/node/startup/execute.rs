@@ -102,7 +102,8 @@ impl Startup<'_> {
         let Origin::Join(join) = &self.config.origin else { unreachable!("only this origin leads to a join") };
         tracing::info!(addresses = join.addresses.join(","), "asking to join the cluster");
         let _waiting = PeerWait::begin(self.context);
-        membership::join(&self.context.local, &self.context.transport, std::slice::from_ref(join), None).await?;
+        let joined = membership::join(&self.context.local, &self.context.transport, std::slice::from_ref(join), None);
+        joined.await.map_err(|error| StartError::Forming(error.into()))?;
         survey.note_identity(self.context.local.identity());
         Ok(())
     }

@@ -14,6 +14,7 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::refusal::PeerRefusal;
 use super::wire::{self, AppendResponse, VoteRequest};
 use crate::codec::shared;
 use crate::raft::health::report::HealthReport;
@@ -216,7 +217,7 @@ pub(in crate::raft) enum Response {
     /// why none was proposed, or why the outcome is unknown.
     Forward(Result<Vec<Option<Outcome>>, ForwardRefusal>),
     /// The recipient rejected the request.
-    Refused(String),
+    Refused(PeerRefusal),
     /// To [`Request::LeadershipStatus`] and [`Request::WatchLeader`].
     LeadershipStatus(LeadershipStatus),
     /// To [`Request::FlushNotice`].
@@ -343,14 +344,12 @@ pub(in crate::raft) enum MessageError {
     },
 }
 
-/// Whether an encoded response says that the request has reached another node than its recipient. Every release sends
-/// that only as the text of a [`MessageError`].
+/// Whether an encoded response says that the request has reached another node than its recipient.
 pub(in crate::raft) fn is_misdirected(response: &[u8]) -> bool {
-    const STARTS: [&str; 2] = ["the message is for node ", "the message is from cluster "];
     /// The position of [`Response::Refused`] among the variants. No other response is decoded here.
     const REFUSED: u8 = 7;
     response.get(HEAD_BYTES) == Some(&REFUSED)
-        && matches!(decode_response(response), Ok(Response::Refused(why)) if STARTS.iter().any(|start| why.starts_with(start)))
+        && matches!(decode_response(response), Ok(Response::Refused(PeerRefusal::Misdirected(_))))
 }
 
 /// Encodes a request with its envelope.

@@ -12,6 +12,7 @@ use super::compression::MessageCompressor;
 use super::messages::{
     Envelope, LeaderTimes, LeadershipStatus, Request, Response, decode_timed_response, encode_request,
 };
+use super::refusal::PeerRefusal;
 use crate::clock;
 use crate::raft::health::contacts::Contacts;
 use crate::raft::replication::commit_notices::CommitNotices;
@@ -186,7 +187,7 @@ impl Peers {
         request: &Request,
     ) -> Result<Bytes, PeerError> {
         let envelope = Envelope { cluster: self.cluster, from: self.me, to };
-        let bytes = encode_request(envelope, request).map_err(|error| PeerError::Refused(error.to_string()))?;
+        let bytes = encode_request(envelope, request).map_err(|error| PeerError::Refused(error.to_string().into()))?;
         // Between zones, bandwidth costs more than the CPU time for compression.
         if (matches!(request, Request::Append(_)) || request.forwarded_commands().is_some())
             && self.book.are_in_different_zones((self.me, &self.zone), (to, &member.zone))
@@ -217,7 +218,7 @@ pub(in crate::raft) enum PeerError {
     Call(#[from] CallError),
     /// The member rejected the request, or sent a response of the wrong kind.
     #[error("the peer rejected the request: {0}")]
-    Refused(String),
+    Refused(PeerRefusal),
     /// The response can't be decoded, perhaps because it is from a newer version. The request may have taken effect.
     #[error("the peer's response can't be decoded: {0}")]
     NotUnderstood(String),
@@ -246,7 +247,7 @@ impl From<PeerError> for RPCError<TypeConfig> {
 }
 
 pub(in crate::raft) fn unexpected(response: &Response) -> PeerError {
-    PeerError::Refused(format!("unexpected response: {response:?}"))
+    PeerError::Refused(format!("unexpected response: {response:?}").into())
 }
 
 #[cfg(test)]
@@ -331,7 +332,7 @@ mod tests {
             MessageError::OtherCluster { expected: ClusterId::new(1), found: ClusterId::new(2) },
             MessageError::Newer(9),
         ];
-        let responses = rejections.map(|error| encode_response(&Response::Refused(error.to_string())).unwrap());
+        let responses = rejections.map(|error| encode_response(&Response::Refused(error.to_string().into())).unwrap());
         assert_eq!(responses.map(|response| is_misdirected(&response)), [true, true, false]);
     }
 

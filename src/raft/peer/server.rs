@@ -134,7 +134,8 @@ impl PeerServer {
             };
             stages::scope(Stage::Queue, clock::now(), timed).await
         };
-        let (response, times) = answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string()), None));
+        let (response, times) =
+            answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string().into()), None));
         match (times, hint) {
             (Some(times), _) => encode_timed_response(&response, times.into()).ok(),
             (None, Some(hint)) => encode_conflict(&hint).ok(),

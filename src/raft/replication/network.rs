@@ -208,7 +208,7 @@ impl PeerClient {
 
     pub(super) fn note_rejection(&self, error: &PeerError) {
         if let PeerError::Refused(reason) = error {
-            self.refusals.note(self.target, &self.member().peer_addr, reason);
+            self.refusals.note(self.target, &self.member().peer_addr, &reason.to_string());
         }
     }
 
@@ -412,7 +412,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
         match response? {
             Response::TransferLeader(Ok(())) => Ok(Ok(())),
-            Response::TransferLeader(Err(reason)) => Err(PeerError::Refused(reason).into()),
+            Response::TransferLeader(Err(reason)) => Err(PeerError::Refused(reason.into()).into()),
             other => Err(unexpected(&other).into()),
         }
     }

@@ -93,13 +93,43 @@ pub(crate) struct WitnessReport {
     pub(crate) replicas: BTreeSet<NodeId>,
     /// Whether the member leads, and commits with the witness.
     pub(crate) is_counted: bool,
-    /// Why the member can't use the store.
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<WitnessError>,
+}
+
+/// Why a member can't use the witness. Every release sends it as text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(from = "String", into = "String")]
+pub(crate) enum WitnessError {
+    /// The store fails, or its series must not be continued.
+    #[error("{0}")]
+    Store(String),
+    /// The member gets no vote although the store works.
+    #[error("{}", ROLLED_BACK)]
+    RolledBack,
+}
+
+const ROLLED_BACK: &str = "the member was rolled back";
+
+impl From<String> for WitnessError {
+    fn from(text: String) -> Self {
+        if text == ROLLED_BACK { Self::RolledBack } else { Self::Store(text) }
+    }
+}
+
+impl From<WitnessError> for String {
+    fn from(error: WitnessError) -> Self {
+        error.to_string()
+    }
 }
 
 impl WitnessReport {
-    /// The error of a member that gets no vote although the store works.
-    pub(crate) const ROLLED_BACK: &str = "the member was rolled back";
+    /// The error, if the store is its cause.
+    pub(crate) fn store_error(&self) -> Option<&str> {
+        match self.error.as_ref()? {
+            WitnessError::Store(why) => Some(why.as_str()),
+            WitnessError::RolledBack => None,
+        }
+    }
 
     pub(crate) fn is_reachable(&self) -> bool {
         self.number.is_some() && self.error.is_none()
@@ -114,5 +144,22 @@ impl WitnessReport {
     /// An engagement that is counted needs the store only when it changes.
     pub(crate) fn supports_without_store(&self, members: &BTreeSet<NodeId>) -> bool {
         self.is_counted && !self.replicas.is_empty() && self.replicas.is_subset(members)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_is_sent_as_the_text_that_releases_use() {
+        for (text, error) in [
+            ("the member was rolled back", WitnessError::RolledBack),
+            ("timeout", WitnessError::Store("timeout".to_owned())),
+        ] {
+            let bytes = postcard::to_io(text, Vec::new()).unwrap();
+            assert_eq!(postcard::from_bytes::<WitnessError>(&bytes).unwrap(), error);
+            assert_eq!(postcard::to_io(&error, Vec::new()).unwrap(), bytes);
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::objects::{LONG_TIMEOUT, Objects, REQUEST_TIMEOUT, RaceOutcome, WitnessStore, WitnessStores, with_timeout};
-use super::record::{Record, WitnessLocation, WitnessReport};
+use super::record::{Record, WitnessError, WitnessLocation, WitnessReport};
 use crate::clock::{self, Instant};
 use crate::raft::types::LeaderId;
 
@@ -142,7 +142,7 @@ impl Series {
             number: cache.newest.as_ref().map(|newest| newest.number),
             replicas: unfenced.map(|newest| newest.record.replicas.clone()).unwrap_or_default(),
             is_counted: false,
-            error: cache.refusal().map(str::to_owned).or(failure.cloned()),
+            error: cache.refusal().map(str::to_owned).or(failure.cloned()).map(WitnessError::Store),
         }
     }
 

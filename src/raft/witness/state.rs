@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::objects::WitnessStores;
-use super::record::{Record, WitnessLocation, WitnessReport};
+use super::record::{Record, WitnessError, WitnessLocation, WitnessReport};
 use super::series::Series;
 use crate::clock::{self, Instant};
 use crate::latest_value;
@@ -84,7 +84,7 @@ impl WitnessState {
 
     pub(in crate::raft) fn report(&self, witness: NodeId) -> WitnessReport {
         let report = self.series_of(witness).map(|series| series.report()).unwrap_or_default();
-        let barred = self.is_barred.load(Ordering::Relaxed).then(|| WitnessReport::ROLLED_BACK.to_owned());
+        let barred = self.is_barred.load(Ordering::Relaxed).then_some(WitnessError::RolledBack);
         WitnessReport { is_counted: self.engagement.borrow().is_some(), error: report.error.or(barred), ..report }
     }
 

@@ -417,4 +417,5 @@ async fn a_manifest_missing_mid_chain_is_reported_by_the_periodic_check() {
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL * 2).await;
     let status = running.until("the failure is reported", |status| status.broken.is_some()).await;
     assert_eq!(status.archived, None, "a restore would refuse");
+    assert_eq!(running.handle.broken().map(|(cause, _)| cause), Some(super::super::BrokenCause::Unreadable));
 }

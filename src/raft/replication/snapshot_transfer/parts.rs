@@ -66,7 +66,7 @@ impl PartPipeline {
         let received = progress(parse_response(&answer).inspect_err(note_rejection)?)?;
         // A part from an earlier connection can arrive late. The member then ignores those that are in flight.
         if received != offset + bytes as u64 {
-            return Err(PeerError::Refused(format!("it has {received} bytes after the part at byte {offset}")));
+            return Err(PeerError::Refused(format!("it has {received} bytes after the part at byte {offset}").into()));
         }
         Ok(received)
     }

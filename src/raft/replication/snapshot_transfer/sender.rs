@@ -21,10 +21,10 @@ use crate::host;
 use crate::host::background;
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::peer::peers::{PeerError, unexpected};
+use crate::raft::peer::refusal::PeerRefusal;
 use crate::raft::replication::network::PeerClient;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::replica::snapshot_store::{ExportReader, SnapshotHandle};
-use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
 
 /// How long the member may take to verify and install the whole file.
@@ -105,7 +105,7 @@ pub(in crate::raft) async fn send(
         }
         Err(SendError::NotInstalled(error)) => {
             // The member may have rejected the file as corrupt, so verify the local copy.
-            if matches!(&error, PeerError::Refused(reason) if reason != NO_SPACE) {
+            if matches!(&error, PeerError::Refused(reason) if *reason != PeerRefusal::NoSpace) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;
             }
@@ -191,7 +191,7 @@ impl<'a> Transfer<'a> {
                 done => return done,
             };
             // A held snapshot keeps this node from freeing its own disk, which may be just as full.
-            let is_full = matches!(&error, PeerError::Refused(reason) if reason == NO_SPACE);
+            let is_full = matches!(&error, PeerError::Refused(PeerRefusal::NoSpace));
             // Also give up if the member never accepted the transfer, or has been unreachable for too long.
             if is_full || self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
                 return Err(error.into());

@@ -149,7 +149,7 @@ async fn a_write_fails_if_the_directory_is_unmounted_after_the_read() {
     let mounted = bucket.0.lock().objects.clone();
     *bucket.0.lock() = Contents { objects: mounted.clone(), is_directory: true, unmounts: true, ..<_>::default() };
     assert_eq!(vote(&series, 3, 1).await, None);
-    assert!(series.report().error.unwrap().contains(&format!("{} is missing", name(0))));
+    assert!(series.report().store_error().unwrap().contains(&format!("{} is missing", name(0))));
 
     bucket.0.lock().objects = mounted;
     assert!(vote(&series, 3, 1).await.is_some());
@@ -319,7 +319,7 @@ async fn a_refused_object_is_reported_until_the_store_accepts_one() {
             assert!(!series.audit().await);
         }
         series.read().await.unwrap();
-        assert_eq!(series.report().error.unwrap(), "creating a new object failed: full");
+        assert_eq!(series.report().store_error().unwrap(), "creating a new object failed: full");
         bucket.0.lock().is_full = false;
         assert!(series.audit().await && series.report().is_reachable());
     }
@@ -330,7 +330,7 @@ async fn a_failed_listing_is_reported_although_reads_succeed() {
     let (bucket, series) = begun().await;
     bucket.0.lock().denies_listings = true;
     assert!(series.check().await.is_err() && series.refresh().await.is_ok());
-    assert_eq!(series.report().error.unwrap(), "listing the objects failed: denied");
+    assert_eq!(series.report().store_error().unwrap(), "listing the objects failed: denied");
 }
 
 #[tokio::test(start_paused = true)]

@@ -320,6 +320,7 @@ mod tests {
             outgoing,
             refusals: Default::default(),
             acknowledged: Default::default(),
+            findings: Default::default(),
             votes: Default::default(),
             lease: Default::default(),
             voter_logs: Default::default(),

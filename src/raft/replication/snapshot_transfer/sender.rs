@@ -21,11 +21,11 @@ use crate::host;
 use crate::host::background;
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::peer::peers::{PeerError, unexpected};
+use crate::raft::peer::refusal::PeerRefusal;
 use crate::raft::replication::network::PeerClient;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::replica::condition::Condition;
 use crate::replica::snapshot_store::{ExportReader, SnapshotHandle};
-use crate::replica::space::NO_SPACE;
 use crate::transport::Channel;
 
 /// How long the member may take to verify and install the whole file.
@@ -37,20 +37,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A transfer is abandoned, and its hold on the log released, after this time without progress. The next transfer uses
 /// the newest file. It is long enough to restart a member.
 const STALLED_MAX: Duration = Duration::from_mins(2);
-
-/// Why a member has rejected a request. The peer message carries only a text.
-#[derive(PartialEq, Eq)]
-enum Refusal {
-    NoSpace,
-    Other,
-}
-
-impl Refusal {
-    fn of(error: &PeerError) -> Option<Self> {
-        let PeerError::Refused(reason) = error else { return None };
-        Some(if reason == NO_SPACE { Self::NoSpace } else { Self::Other })
-    }
-}
 
 /// Why a transfer did not complete.
 enum SendError {
@@ -120,7 +106,7 @@ pub(in crate::raft) async fn send(
         }
         Err(SendError::NotInstalled(error)) => {
             // The member may have rejected the file as corrupt, so verify the local copy.
-            if Refusal::of(&error) == Some(Refusal::Other) {
+            if matches!(&error, PeerError::Refused(reason) if *reason != PeerRefusal::NoSpace) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;
             }
@@ -206,7 +192,7 @@ impl<'a> Transfer<'a> {
                 done => return done,
             };
             // A held snapshot keeps this node from freeing its own disk, which may be just as full.
-            let is_full = Refusal::of(&error) == Some(Refusal::NoSpace);
+            let is_full = matches!(&error, PeerError::Refused(PeerRefusal::NoSpace));
             // Also give up if the member never accepted the transfer, or has been unreachable for too long.
             if is_full || self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
                 return Err(error.into());

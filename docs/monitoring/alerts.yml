@@ -5,6 +5,9 @@
 # One fault pages once:
 # - A critical alert has no `instance` label, so it fires once however many nodes have the fault.
 # - An alert for a symptom ends with `unless` and the alerts for its causes. The symptom's `for` must be the longer one.
+#
+# The rules for alarms are generated from src/types/alarms/, each section from "made from the code" to "end".
+# In the repository, change them there, and run: UPDATE_DOCS=1 cargo test --lib generated_docs_are_current
 groups:
   - name: quorate-availability
     interval: 15s
@@ -29,6 +32,7 @@ groups:
           description: All nodes of {{ $labels.cluster }} are down, unreachable, or reject the credentials of Prometheus.
           runbook_url: docs/runbooks.md#prometheus-cannot-scrape-the-cluster
 
+      # made from the code: leader
       - alert: QuorateQuorumLost
         expr: |
           max by (cluster) (instance:quorate_raft_has_leader:max) == 0
@@ -38,7 +42,8 @@ groups:
         annotations:
           summary: The cluster has lost its quorum.
           description: >-
-            {{ $labels.cluster }} rejects writes and linearizable reads, because no node reaches a majority of the voters.
+            {{ $labels.cluster }} rejects writes and linearizable reads, because no node reaches a majority of the
+            voters.
           runbook_url: docs/runbooks.md#no-quorum-no-leader
 
       # It looks back a minute, so that a quorum that comes and goes is reported too.
@@ -51,8 +56,10 @@ groups:
         annotations:
           summary: The cluster cannot elect a leader.
           description: >-
-            {{ $labels.cluster }} rejects writes and linearizable reads. Enough voters respond, but no election succeeds.
+            {{ $labels.cluster }} rejects writes and linearizable reads. Enough voters respond, but no election
+            succeeds.
           runbook_url: docs/runbooks.md#no-quorum-no-leader
+      # end
 
       # It lasts as long as an outage shows in the rates of other rules.
       - record: cluster:quorate_outage:recent
@@ -72,6 +79,7 @@ groups:
           description: '{{ $labels.instance }} of {{ $labels.cluster }} is down, or Prometheus cannot reach it.'
           runbook_url: docs/runbooks.md#a-node-is-down
 
+      # made from the code: members
       # Members have names and targets have addresses, so only their numbers can be compared.
       - alert: QuorateMemberUnreachable
         expr: |
@@ -85,8 +93,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The leader cannot reach a member.
-          description: '{{ $labels.subject }} of {{ $labels.cluster }} does not respond on its peer port.'
+          description: >-
+            {{ $labels.subject }} of {{ $labels.cluster }} does not respond on its peer port.
           runbook_url: docs/runbooks.md#a-member-is-partitioned
+      # end
 
       - alert: QuorateMemberWithoutLeader
         expr: |
@@ -137,24 +147,6 @@ groups:
       - record: instance:quorate_raft_log_flush_seconds:p99
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(quorate_raft_log_flush_seconds_bucket[2m])))
 
-      - alert: QuorateLogMissing
-        expr: group by (cluster) (quorate_alarm{name="log_missing"})
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: The log files of a running node were deleted or moved.
-          description: A node of {{ $labels.cluster }} loses its data when it stops. "quorate alarms" names the node.
-          runbook_url: docs/runbooks.md#log-files-are-missing
-
-      - alert: QuorateDiskStalled
-        expr: group by (cluster) (quorate_alarm{name="disk_stalled"})
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: A log disk hangs.
-          description: A write or fsync of a log in {{ $labels.cluster }} does not end. "quorate alarms" names the node.
-          runbook_url: docs/runbooks.md#a-disk-is-slow
-
       - alert: QuorateDiskVerySlow
         expr: |
           max by (cluster) (instance:quorate_raft_log_flush_seconds:p99 > 1)
@@ -182,18 +174,6 @@ groups:
             {{ $value | humanizeDuration }}.
           runbook_url: docs/runbooks.md#a-disk-is-slow
 
-      - alert: QuorateDiskSlowerThanUsual
-        expr: |
-          group by (cluster, instance) (quorate_alarm{name="disk_slow"})
-          unless on (cluster, instance) ALERTS{alertname="QuorateDiskSlow", alertstate="firing"}
-          unless on (cluster) ALERTS{alertname="QuorateDiskVerySlow", alertstate="firing"}
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: A log disk is much slower than it used to be.
-          description: Fsyncs on {{ $labels.instance }} of {{ $labels.cluster }} take much longer than their baseline.
-          runbook_url: docs/runbooks.md#a-disk-is-slow
-
       - record: cluster:quorate_slow_disk:recent
         expr: |
           group by (cluster) (max_over_time(
@@ -213,6 +193,38 @@ groups:
             {{ $value | humanizeDuration }}.
           runbook_url: docs/runbooks.md#a-member-lags
 
+      # made from the code: storage
+      - alert: QuorateLogMissing
+        expr: group by (cluster) (quorate_alarm{name="log_missing"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The log files of a running node were deleted or moved.
+          description: A node of {{ $labels.cluster }} loses its data when it stops. "quorate alarms" names the node.
+          runbook_url: docs/runbooks.md#log-files-are-missing
+
+      - alert: QuorateDiskStalled
+        expr: group by (cluster) (quorate_alarm{name="disk_stalled"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: A log disk hangs.
+          description: >-
+            A write or fsync of a log in {{ $labels.cluster }} does not end. "quorate alarms" names the node.
+          runbook_url: docs/runbooks.md#a-disk-is-slow
+
+      - alert: QuorateDiskSlowerThanUsual
+        expr: |
+          group by (cluster, instance) (quorate_alarm{name="disk_slow"})
+          unless on (cluster, instance) ALERTS{alertname="QuorateDiskSlow", alertstate="firing"}
+          unless on (cluster) ALERTS{alertname="QuorateDiskVerySlow", alertstate="firing"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A log disk is much slower than it used to be.
+          description: Fsyncs on {{ $labels.instance }} of {{ $labels.cluster }} take much longer than their baseline.
+          runbook_url: docs/runbooks.md#a-disk-is-slow
+
       - alert: QuorateDiskNearlyFull
         expr: group by (cluster) (cluster:quorate_alarm:active{name="disk_nearly_full"})
         for: 1m
@@ -220,9 +232,9 @@ groups:
         annotations:
           summary: A data disk is nearly full.
           description: >-
-            Writes that add data may be rejected. In {{ $labels.cluster }}, the disk is nearly full on:
-            {{- range printf "quorate_alarm{cluster=%q, name='disk_nearly_full'}" $labels.cluster
-            | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+            Writes that add data may be rejected. In {{ $labels.cluster }}, the disk is nearly full on: {{- range
+            printf "quorate_alarm{cluster=%q, name='disk_nearly_full'}" $labels.cluster | query | sortByLabel
+            "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: docs/runbooks.md#the-disk-is-full
 
       - alert: QuorateDiskLow
@@ -251,7 +263,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A quota is full.
-          description: '{{ $labels.cluster }} rejects writes that exceed the quota of {{ $labels.subject }}.'
+          description: >-
+            {{ $labels.cluster }} rejects writes that exceed the quota of {{ $labels.subject }}.
           runbook_url: docs/runbooks.md#a-quota-is-full
 
       - alert: QuorateQuotaNearlyFull
@@ -288,7 +301,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A member lost log entries that it had acknowledged.
-          description: The disk of {{ $labels.subject }} of {{ $labels.cluster }} lost flushed data, or was rolled back.
+          description: >-
+            The disk of {{ $labels.subject }} of {{ $labels.cluster }} lost flushed data, or was rolled back.
           runbook_url: docs/runbooks.md#a-member-lost-acknowledged-entries
 
       - alert: QuorateOtherCluster
@@ -315,8 +329,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A voter can't use the witness.
-          description: '{{ $labels.cluster }} may not survive the loss of a site.'
+          description: >-
+            {{ $labels.cluster }} may not survive the loss of a site.
           runbook_url: docs/runbooks.md#the-witness-is-unreachable
+      # end
 
       - alert: QuorateDataQuarantined
         expr: max by (cluster, instance) (quorate_node_damaged_folders) > 0
@@ -331,6 +347,7 @@ groups:
   - name: quorate-verification
     interval: 15s
     rules:
+      # made from the code: verification
       # The other members report a mismatch while one is quarantined.
       - alert: QuorateReplicasDiffer
         expr: |
@@ -357,7 +374,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A replica differed from the others, and was repaired.
-          description: Check the machine of {{ $labels.subject }} of {{ $labels.cluster }}, then remove its diverged/ directory.
+          description: >-
+            Check the machine of {{ $labels.subject }} of {{ $labels.cluster }}, then remove its diverged/ directory.
           runbook_url: docs/runbooks.md#a-replica-is-quarantined
 
       - alert: QuorateValueLost
@@ -374,19 +392,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The scrub found a corrupt file.
-          description: '{{ $labels.instance }} of {{ $labels.cluster }} has a corrupt file in {{ $labels.subject }}/.'
+          description: >-
+            {{ $labels.instance }} of {{ $labels.cluster }} has a corrupt file in {{ $labels.subject }}/.
           runbook_url: docs/runbooks.md#the-scrub-found-a-corrupt-file
+      # end
 
   - name: quorate-backups
     interval: 15s
     rules:
+      # made from the code: backups
       - alert: QuorateBackupBroken
         expr: cluster:quorate_alarm:active{name="backup_broken"}
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Archiving has stopped, because the archive cannot be continued.
-          description: The backup target {{ $labels.subject }} of {{ $labels.cluster }} has a bad manifest, or newer data than the cluster.
+          description: >-
+            The backup target {{ $labels.subject }} of {{ $labels.cluster }} has a bad manifest, or newer data than
+            the cluster.
           runbook_url: docs/runbooks.md#an-archive-is-corrupt-or-incomplete
 
       # The alarm allows for the target's flush interval. A fixed limit on quorate_backup_rpo_seconds would not.
@@ -400,8 +423,8 @@ groups:
         annotations:
           summary: Writes are not being archived.
           description: >-
-            Recent writes to {{ $labels.cluster }} are not in the backup target {{ $labels.subject }}.
-            They would be lost if all nodes were lost now.
+            Recent writes to {{ $labels.cluster }} are not in the backup target {{ $labels.subject }}. They would be
+            lost if all nodes were lost now.
           runbook_url: docs/runbooks.md#backups-are-late-or-failing
 
       - alert: QuorateBackupFailing
@@ -412,7 +435,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node cannot use a backup target.
-          description: Requests to the backup target {{ $labels.subject }} fail on at least one node of {{ $labels.cluster }}.
+          description: >-
+            Requests to the backup target {{ $labels.subject }} fail on at least one node of {{ $labels.cluster }}.
           runbook_url: docs/runbooks.md#backups-are-late-or-failing
 
       - alert: QuorateBackupIncomplete
@@ -424,8 +448,8 @@ groups:
         annotations:
           summary: Some points in an archive cannot be restored.
           description: >-
-            The archive in the backup target {{ $labels.subject }} of {{ $labels.cluster }} has a gap, has lost objects,
-            or failed its verification.
+            The archive in the backup target {{ $labels.subject }} of {{ $labels.cluster }} has a gap, has lost
+            objects, or failed its verification.
           runbook_url: docs/runbooks.md#an-archive-is-corrupt-or-incomplete
 
       - alert: QuorateBackupMisconfigured
@@ -434,19 +458,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Some nodes do not archive to a backup target.
-          description: The backup target {{ $labels.subject }} of {{ $labels.cluster }} has the alarm {{ $labels.name }}.
+          description: >-
+            The backup target {{ $labels.subject }} of {{ $labels.cluster }} has the alarm {{ $labels.name }}.
           runbook_url: docs/runbooks.md#a-backup-target-is-not-used
 
       - alert: QuorateBackupUntested
-        expr: |
-          group by (cluster, subject) (
-            cluster:quorate_alarm:active{name=~"backup_drill_failing|backup_undrilled|backup_unverified"}
-          )
+        expr: group by (cluster, subject) (cluster:quorate_alarm:active{name=~"backup_drill_failing|backup_undrilled|backup_unverified"})
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: A verification or a restore drill is overdue.
-          description: It is not known whether the backup target {{ $labels.subject }} of {{ $labels.cluster }} restores.
+          description: >-
+            It is not known whether the backup target {{ $labels.subject }} of {{ $labels.cluster }} restores.
           runbook_url: docs/runbooks.md#backup-maintenance-is-overdue
 
       - alert: QuorateBackupUnpruned
@@ -457,6 +480,7 @@ groups:
           summary: Obsolete backup objects are not being deleted.
           description: The backup target {{ $labels.subject }} of {{ $labels.cluster }} keeps growing.
           runbook_url: docs/runbooks.md#backup-maintenance-is-overdue
+      # end
 
   - name: quorate-requests
     interval: 15s
@@ -479,6 +503,7 @@ groups:
             }[5m])
           )
 
+      # made from the code: open_files
       - alert: QuorateOpenFilesLow
         expr: group by (cluster) (cluster:quorate_alarm:active{name="open_files_low"})
         for: 1m
@@ -486,10 +511,11 @@ groups:
         annotations:
           summary: A node refuses clients for lack of file descriptors.
           description: >-
-            Raise the limit of open files in {{ $labels.cluster }} on:
-            {{- range printf "quorate_alarm{cluster=%q, name='open_files_low'}" $labels.cluster
-            | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+            Raise the limit of open files in {{ $labels.cluster }} on: {{- range printf "quorate_alarm{cluster=%q,
+            name='open_files_low'}" $labels.cluster | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end
+            }}
           runbook_url: docs/runbooks.md#a-node-runs-out-of-file-descriptors
+      # end
 
       # Causes of failing requests that page by themselves. Off-site writes fail while a backup is late.
       - record: cluster:quorate_error_cause:recent
@@ -582,6 +608,7 @@ groups:
           description: Round trips between members of {{ $labels.cluster }} take up to {{ $value | humanizeDuration }}.
           runbook_url: docs/runbooks.md#the-network-between-members-is-slow
 
+      # made from the code: slowdowns
       # Both ends of a link raise the alarm, so it is counted once for the cluster.
       - alert: QuorateRoundTripsSlowerThanUsual
         expr: |
@@ -593,6 +620,19 @@ groups:
           summary: The network between members is much slower than it used to be.
           description: Round trips between members of {{ $labels.cluster }} take much longer than their baseline.
           runbook_url: docs/runbooks.md#the-network-between-members-is-slow
+
+      - alert: QuorateMemberLagGrowing
+        expr: |
+          cluster:quorate_alarm:active{name="member_lag_growing"}
+          unless on (cluster, subject) cluster:quorate_alarm:active{name="member_unreachable"}
+          unless on (cluster) cluster:quorate_slow_disk:recent
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A member falls further and further behind.
+          description: The lag of {{ $labels.subject }} of {{ $labels.cluster }} keeps growing.
+          runbook_url: docs/runbooks.md#a-member-lags
+      # end
 
       - alert: QuorateRequestsSlow
         expr: |
@@ -616,28 +656,18 @@ groups:
           description: The 99th percentile of key requests to {{ $labels.cluster }} is {{ $value | humanizeDuration }}.
           runbook_url: docs/runbooks.md#requests-are-slow
 
-      - alert: QuorateMemberLagGrowing
-        expr: |
-          cluster:quorate_alarm:active{name="member_lag_growing"}
-          unless on (cluster, subject) cluster:quorate_alarm:active{name="member_unreachable"}
-          unless on (cluster) cluster:quorate_slow_disk:recent
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: A member falls further and further behind.
-          description: The lag of {{ $labels.subject }} of {{ $labels.cluster }} keeps growing.
-          runbook_url: docs/runbooks.md#a-member-lags
-
   - name: quorate-syncs
     interval: 15s
     rules:
+      # made from the code: syncs
       - alert: QuorateSyncStuck
         expr: cluster:quorate_alarm:active{name="sync_stuck"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: A mirror or feed makes no progress.
-          description: The sync {{ $labels.subject }} of {{ $labels.cluster }} is stuck. 'quorate sync list' shows why.
+          description: >-
+            The sync {{ $labels.subject }} of {{ $labels.cluster }} is stuck. 'quorate sync list' shows why.
           runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
 
       - alert: QuorateSyncPaused
@@ -647,26 +677,6 @@ groups:
         annotations:
           summary: A mirror or feed is paused.
           description: The sync {{ $labels.subject }} of {{ $labels.cluster }} has been paused for 15 minutes.
-          runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
-
-      - alert: QuorateSyncLagging
-        expr: |
-          max by (cluster, subject) (label_replace(quorate_sync_behind_seconds, "subject", "$1", "sync", "(.*)")) > 300
-          unless on (cluster, subject) cluster:quorate_alarm:active{name=~"sync_stuck|sync_paused"}
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: A mirror or feed lags.
-          description: The sync {{ $labels.subject }} of {{ $labels.cluster }} lags by {{ $value | humanizeDuration }}.
-          runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
-
-      # The gauge counts from 0 at each leader change, like a counter at a restart.
-      - alert: QuorateFeedGap
-        expr: sum by (cluster, subject) (label_replace(increase(quorate_sync_gaps[1h]), "subject", "$1", "sync", "(.*)")) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: A feed has lost changes.
-          description: Changes were compacted before the feed {{ $labels.subject }} of {{ $labels.cluster }} delivered them.
           runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
 
       - alert: QuorateSyncFilesMissing
@@ -695,6 +705,27 @@ groups:
           summary: A mirror has repaired keys without a confirmation.
           description: The source of the mirror {{ $labels.subject }} of {{ $labels.cluster }} may be corrupt.
           runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
+      # end
+
+      - alert: QuorateSyncLagging
+        expr: |
+          max by (cluster, subject) (label_replace(quorate_sync_behind_seconds, "subject", "$1", "sync", "(.*)")) > 300
+          unless on (cluster, subject) cluster:quorate_alarm:active{name=~"sync_stuck|sync_paused"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A mirror or feed lags.
+          description: The sync {{ $labels.subject }} of {{ $labels.cluster }} lags by {{ $value | humanizeDuration }}.
+          runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
+
+      # The gauge counts from 0 at each leader change, like a counter at a restart.
+      - alert: QuorateFeedGap
+        expr: sum by (cluster, subject) (label_replace(increase(quorate_sync_gaps[1h]), "subject", "$1", "sync", "(.*)")) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A feed has lost changes.
+          description: Changes were compacted before the feed {{ $labels.subject }} of {{ $labels.cluster }} delivered them.
+          runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
 
   - name: quorate-security
     interval: 15s
@@ -709,6 +740,7 @@ groups:
           description: A node or CA certificate of {{ $labels.cluster }} has {{ $value | humanizeDuration }} left.
           runbook_url: docs/runbooks.md#a-certificate-expires
 
+      # made from the code: security
       - alert: QuorateCertificateExpiring
         expr: |
           cluster:quorate_alarm:active{name="certificate_expiring"}
@@ -744,7 +776,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node cannot read its encryption key.
-          description: '{{ $value }} node(s) of {{ $labels.cluster }} would fail to start. Do not restart them.'
+          description: >-
+            {{ $value }} node(s) of {{ $labels.cluster }} would fail to start. Do not restart them.
           runbook_url: docs/runbooks.md#the-encryption-key-is-unavailable
 
       - alert: QuorateAuthenticationDisabled
@@ -764,7 +797,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The audit log cannot be written.
-          description: '{{ $labels.instance }} of {{ $labels.cluster }} serves requests without recording them.'
+          description: >-
+            {{ $labels.instance }} of {{ $labels.cluster }} serves requests without recording them.
           runbook_url: docs/runbooks.md#the-audit-log-cannot-be-written
 
       - alert: QuorateClockSkew
@@ -773,29 +807,34 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A member's clock is wrong.
-          description: The clock of {{ $labels.subject }} of {{ $labels.cluster }} is more than a second from the others.
+          description: >-
+            The clock of {{ $labels.subject }} of {{ $labels.cluster }} is more than a second from the others.
           runbook_url: docs/runbooks.md#a-clock-is-wrong
+      # end
 
   - name: quorate-other
     interval: 15s
     rules:
-      # For nodes that are newer than this file. `quorum_lost` and `no_leader` are covered through the Raft metrics.
+      # made from the code: unknown
+      # For nodes that are newer than this file.
       - alert: QuorateUnknownAlarm
         expr: |
           cluster:quorate_alarm:active{
-            name!~"quorum_lost|no_leader|member_unreachable|member_forgot|member_lag_growing|member_link_slow",
-            name!~"disk_low|disk_nearly_full|disk_filling|disk_slow|quota_nearly_full|quota_full|quota_filling",
-            name!~"backup_failing|backup_behind|backup_gap|backup_lost|backup_broken|backup_damaged|backup_mismatch",
-            name!~"backup_suspended|backup_unreadable|backup_unverified|backup_undrilled|backup_drill_failing",
-            name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed|sync_unconfirmed",
-            name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|value_lost|disk_stalled",
-            name!~"witness_engaged|witness_unreachable|other_cluster|security_differs",
-            name!~"log_missing|encryption_key_unavailable|quota_history",
-            name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
+            name!~"quorum_lost|no_leader|member_unreachable|member_forgot|other_cluster|witness_engaged",
+            name!~"witness_unreachable|replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file",
+            name!~"value_lost|sync_stuck|sync_files_missing|sync_paused|sync_unconfirmed|sync_switch_failed",
+            name!~"disk_low|disk_nearly_full|quota_history|quota_nearly_full|quota_full|disk_filling|quota_filling",
+            name!~"log_missing|encryption_key_unavailable|disk_stalled|disk_slow|member_link_slow",
+            name!~"member_lag_growing|open_files_low|open_access|security_differs|certificate_rejected",
+            name!~"certificate_expiring|audit_failing|clock_differs|backup_failing|backup_behind|backup_gap",
+            name!~"backup_lost|backup_broken|backup_mismatch|backup_suspended|backup_unreadable|backup_unverified",
+            name!~"backup_undrilled|backup_damaged|backup_drill_failing|backup_unpruned"
           }
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: An alarm is active that these rules do not know.
-          description: '{{ $labels.cluster }} has the alarm {{ $labels.name }} for {{ $labels.subject }}.'
+          description: >-
+            {{ $labels.cluster }} has the alarm {{ $labels.name }} for {{ $labels.subject }}.
           runbook_url: docs/runbooks.md#an-alarm-has-no-alert-rule
+      # end

@@ -21,24 +21,10 @@ use crate::node::{
     unretired_etcd_directory,
 };
 use crate::state::{KeySpan, Permission, Users};
-use crate::types::{KeyRange, Member, NodeId};
+use crate::types::{Audience, KeyRange, Member, NodeId};
 
 /// The settings are reported even if the disk stalls for longer than this.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden
-/// by default.
-const PUBLIC_ALARMS: [&str; 9] = [
-    "audit_failing",
-    "certificate_",
-    "clock_",
-    "disk_",
-    "member_",
-    "no_leader",
-    "open_",
-    "quorum_lost",
-    "witness_engaged",
-];
 
 /// Replaces the prefix of a quota.
 const HIDDEN_SUBJECT: &str = "(hidden)";
@@ -88,14 +74,16 @@ impl Visibility {
     }
 
     fn redact_alarm_text(&self, name: &str, subject: &mut String, detail: &mut String) {
-        let is_visible = if name.starts_with("quota_") {
-            let is_visible = self.shows_quota(subject);
-            if !is_visible {
-                *subject = HIDDEN_SUBJECT.to_owned();
+        let is_visible = match Audience::of(name) {
+            Audience::Users => true,
+            Audience::Administrators => matches!(self, Self::All),
+            Audience::QuotaReaders => {
+                let is_visible = self.shows_quota(subject);
+                if !is_visible {
+                    *subject = HIDDEN_SUBJECT.to_owned();
+                }
+                is_visible
             }
-            is_visible
-        } else {
-            matches!(self, Self::All) || PUBLIC_ALARMS.iter().any(|start| name.starts_with(start))
         };
         if !is_visible {
             *detail = HIDDEN_DETAIL.to_owned();
@@ -110,7 +98,8 @@ impl Visibility {
         let mut visible = String::with_capacity(text.len());
         let mut merged = BTreeSet::new();
         for line in text.split_inclusive('\n') {
-            let is_quota_alarm = line.starts_with("quorate_alarm{name=\"quota_");
+            let alarm = line.strip_prefix("quorate_alarm{name=\"").and_then(|rest| rest.split('"').next());
+            let is_quota_alarm = alarm.is_some_and(|name| Audience::of(name) == Audience::QuotaReaders);
             let label = if is_quota_alarm { ",subject=\"" } else { "{prefix=\"" };
             // The quota's label comes last in the line, so its value ends at the closing brace.
             let parts = line.split_once(label).and_then(|(start, rest)| Some((start, rest.rsplit_once("\"}")?)));

@@ -12,7 +12,7 @@ use super::source::Source;
 use super::switchover::is_denied;
 use crate::clock;
 use crate::state::{Digest, MirrorProgress};
-use crate::types::{KeyRange, Revision};
+use crate::types::{AlarmName, KeyRange, Revision};
 use crate::wire::{AlarmInfo, AlarmsAndFault, Code, ReplicaInfo, ReplicaState, ScrubResult};
 
 /// How often the source's alarms are read, and the status of its scrub.
@@ -79,9 +79,11 @@ impl Source {
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
             response => response?.value,
         };
-        let fault = |AlarmInfo { name, node_id: member, since_unix_ms, .. }| match name.as_str() {
-            "replica_quarantined" | "replica_repaired" => Some(SourceFault::Quarantine { member, since_unix_ms }),
-            "member_unreachable" => Some(SourceFault::Unreachable { since_unix_ms }),
+        let fault = |AlarmInfo { name, node_id: member, since_unix_ms, .. }| match AlarmName::parse(&name)? {
+            AlarmName::ReplicaQuarantined | AlarmName::ReplicaRepaired => {
+                Some(SourceFault::Quarantine { member, since_unix_ms })
+            }
+            AlarmName::MemberUnreachable => Some(SourceFault::Unreachable { since_unix_ms }),
             _ => None,
         };
         let mut faults: SourceFaults = alarms.into_iter().filter_map(fault).collect();

@@ -1,9 +1,10 @@
-//! Basic types that all modules share: ids and counters, keys and key ranges, members, addresses and limits.
+//! Basic types that all modules share: ids and counters, keys and key ranges, members, addresses, limits and alarms.
 //!
 //! Numbers with different meanings have different types, and a [`Key`] or [`KeyRange`] is valid by construction.
 //! Nothing here uses a clock, a disk or the network.
 
 mod address;
+mod alarms;
 pub(crate) mod build;
 pub(crate) mod escape;
 pub(crate) mod fencing;
@@ -21,6 +22,7 @@ mod user_name;
 #[doc(hidden)]
 pub use crate::compat::names::types::*;
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
+pub(crate) use alarms::{AlarmName, Audience, Severity};
 pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};
 pub(crate) use listen_url::ListenAddress;

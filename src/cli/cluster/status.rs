@@ -17,6 +17,7 @@ use crate::cli::transfer::sync;
 use crate::client::{Client, Error, Response};
 use crate::clock;
 use crate::config::Span;
+use crate::types::AlarmName;
 use crate::wire::StatusReply;
 
 /// How often `--wait` polls, and after how long it prints why it is waiting.
@@ -149,7 +150,8 @@ impl Status {
                     programs.push((status.value.name.clone(), Program::of(&status.value)));
                     let has_level = status.value.has_state();
                     format = format.or(status.value.format.filter(|_| has_level));
-                    open = open.or(status.value.alarms.into_iter().find(|alarm| alarm.name == "open_access"));
+                    let mut alarms = status.value.alarms.into_iter();
+                    open = open.or(alarms.find(|alarm| alarm.name == AlarmName::OpenAccess.as_str()));
                     if quotas.is_empty() {
                         quotas = status.value.quotas;
                     }

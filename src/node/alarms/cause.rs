@@ -1,11 +1,11 @@
 //! The cause of an alarm, as the parts of a node report it.
 
-use crate::types::WallTime;
+use crate::types::{AlarmName, WallTime};
 
 /// The cause of an alarm, at this moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) struct Cause {
-    pub(in crate::node) name: &'static str,
+    pub(in crate::node) name: AlarmName,
     /// When the problem began, if known. Otherwise the alarm starts when the cause is first reported.
     pub(in crate::node) since: Option<WallTime>,
     pub(in crate::node) detail: String,

@@ -16,7 +16,7 @@ use crate::node::cluster::probes::PROBE_REQUEST;
 use crate::node::context::Context;
 use crate::tls::{FileExpiry, NodeTls};
 use crate::transport::Channel;
-use crate::types::{Member, WallTime};
+use crate::types::{AlarmName, Member, WallTime};
 
 /// The pause between two rounds of handshakes, and their timeout.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ async fn try_handshakes(context: Arc<Context>, board: Board) {
 fn rejected(detail: String) -> Cause {
     let action = "restart no member until --tls-ca on every node has the CAs of all members' certificates; see \
         docs/runbooks.md#a-certificate-is-rejected";
-    Cause { name: "certificate_rejected", since: None, detail, action }
+    Cause { name: AlarmName::CertificateRejected, since: None, detail, action }
 }
 
 /// One cause per kind of certificate, which lists all files that must be replaced.
@@ -85,7 +85,7 @@ fn causes(expiries: Vec<FileExpiry>, now: WallTime) -> Causes {
         details.entry(subject).or_default().push(detail);
     }
     let cause = |details: Vec<String>| Cause {
-        name: "certificate_expiring",
+        name: AlarmName::CertificateExpiring,
         since: None,
         detail: details.join("; "),
         action: "replace the certificate before new connections fail; the node loads new files within ten seconds, or on SIGHUP",

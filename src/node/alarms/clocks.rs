@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::cause::{Cause, Causes};
 use crate::raft::{ClockError, RaftNode};
+use crate::types::AlarmName;
 
 pub(super) fn causes(raft: &RaftNode) -> Causes {
     let Some(error) = raft.clocks().own_error() else { return Causes::new() };
@@ -23,7 +24,7 @@ fn skew_cause(ClockError { ahead_ms, is_outvoted }: ClockError) -> Cause {
          may stop at the wrong write"
     };
     Cause {
-        name: "clock_differs",
+        name: AlarmName::ClockDiffers,
         since: None,
         detail: format!("the clock of this node is {off} {way} those of the other members; {effect}"),
         action: "check the time synchronization (NTP) of its machine; 'quorate doctor' shows all clocks",

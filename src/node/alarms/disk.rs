@@ -17,11 +17,12 @@ use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
 use crate::raft::{DiskGauge, DiskUsage, Integrity, scarce_inodes};
+use crate::types::AlarmName;
 
 /// An alarm that is active while less than `percent` of the disk is free.
 struct Level {
     percent: u64,
-    name: &'static str,
+    name: AlarmName,
     action: &'static str,
 }
 
@@ -29,13 +30,13 @@ struct Level {
 const LEVELS: [Level; 2] = [
     Level {
         percent: 5,
-        name: "disk_nearly_full",
+        name: AlarmName::DiskNearlyFull,
         action: "free disk space or enlarge the disk now, or delete keys and run 'quorate compact' at a later revision \
          than the deletes: writes that add data are rejected once no majority of the voters has its reserve",
     },
     Level {
         percent: 20,
-        name: "disk_low",
+        name: AlarmName::DiskLow,
         action: "find out what is growing, then free disk space or enlarge the disk; never delete files in the node's \
          log/ or snapshots/",
     },
@@ -126,7 +127,7 @@ fn no_catch_up_space() -> Cause {
         "a snapshot from the leader would not fit, so this member may not return after an outage or corruption"
             .to_owned();
     Cause {
-        name: "disk_low",
+        name: AlarmName::DiskLow,
         since: None,
         detail,
         action: "remove the old data of a repair ('diverged', 'damaged-*'), give the node disk space for six times the \
@@ -161,7 +162,7 @@ mod tests {
         let mut disk = Disk::new(Path::new("/data"));
         let mut alarm_at = |percent: u64| {
             let cause = disk.evaluate(DiskSpace { free: percent * 10, size: 1_000 }, None, false);
-            cause.map_or("", |cause| cause.name)
+            cause.map_or("", |cause| cause.name.as_str())
         };
         let filling = [50, 20, 19, 21, 5, 4, 6, 7, 21, 22].map(&mut alarm_at);
         let low = "disk_low";
@@ -175,7 +176,7 @@ mod tests {
         let alarm = |free| {
             let space = DiskSpace { free, size: 1_000 };
             let cause = disk.evaluate(space, Some(DiskUsage { space, reserve: 400 }), free < 400);
-            cause.map_or("", |cause| cause.name)
+            cause.map_or("", |cause| cause.name.as_str())
         };
         assert_eq!([500, 499, 399, 519, 520].map(alarm), ["", "disk_low", "disk_nearly_full", "disk_low", ""]);
     }

@@ -2,7 +2,7 @@
 //!
 //! Each source regularly reports all causes that it finds, and an alarm that is no longer reported is cleared.
 //! `archiving` checks backups, `certificates` checks certificates, and [`AlarmChecks`] checks the rest. To add an
-//! alarm, write a function that returns its causes and call it there.
+//! alarm, give it a row in `types::alarms`, write a function that returns its causes, and call that there.
 //!
 //! An alarm keeps its name and start time while its cause lasts, and says what to do. It is logged once when it is
 //! raised, and once when it is cleared.
@@ -47,7 +47,7 @@ use crate::clock;
 use crate::host::files;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
-use crate::types::WallTime;
+use crate::types::{AlarmName, WallTime};
 
 /// How often the alarms are evaluated.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -107,9 +107,9 @@ impl Board {
         let before = board.entry(source).or_default();
         let mut now = ActiveAlarms::new();
         for (subject, cause) in found {
-            let key = (cause.name, subject.clone());
+            let key = (cause.name.as_str(), subject.clone());
             let since = before.get(&key).map(|before| before.since).or(cause.since).unwrap_or_else(clock::wall);
-            let name = cause.name.to_owned();
+            let name = cause.name.to_string();
             now.insert(key, Alarm { name, subject, since, detail: cause.detail, action: cause.action.to_owned() });
         }
         for ((name, subject), alarm) in now.iter().filter(|(key, _)| !before.contains_key(*key)) {
@@ -195,7 +195,7 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
              docs/operate/authentication.md",
         )
     };
-    let cause = || Cause { name: "open_access", since: None, detail: detail.into(), action };
+    let cause = || Cause { name: AlarmName::OpenAccess, since: None, detail: detail.into(), action };
     let url = context.member.client_url.as_str();
     let matters = auth.is_required() || auth.is_exposed() || !(url.is_empty() || is_local(url));
     // A node that waits for its first snapshot does not know yet whether authentication is enabled.
@@ -208,7 +208,7 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
 fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
     let (since, why) = audit.write_failure()?;
     let cause = Cause {
-        name: "audit_failing",
+        name: AlarmName::AuditFailing,
         since: Some(since),
         detail: format!("audit records can't be written and are only counted: {why}"),
         action: "check the disk, and the permissions of audit/ in the data directory",
@@ -219,7 +219,7 @@ fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
 /// The alarm for an open-file limit that leaves no descriptors for clients. A long log needs many of them.
 fn open_files_low() -> Option<(String, Cause)> {
     let cause = || Cause {
-        name: "open_files_low",
+        name: AlarmName::OpenFilesLow,
         since: None,
         detail: "client connections are refused, because the node may need all file descriptors of its process; it \
          may exit if its log keeps growing"
@@ -249,7 +249,7 @@ impl Collector for AlarmCollector {
 mod tests {
     use super::*;
 
-    fn cause(name: &'static str, since: Option<WallTime>) -> (String, Cause) {
+    fn cause(name: AlarmName, since: Option<WallTime>) -> (String, Cause) {
         ("n2".into(), Cause { name, since, detail: "it is so".into(), action: "do this" })
     }
 
@@ -258,9 +258,9 @@ mod tests {
         let board = Board::default();
         let began = WallTime::new(7);
         let active = || board.all().into_iter().map(|alarm| (alarm.name, alarm.since)).collect::<Vec<_>>();
-        board.update(AlarmSource::Node, vec![cause("a", Some(began))]);
-        board.update(AlarmSource::Node, vec![cause("a", Some(WallTime::new(9)))]);
-        assert_eq!(active(), [("a".to_owned(), began)]);
+        board.update(AlarmSource::Node, vec![cause(AlarmName::DiskLow, Some(began))]);
+        board.update(AlarmSource::Node, vec![cause(AlarmName::DiskLow, Some(WallTime::new(9)))]);
+        assert_eq!(active(), [("disk_low".to_owned(), began)]);
         board.update(AlarmSource::Node, Vec::new());
         assert_eq!(active(), []);
     }
@@ -278,9 +278,9 @@ mod tests {
     #[test]
     fn an_alarm_source_clears_only_its_own_alarms() {
         let board = Board::default();
-        board.update(AlarmSource::Backups, vec![cause("b", None)]);
-        board.update(AlarmSource::Node, vec![cause("a", None)]);
+        board.update(AlarmSource::Backups, vec![cause(AlarmName::BackupGap, None)]);
+        board.update(AlarmSource::Node, vec![cause(AlarmName::DiskLow, None)]);
         board.update(AlarmSource::Node, Vec::new());
-        assert_eq!(board.all().into_iter().map(|alarm| alarm.name).collect::<Vec<_>>(), ["b"]);
+        assert_eq!(board.all().into_iter().map(|alarm| alarm.name).collect::<Vec<_>>(), ["backup_gap"]);
     }
 }

@@ -8,7 +8,7 @@ use crate::node::cluster::security::SecuritySettings;
 use crate::node::cluster::split_guard::Hold;
 use crate::node::context::Context;
 use crate::raft::RaftNode;
-use crate::types::ClusterId;
+use crate::types::{AlarmName, ClusterId};
 
 pub(super) fn causes(context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
     let causes = other_cluster(context, raft).into_iter().chain(security_differs(context, prober, raft));
@@ -16,7 +16,7 @@ pub(super) fn causes(context: &Context, prober: &Prober, raft: &RaftNode) -> Cau
 }
 
 fn other_cluster(context: &Context, raft: &RaftNode) -> Option<Cause> {
-    let name = "other_cluster";
+    let name = AlarmName::OtherCluster;
     if let Some(Hold { detail, action }) = context.split_guard.hold(raft) {
         return Some(Cause { name, since: None, detail: format!("this node serves no data: {detail}"), action });
     }
@@ -44,5 +44,5 @@ fn security_differs(context: &Context, prober: &Prober, raft: &RaftNode) -> Opti
         members.extend(profiles.remove(&id).map(|profile| (member.name, profile.settings.security)));
     }
     let detail = SecuritySettings::differences(&members, !raft.reader().applied().users.auth_enabled())?;
-    Some(Cause { name: SecuritySettings::ALARM, since: None, detail, action: SecuritySettings::ACTION })
+    Some(Cause { name: AlarmName::SecurityDiffers, since: None, detail, action: SecuritySettings::ACTION })
 }

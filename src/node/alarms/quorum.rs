@@ -19,7 +19,7 @@ use crate::clock::{self, Instant};
 use crate::node::cluster::probes::{self, Prober};
 use crate::node::context::Context;
 use crate::raft::{LostEntries, RaftNode, Roster, WitnessReport};
-use crate::types::{NodeId, WallTime};
+use crate::types::{AlarmName, NodeId, WallTime};
 
 /// How long a member may be unreachable without an alarm. A reboot usually takes less.
 const SILENT_MAX: Duration = Duration::from_secs(60);
@@ -132,7 +132,7 @@ impl QuorumAlarms {
         let mut found = self.evaluate(&view, probes::silence(context.timers));
         // A node that rejects the leader's entries, for a full disk or another history, has its own alarm for that.
         let rejects_leader = raft.rejects_data() || raft.forked_leader().is_some();
-        found.retain(|(_, cause)| cause.name != "no_leader" || !rejects_leader);
+        found.retain(|(_, cause)| cause.name != AlarmName::NoLeader || !rejects_leader);
         found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), lost_entries_cause(&one))));
         found
     }
@@ -168,7 +168,7 @@ impl QuorumAlarms {
 fn leaderless(view: &View, since: WallTime) -> Cause {
     if view.has_quorum() {
         return Cause {
-            name: "no_leader",
+            name: AlarmName::NoLeader,
             since: Some(since),
             detail: format!("there is no leader, so writes fail: {}, but no election succeeds", view.votes()),
             action: "check the members' logs, and the network and disk latency that 'quorate doctor' reports",
@@ -177,7 +177,7 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
     let missing = view.roster.members.keys().filter(|id| !view.reachable.contains(id)).map(|id| view.name(*id));
     let missing = missing.collect::<Vec<_>>().join(", ");
     Cause {
-        name: "quorum_lost",
+        name: AlarmName::QuorumLost,
         since: Some(since),
         detail: format!(
             "this node accepts no writes, and serves stale reads only if authentication is disabled or \
@@ -197,7 +197,7 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
 /// The alarm for a member that does not respond to the leader.
 fn silence(view: &View, id: NodeId, since: WallTime) -> Cause {
     Cause {
-        name: "member_unreachable",
+        name: AlarmName::MemberUnreachable,
         since: Some(since),
         detail: format!("{} does not respond to the leader; {}", view.name(id), view.votes()),
         action: "start the member, or repair the network to it; if it does not come back, replace it ('quorate member \
@@ -208,7 +208,7 @@ fn silence(view: &View, id: NodeId, since: WallTime) -> Cause {
 /// The alarm for a member whose disk has lost acknowledged entries.
 fn lost_entries_cause(one: &LostEntries) -> Cause {
     Cause {
-        name: "member_forgot",
+        name: AlarmName::MemberForgot,
         since: Some(one.since),
         detail: format!(
             "the member had acknowledged the log up to entry {}, and came back without entry {}: its disk lost \
@@ -273,7 +273,7 @@ mod tests {
 
     fn alarms(group: &mut QuorumAlarms, view: &View) -> Vec<(String, &'static str)> {
         let found = group.evaluate(view, GRACE);
-        found.into_iter().map(|(subject, cause)| (subject, cause.name)).collect()
+        found.into_iter().map(|(subject, cause)| (subject, cause.name.as_str())).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(alarms(&mut group, &alone), []);
         tokio::time::advance(GRACE).await;
         let (subject, cause) = group.evaluate(&alone, GRACE).remove(0);
-        assert_eq!((subject.as_str(), cause.name), ("cluster", "quorum_lost"));
+        assert_eq!((subject.as_str(), cause.name.as_str()), ("cluster", "quorum_lost"));
         assert!(cause.detail.contains("1 of 3 voters are reachable, and a quorum needs 2"), "{}", cause.detail);
         assert!(cause.detail.ends_with("no response from n2, n3"), "{}", cause.detail);
         assert_eq!(alarms(&mut group, &view(&ID, None)), [], "the members are back, and get time for an election");

@@ -15,6 +15,7 @@ use crate::encryption::{self, Keyring};
 use crate::host;
 use crate::node::context::Context;
 use crate::raft::RaftNode;
+use crate::types::AlarmName;
 
 /// Updates the alarms until it is cancelled. It is a task of its own, so that a disk that hangs delays no other alarm.
 pub(super) async fn watch(context: Arc<Context>, raft: RaftNode, board: Board, data_dir: PathBuf) {
@@ -54,7 +55,7 @@ impl LogFiles {
 
 fn log_missing(file: &Path) -> (String, Cause) {
     let cause = Cause {
-        name: "log_missing",
+        name: AlarmName::LogMissing,
         since: None,
         detail: format!("{} was deleted, moved or replaced, so this node loses data when it stops", file.display()),
         action: "if it was renamed, rename it back; a copy does not help. Otherwise run 'quorate export' now, and then \
@@ -65,7 +66,7 @@ fn log_missing(file: &Path) -> (String, Cause) {
 
 fn key_unavailable(keyring: &Keyring) -> Option<(String, Cause)> {
     let cause = || Cause {
-        name: "encryption_key_unavailable",
+        name: AlarmName::EncryptionKeyUnavailable,
         since: None,
         detail: "this node can't reload its encryption key, so its next start would fail".to_owned(),
         action: "do not restart it; repair the file or command in --encryption-key-from. The node's log has the error",

@@ -2,6 +2,7 @@
 
 use super::INTERVAL;
 use super::cause::Cause;
+use crate::types::AlarmName;
 
 /// A flush is stalled after this many checks. Time in which the process was paused does not count.
 const CHECKS_MAX: u32 = 10;
@@ -24,7 +25,7 @@ impl StallAlarm {
         self.checks = if is_same { self.checks.saturating_add(1) } else { 0 };
         let seconds = (INTERVAL * self.checks).as_secs();
         let cause = || Cause {
-            name: "disk_stalled",
+            name: AlarmName::DiskStalled,
             since: None,
             detail: format!("a write or fsync of the {} has not ended after {seconds} s", self.subject),
             action: "check this node's disk and the kernel log; stop the node if it is the leader and writes fail",

@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 use super::cause::{Cause, Causes};
 use crate::clock::{self, Instant};
 use crate::raft::{RaftNode, WitnessReport};
-use crate::types::NodeId;
+use crate::types::{AlarmName, NodeId};
 
 /// How long the store may fail without an alarm.
 const FAILING_MAX: Duration = Duration::from_secs(10);
@@ -94,7 +94,7 @@ fn rolled_back(raft: &RaftNode, has_leader: bool) -> Option<(String, Cause)> {
         )
     };
     let detail = format!("this member's disk was rolled back, or a copy of it has run: {evidence}; {effect}");
-    let cause = Cause { name: "member_forgot", since: None, detail, action };
+    let cause = Cause { name: AlarmName::MemberForgot, since: None, detail, action };
     Some((name_of(raft, raft.id()), cause))
 }
 
@@ -102,7 +102,7 @@ fn forked_leader(raft: &RaftNode) -> Option<(String, Cause)> {
     let (leader, entry) = raft.forked_leader()?;
     let name = name_of(raft, leader);
     let cause = Cause {
-        name: "member_forgot",
+        name: AlarmName::MemberForgot,
         since: None,
         detail: format!(
             "{name} was elected although it lacks committed entry {entry}, so a disk was rolled back and there are two \
@@ -120,7 +120,7 @@ fn forked_leader(raft: &RaftNode) -> Option<(String, Cause)> {
 fn lost_floor(raft: &RaftNode) -> Option<(String, Cause)> {
     let entry = raft.lost_floor()?;
     let cause = Cause {
-        name: "member_forgot",
+        name: AlarmName::MemberForgot,
         since: None,
         detail: format!(
             "this member was elected without entry {entry}, which the witness requires; a disk was rolled back, and \
@@ -134,7 +134,7 @@ fn lost_floor(raft: &RaftNode) -> Option<(String, Cause)> {
 
 fn unreachable(error: impl fmt::Display) -> Cause {
     Cause {
-        name: "witness_unreachable",
+        name: AlarmName::WitnessUnreachable,
         since: None,
         detail: format!("this member can't use the witness, so losing the other site may stop the cluster: {error}"),
         action: "repair the store, the network or the credentials, or undelete missing objects; otherwise start all \
@@ -163,7 +163,7 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
              here, which loses those writes",
         )
     };
-    Cause { name: "witness_engaged", since: None, detail, action }
+    Cause { name: AlarmName::WitnessEngaged, since: None, detail, action }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
 use crate::node::alarms::cause::{Cause, Causes};
-use crate::types::WallTime;
+use crate::types::{AlarmName, WallTime};
 
 /// A store that fails for less than this raises no alarm.
 const FAILING_GRACE: Duration = Duration::from_secs(3);
@@ -64,7 +64,7 @@ fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
         && !is_broken(error)
     {
         return Some(Cause {
-            name: "backup_failing",
+            name: AlarmName::BackupFailing,
             since: Some(*since),
             detail: format!("this node cannot archive to {}: {error}", target.url),
             action: "restore this node's access to the store; writes made in the meantime are then archived",
@@ -72,7 +72,7 @@ fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
     }
     let is_silent = !status.healthy && status.failing.is_none() && trouble.is_none();
     (is_silent && target.began.elapsed() > SILENT_MAX).then(|| Cause {
-        name: "backup_failing",
+        name: AlarmName::BackupFailing,
         since: None,
         detail: format!("{} has not responded to this node's requests", target.url),
         action: "check that the object store, or the disk mounted at that path, responds",
@@ -86,7 +86,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
     if let Some(Gap { after, until, since }) = status.gap.filter(|gap| age(gap.since) < GAP_ALARM_FOR) {
         let end = until.map_or("the full snapshot that is being uploaded".to_owned(), |until| format!("entry {until}"));
         causes.push(Cause {
-            name: "backup_gap",
+            name: AlarmName::BackupGap,
             since: Some(since),
             detail: format!(
                 "the log after entry {after} was purged before it was archived; no point between that entry and {end} can \
@@ -99,7 +99,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
     let bound = BEHIND_MAX.max(settings.flush_interval * BEHIND_FLUSHES_MAX);
     if let Some(rpo) = rpo.filter(|rpo| settings.log && *rpo > bound) {
         causes.push(Cause {
-            name: "backup_behind",
+            name: AlarmName::BackupBehind,
             since: None,
             detail: format!("writes of the last {} are not archived", humantime::format_duration(Duration::from_secs(rpo.as_secs()))),
             action: "check the alarms of the other nodes and 'quorate backup status'; these writes would be lost if all nodes were lost now",
@@ -111,14 +111,14 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
         causes.extend(unpruned(health, &target.url));
     }
     causes.extend(target.drill_failure().filter(|_| drills_here).map(|ArchivingFailure { since, error }| Cause {
-        name: "backup_drill_failing",
+        name: AlarmName::BackupDrillFailing,
         since: Some(since),
         detail: format!("a restore drill of the archive in {} could not run on this node: {error}", target.url),
         action: "fix the reported cause; the drill runs again at its next scheduled time, or run 'quorate backup drill NAME' now",
     }));
     if !others.is_empty() {
         causes.push(Cause {
-            name: "backup_mismatch",
+            name: AlarmName::BackupMismatch,
             since: None,
             detail: format!("this backup target name refers to a different store on {}", others.join(", ")),
             action: "configure the same url on every node, or use different target names",
@@ -131,7 +131,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
 fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, url: &str) -> Option<Cause> {
     if let Some(ArchiverFailure { since, error }) = broken.filter(|broken| broken.error.starts_with(ROLLED_BACK)) {
         return Some(Cause {
-            name: "backup_broken",
+            name: AlarmName::BackupBroken,
             since: Some(*since),
             detail: format!("archiving to {url} has stopped, because {error}"),
             action: "the archive has writes that the cluster has lost; get them back with 'quorate restore'. Export \
@@ -141,7 +141,7 @@ fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, 
     }
     if let Some(ArchiverFailure { since, error }) = broken {
         return Some(Cause {
-            name: "backup_broken",
+            name: AlarmName::BackupBroken,
             since: Some(*since),
             detail: format!("archiving to {url} has stopped, and the existing archive cannot be read: {error}"),
             action: "put that manifest back, from an older object version in the bucket or from a copy; archiving then resumes. No new archive is started at this prefix: if the manifest cannot be recovered, archive to another prefix",
@@ -150,7 +150,7 @@ fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, 
     let ArchiveLoss { since, what, upto } = lost.filter(|lost| age(lost.since) < LOST_ALARM_FOR)?;
     let upto = upto.map_or(String::new(), |upto| format!(" (up to entry {upto})"));
     Some(Cause {
-        name: "backup_lost",
+        name: AlarmName::BackupLost,
         since: Some(*since),
         detail: format!("the archive in {url}{upto} was emptied, replaced or broken: {what}"),
         action: "find out what changed the archive; lost objects can be recovered only from a copy or from older object versions in the bucket. Once the store is usable, a full snapshot is uploaded, and points after it can be restored",
@@ -161,7 +161,7 @@ fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, 
 fn unpruned(health: &ArchiveHealth, url: &str) -> Option<Cause> {
     let (since, why) = health.unpruned.as_ref()?;
     Some(Cause {
-        name: "backup_unpruned",
+        name: AlarmName::BackupUnpruned,
         since: Some(*since),
         detail: format!("obsolete objects in {url} are not being deleted: {why}"),
         action: "give the nodes permission to delete in that store, or run 'quorate backup prune' regularly with credentials that have it; until then the archive keeps growing",
@@ -179,18 +179,19 @@ fn unverified_max(schedule: &Schedule, since: WallTime) -> Duration {
 fn idle_cause(idle: &IdleTarget) -> Cause {
     let (name, action) = match idle.why {
         IdleReason::Suspended(_) => (
-            "backup_suspended",
+            AlarmName::BackupSuspended,
             "run 'quorate backup set NAME' to resume archiving, into a separate folder for this cluster, or 'quorate backup remove NAME' to remove the target",
         ),
         IdleReason::Unreadable(_) => (
-            "backup_unreadable",
+            AlarmName::BackupUnreadable,
             "run the same version on all nodes, allow what the target refers to in backup_declare_allow on every node, or declare the target again",
         ),
-        IdleReason::SameStore(_) => {
-            ("backup_mismatch", "remove this target with 'quorate backup remove NAME', or give it its own store")
-        }
+        IdleReason::SameStore(_) => (
+            AlarmName::BackupMismatch,
+            "remove this target with 'quorate backup remove NAME', or give it its own store",
+        ),
         IdleReason::Shadowed(_) => (
-            "backup_mismatch",
+            AlarmName::BackupMismatch,
             "remove the target from the configuration, or remove the declared one with 'quorate backup remove NAME'",
         ),
     };
@@ -206,7 +207,7 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
     };
     if let Some((at, finding)) = &health.failed {
         return Some(Cause {
-            name: "backup_damaged",
+            name: AlarmName::BackupDamaged,
             since: Some(*at),
             detail: format!("the archive in {url} failed its last verification or drill: {finding}"),
             action: "run 'quorate backup verify NAME --level 4' to list all findings, with --identity if the archive is \
@@ -217,14 +218,14 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
     let most = unverified_max(schedule, health.verified.unwrap_or(health.since));
     if let Some(at) = old(health.verified, most) {
         return Some(Cause {
-            name: "backup_unverified",
+            name: AlarmName::BackupUnverified,
             since: Some(at),
             detail: format!("the archive in {url} has not been verified for {} days", days(at)),
             action: "check the nodes' logs for why the scheduled verification does not pass, or run 'quorate backup verify NAME'",
         });
     }
     old(health.drilled, UNDRILLED_MAX).map(|at| Cause {
-        name: "backup_undrilled",
+        name: AlarmName::BackupUndrilled,
         since: Some(at),
         detail: format!("the archive in {url} has not passed a restore drill for {} days", days(at)),
         action: if drills_here {
@@ -248,7 +249,7 @@ mod tests {
         let failing = ArchiverFailure { since: days_ago(9), error: "manifest 7 is missing".to_owned() };
         let lost = ArchiveLoss { since: days_ago(0), what: "manifest 7 is missing".to_owned(), upto: None };
         let alarm = |broken, lost| {
-            broken_or_lost(broken, lost, "file:///b").map(|cause| (cause.name, cause.since, cause.action))
+            broken_or_lost(broken, lost, "file:///b").map(|cause| (cause.name.as_str(), cause.since, cause.action))
         };
         let (name, since, action) = alarm(Some(&failing), Some(&lost)).unwrap();
         assert_eq!((name, since), ("backup_broken", Some(failing.since)), "active for as long as the chain is broken");
@@ -261,7 +262,7 @@ mod tests {
     fn overdue_or_failed_checks_of_an_archive_raise_alarms() {
         let nightly: Schedule = "0 5 * * *".parse().unwrap();
         let name = |health: &ArchiveHealth| {
-            failed_or_overdue_check(health, &nightly, "file:///b", false).map(|cause| cause.name)
+            failed_or_overdue_check(health, &nightly, "file:///b", false).map(|cause| cause.name.as_str())
         };
         let fresh = ArchiveHealth { since: days_ago(0), ..ArchiveHealth::default() };
         assert_eq!(name(&fresh), None, "no check is due yet");
@@ -279,7 +280,7 @@ mod tests {
         let monthly: Schedule = "0 5 1 * *".parse().unwrap();
         let old = |days| ArchiveHealth { verified: Some(days_ago(days)), ..verified.clone() };
         let name_monthly = |health: &ArchiveHealth| {
-            failed_or_overdue_check(health, &monthly, "file:///b", false).map(|cause| cause.name)
+            failed_or_overdue_check(health, &monthly, "file:///b", false).map(|cause| cause.name.as_str())
         };
         assert_eq!((name_monthly(&old(27)), name_monthly(&old(63))), (None, Some("backup_unverified")));
         let failed = Some((days_ago(1), "verify: x is missing".to_owned()));
@@ -287,6 +288,6 @@ mod tests {
         let refused = ArchiveHealth { unpruned: Some((days_ago(2), "AccessDenied".to_owned())), ..verified };
         assert_eq!(name(&refused), None, "a failed prune does not affect verification");
         let alarm = unpruned(&refused, "file:///b").unwrap();
-        assert!(alarm.name == "backup_unpruned" && alarm.detail.contains("AccessDenied"), "{}", alarm.detail);
+        assert!(alarm.name.as_str() == "backup_unpruned" && alarm.detail.contains("AccessDenied"), "{}", alarm.detail);
     }
 }

@@ -86,9 +86,6 @@ impl Setting {
 pub(crate) struct SecuritySettings(Vec<Setting>);
 
 impl SecuritySettings {
-    /// The name of the alarm for a difference, and the code of `doctor`'s warning.
-    pub(crate) const ALARM: &str = "security_differs";
-
     /// What to do about a difference.
     pub(crate) const ACTION: &str = "give all members the same security settings, and restart those that change; see \
                                      docs/runbooks.md#security-settings-differ";

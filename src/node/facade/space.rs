@@ -4,11 +4,15 @@ use std::collections::BTreeSet;
 
 use crate::node::kv::quotas::label;
 use crate::node::{Alarm, Node, ReadError};
-use crate::types::NodeId;
+use crate::types::{AlarmName, NodeId};
 
 /// Whether writes to all keys are, or are about to be, refused. One tenant's full prefix is no fault of a member.
 fn is_store_full(alarm: &Alarm) -> bool {
-    alarm.name == "disk_nearly_full" || (alarm.name == "quota_full" && alarm.subject == label(b""))
+    match AlarmName::parse(&alarm.name) {
+        Some(AlarmName::DiskNearlyFull) => true,
+        Some(AlarmName::QuotaFull) => alarm.subject == label(b""),
+        _ => false,
+    }
 }
 
 impl Node {

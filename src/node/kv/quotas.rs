@@ -28,7 +28,7 @@ use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
 use crate::state::{Level, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
-use crate::types::{KeyRange, Revision};
+use crate::types::{AlarmName, KeyRange, Revision};
 
 /// The timeout for committing the counted size.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// An alarm that is active while at least this share of a quota is used.
 struct Threshold {
     percent: u64,
-    name: &'static str,
+    name: AlarmName,
     action: &'static str,
 }
 
@@ -47,13 +47,13 @@ struct Threshold {
 const THRESHOLDS: [Threshold; 2] = [
     Threshold {
         percent: 99,
-        name: "quota_full",
+        name: AlarmName::QuotaFull,
         action: "delete keys under the prefix, or raise the limit with 'quorate quota set'; until then, writes that \
          exceed it are rejected with 507",
     },
     Threshold {
         percent: NEARLY_FULL_PERCENT,
-        name: "quota_nearly_full",
+        name: AlarmName::QuotaNearlyFull,
         action: "find out what is growing under the prefix; delete keys, or raise the limit with 'quorate quota set'",
     },
 ];
@@ -159,7 +159,7 @@ impl QuotaManager {
             let detail = format!("the history has about {}, and the quota is {}", shown(kept), shown(limit));
             let action = "compact with 'etcdctl compaction REVISION', and set --auto-compaction-retention or --history; \
                           the quota counts only live keys, so the history grows until the disk is full";
-            (label(b""), Cause { name: "quota_history", since: None, detail, action })
+            (label(b""), Cause { name: AlarmName::QuotaHistory, since: None, detail, action })
         })
     }
 
@@ -387,7 +387,7 @@ mod tests {
             let found = filling.evaluate(&apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() })));
             found.first().map_or("", |(subject, cause)| {
                 assert_eq!(subject, "k");
-                cause.name
+                cause.name.as_str()
             })
         };
         let nearly = "quota_nearly_full";

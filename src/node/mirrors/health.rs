@@ -16,6 +16,7 @@ use crate::node::Node;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRejection, Rejection};
+use crate::types::AlarmName;
 
 /// How long the alarms `sync_unconfirmed` and `sync_switch_failed` stay active. A new switchover clears the latter.
 const FAILURE_REPORTED_FOR: Duration = Duration::from_hours(1);
@@ -175,13 +176,13 @@ impl MirrorManager {
         let mut found = Causes::new();
         self.health.unconfirmed_repairs.lock().retain(|_, at| at.elapsed() < FAILURE_REPORTED_FOR);
         for (name, mirror) in self.mirrors().iter() {
-            let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
+            let mut raise = |alarm: AlarmName, detail: &str, action: &'static str| {
                 let detail = detail.to_owned();
                 found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
             };
             if let Some(trouble) = self.source_status(name).and_then(|status| status.trouble) {
                 raise(
-                    "sync_stuck",
+                    AlarmName::SyncStuck,
                     &trouble,
                     "'quorate sync list' shows the details; docs/operate/syncs.md says what to do",
                 );
@@ -190,21 +191,21 @@ impl MirrorManager {
                 let action =
                     "copy the sync's files from another member to this node's sync-files directory (--sync-files)";
                 raise(
-                    "sync_files_missing",
+                    AlarmName::SyncFilesMissing,
                     &format!("the sync would stop if this node became leader: {problem}"),
                     action,
                 );
             }
             if let Some(reason) = self.failed_switch(name) {
-                raise("sync_switch_failed", &reason, "fix the cause, then run 'quorate sync switch' again");
+                raise(AlarmName::SyncSwitchFailed, &reason, "fix the cause, then run 'quorate sync switch' again");
             }
             if self.health.unconfirmed_repairs.lock().contains_key(name) {
                 let detail = "a comparison has overwritten keys with those of one replica, which nothing confirms";
-                raise("sync_unconfirmed", detail, "run 'quorate verify' at the source");
+                raise(AlarmName::SyncUnconfirmed, detail, "run 'quorate verify' at the source");
             }
             if mirror.is_paused && self.leads() {
                 let (detail, action) = paused(mirror);
-                raise("sync_paused", self.pause_reason(name).as_deref().unwrap_or(detail), action);
+                raise(AlarmName::SyncPaused, self.pause_reason(name).as_deref().unwrap_or(detail), action);
             }
         }
         found

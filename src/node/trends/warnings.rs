@@ -12,7 +12,7 @@ use super::slowdown::{Slowdown, SlowdownDetector, SlowdownRule};
 use super::steps;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::raft::Timers;
-use crate::types::Member;
+use crate::types::{AlarmName, Member};
 
 /// The floor is above the fsync latency of a disk that is merely busy or shared. An idle node has no fsyncs, which does
 /// not mean that its disk has recovered.
@@ -81,7 +81,7 @@ pub(super) struct Assessment {
 }
 
 impl Assessment {
-    fn raise(&mut self, name: &'static str, subject: &str, detail: String, action: &'static str) {
+    fn raise(&mut self, name: AlarmName, subject: &str, detail: String, action: &'static str) {
         self.causes.push((subject.to_owned(), Cause { name, since: None, detail, action }));
     }
 }
@@ -128,7 +128,7 @@ impl Warnings {
         let detail = format!("an fsync of the log {}", describe_slowdown(&slowdown, limit, "the election timeout"));
         let action = "look for other processes that use this disk, for throttling of the volume, and for disk errors in \
              the kernel log; if this node is the leader, transfer leadership";
-        result.raise("disk_slow", "log", detail, action);
+        result.raise(AlarmName::DiskSlow, "log", detail, action);
     }
 
     fn assess_links(&mut self, links: Vec<(Member, Option<Duration>)>, result: &mut Assessment) {
@@ -143,7 +143,7 @@ impl Warnings {
                 let trend = describe_slowdown(&slowdown, limit, "the limit of the Raft timers");
                 let action = "check the network to the member, and the CPU load of both machines; if the link stays \
                      this slow, raise --rtt on all nodes";
-                result.raise("member_link_slow", &name, format!("a round trip to {name} {trend}"), action);
+                result.raise(AlarmName::MemberLinkSlow, &name, format!("a round trip to {name} {trend}"), action);
             }
             result.outlook.usual_round_trips.extend(detector.baseline().map(|seconds| (name, seconds)));
             self.links.insert(key, detector);
@@ -165,7 +165,7 @@ impl Warnings {
                 );
                 let action = "check the member's disk and CPU, and the bandwidth from the leader; reduce the write \
                      load until it has caught up";
-                result.raise("member_lag_growing", &name, detail, action);
+                result.raise(AlarmName::MemberLagGrowing, &name, detail, action);
             }
             self.lags.insert(name, detector);
         }
@@ -178,7 +178,7 @@ impl Warnings {
             let detail = describe_growth("the file system of the data directory", usage, &growth);
             let action = "find out what is growing; compact the history with 'quorate compact', delete keys, or enlarge \
                  the disk";
-            result.raise("disk_filling", &self.data_dir, detail, action);
+            result.raise(AlarmName::DiskFilling, &self.data_dir, detail, action);
         }
     }
 
@@ -191,7 +191,7 @@ impl Warnings {
                 if growth.is_urgent {
                     let action = "find out what is growing under the prefix; delete keys, or raise the limit with \
                          'quorate quota set'";
-                    result.raise("quota_filling", &label, describe_growth("the quota", usage, &growth), action);
+                    result.raise(AlarmName::QuotaFilling, &label, describe_growth("the quota", usage, &growth), action);
                 }
             }
             self.quotas.insert(label, detector);

@@ -7,6 +7,7 @@ use super::{DifferenceReport, DifferingRange, Verifier};
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::replica::corrupt_values::CorruptValues;
 use crate::state::LostValues;
+use crate::types::AlarmName;
 
 /// The most key ranges in an alarm. `quorate verify --status` shows all.
 const RANGES_SHOWN: usize = 3;
@@ -42,7 +43,7 @@ fn lost_values(values: &CorruptValues, write_error: Option<&str>) -> Option<Caus
             "bring back any member that is down, or write the keys again and compact; see docs/runbooks.md#a-value-is-lost",
         ),
     };
-    Some(Cause { name: "value_lost", since: None, detail, action })
+    Some(Cause { name: AlarmName::ValueLost, since: None, detail, action })
 }
 
 impl Verifier {
@@ -63,7 +64,7 @@ impl Verifier {
                 };
                 let action =
                     "follow the repair with 'quorate verify --status'; see docs/runbooks.md#a-replica-is-quarantined";
-                causes.push(about("replica_quarantined", report, &outcome, action));
+                causes.push(about(AlarmName::ReplicaQuarantined, report, &outcome, action));
             }
             Some(report) if state.finding.is_some() => {
                 let outcome = match self.config.repairs {
@@ -71,12 +72,12 @@ impl Verifier {
                     true => "this member keeps serving, because no healthy majority has outvoted it",
                     false => "this member keeps serving, because of --verify-repair=false",
                 };
-                causes.push(about("replica_mismatch", report, outcome, mismatch_action));
+                causes.push(about(AlarmName::ReplicaMismatch, report, outcome, mismatch_action));
             }
             _ if !state.differing.is_empty() => {
                 let names = self.names(&state.differing).join(", ");
                 let detail = format!("the state hash of {names} differs from that of this member");
-                let cause = Cause { name: "replica_mismatch", since: None, detail, action: mismatch_action };
+                let cause = Cause { name: AlarmName::ReplicaMismatch, since: None, detail, action: mismatch_action };
                 causes.push((self.name.clone(), cause));
             }
             _ => {}
@@ -84,13 +85,13 @@ impl Verifier {
         if let Some(report) = &state.repaired {
             let action =
                 "check this machine's disk and memory, then remove the folder 'diverged' in its data directory";
-            causes.push(about("replica_repaired", report, "this member was refilled", action));
+            causes.push(about(AlarmName::ReplicaRepaired, report, "this member was refilled", action));
         }
         let lost = lost_values(&self.raft.integrity().corrupt_values(), state.value_write_error.as_deref());
         causes.extend(lost.map(|cause| (self.name.clone(), cause)));
         for (subject, what) in &state.corrupt_files {
             let action = "check this machine's disk, then run 'quorate verify'; see docs/runbooks.md#the-scrub-found-a-corrupt-file";
-            let cause = Cause { name: "scrub_corrupt_file", since: None, detail: what.clone(), action };
+            let cause = Cause { name: AlarmName::ScrubCorruptFile, since: None, detail: what.clone(), action };
             causes.push(((*subject).to_owned(), cause));
         }
         causes

@@ -298,7 +298,7 @@ fn security_warning(reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
         let settings = report.settings.as_ref().map(|reply| SecuritySettings::of(&reply.settings));
         members.insert(report.status.name.clone(), settings.unwrap_or_default());
     }
-    let code = SecuritySettings::ALARM;
+    let code = crate::types::AlarmName::SecurityDiffers.as_str();
     let alarm = reports.values().flat_map(|report| &report.status.alarms).find(|alarm| alarm.name == code);
     let detail = SecuritySettings::differences(&members, false).or_else(|| Some(alarm?.detail.clone()))?;
     let text = format!("the members' security settings differ: {detail}; {}", SecuritySettings::ACTION);

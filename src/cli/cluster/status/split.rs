@@ -10,7 +10,7 @@ use futures::future::join_all;
 use crate::cli::Failure;
 use crate::cli::context::has_endpoint;
 use crate::client::{Client, Error, Response};
-use crate::types::redact_url;
+use crate::types::{AlarmName, redact_url};
 use crate::wire::{Code, MemberInfo, StatusReply};
 
 /// The last reply of each endpoint, by its position.
@@ -97,7 +97,7 @@ fn reported_by_alarm(endpoints: &[String], replies: &Replies) -> Option<String> 
         return None;
     }
     statuses(replies).find_map(|(at, status)| {
-        let alarm = status.alarms.iter().find(|alarm| alarm.name == "other_cluster")?;
+        let alarm = status.alarms.iter().find(|alarm| alarm.name == AlarmName::OtherCluster.as_str())?;
         Some(format!(
             "the credentials are rejected at {}, and {} at {} reports a second cluster: {}",
             rejecting.join(", "),

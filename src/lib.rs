@@ -53,6 +53,7 @@ mod compat;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod config;
 mod console;
+mod diagnosis;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod encryption;
 mod etcd;

@@ -202,6 +202,11 @@ const MODULES: &[Module] = &[
         crates: &["reqwest", "http"],
     },
     Module {
+        name: "diagnosis",
+        may_use: &["types", "clock", "state::Level", "raft::Timers", "backup", "node", "wire", "client"],
+        crates: &[],
+    },
+    Module {
         name: "migrate",
         may_use: &[
             "types",

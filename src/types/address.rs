@@ -156,6 +156,12 @@ impl fmt::Display for BaseUrl {
     }
 }
 
+/// Whether `url` is one of `endpoints`, ignoring differences in spelling.
+pub(crate) fn has_endpoint(endpoints: &[String], url: &str) -> bool {
+    let parse = |url: &str| url::Url::parse(url.trim()).ok();
+    parse(url).is_some_and(|url| endpoints.iter().any(|endpoint| parse(endpoint).as_ref() == Some(&url)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

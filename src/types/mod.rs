@@ -21,6 +21,7 @@ mod user_name;
 
 #[doc(hidden)]
 pub use crate::compat::names::types::*;
+pub(crate) use address::has_endpoint;
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub(crate) use alarms::{AlarmName, Audience, Severity};
 pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};

@@ -13,7 +13,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/backup/store/ address aws_profile bucket repository target",
     "src/cli/ context/file context/select support/connect support/fields",
     "src/cli/ failure recovery/archive support/secret_file",
-    "src/cli/cluster/doctor/ diagnosis upgrade",
     "src/cli/keys/ browse kv",
     "src/client/ call credentials kv users",
     "src/config/ backup settings values verify",

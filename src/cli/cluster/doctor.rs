@@ -1,30 +1,14 @@
-//! `doctor`: collects latencies, fsync times and clocks from the members, and prints a diagnosis.
-//!
-//! Each member is asked directly, at an `--endpoint` or at its advertised URL. An unknown value is a dash or `null`.
-//! Nothing is changed.
+//! `doctor`: prints the diagnosis of the cluster. An unknown value is a dash or `null`.
 
 mod bundle;
-mod diagnosis;
-mod expiry;
-mod production;
-mod report;
-mod standby;
-mod upgrade;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use futures::future::join_all;
-
-use self::diagnosis::{Diagnosis, MemberReport};
-use self::expiry::CertificateExpiry;
 use crate::cli::Failure;
 use crate::cli::output::{Format, Output, heading};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::time;
-use crate::clock;
-use crate::wire::ClusterReply;
+use crate::diagnosis::{self, CertificateExpiry, Diagnosis};
 
 /// Diagnose the cluster: network latency, disks, clocks and zones
 ///
@@ -54,18 +38,8 @@ impl Doctor {
             return Box::pin(bundle::run(global, path)).await;
         }
         let client = global.client()?;
-        let overview = client.cluster_overview().await?.value;
-        let reports = collect_reports(global, &overview.cluster).await?;
-        // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
-        let is_admin = |report: &MemberReport| {
-            report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some()
-        };
-        let is_admin = reports.values().any(is_admin);
-        let backups = if is_admin { Box::pin(client.backups()).await.ok() } else { None };
-        let mut diagnosis = report::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
-        if is_admin {
-            Box::pin(standby::check(&client, &mut diagnosis)).await;
-        }
+        let connect = |url: &str| global.client_once(url);
+        let diagnosis = Box::pin(diagnosis::examine(&client, global.endpoints()?, connect)).await?;
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&diagnosis)?,
@@ -73,42 +47,6 @@ impl Doctor {
         }
         out.finish()
     }
-}
-
-/// The status of each node that responds at an endpoint or at a member's URL, by that URL.
-async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<String, MemberReport>, Failure> {
-    let mut found = fetch_reports(global, global.endpoints()?.iter()).await?;
-    let of_cluster = found.values().filter(|report| report.status.cluster_id == cluster.cluster_id);
-    let responded: Vec<u64> = of_cluster.map(|report| report.status.id).collect();
-    let missing = cluster.members.iter().filter(|member| !responded.contains(&member.id));
-    let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
-    found.extend(fetch_reports(global, urls).await?);
-    Ok(found)
-}
-
-async fn fetch_reports(
-    global: &Global,
-    urls: impl Iterator<Item = &String>,
-) -> Result<BTreeMap<String, MemberReport>, Failure> {
-    let clients: Vec<_> =
-        urls.map(|url| global.client_once(url).map(|client| (url, client))).collect::<Result<_, _>>()?;
-    let requests = clients.iter().map(|(url, client)| async move {
-        // The first request opens the connection, so that the second measures only a round trip.
-        client.status().await.ok()?;
-        let sent = clock::now();
-        let sent_wall = clock::wall();
-        let status = client.status().await.ok()?.value;
-        let took = sent.elapsed();
-        let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
-        // A denied request would appear in the audit log.
-        let is_admin = client.permissions().await.is_ok_and(|response| response.value.admin);
-        let text = if is_admin { client.document("/v1/settings", |_| Ok(())).await.ok() } else { None };
-        let settings = text.and_then(|text| serde_json::from_str(&text).ok());
-        let metrics = client.document("/metrics", |_| Ok(())).await.unwrap_or_default();
-        let expiry = CertificateExpiry::from_metrics(&metrics);
-        Some(((*url).clone(), MemberReport { status, settings, expiry, local_time, clock_error: took / 2 }))
-    });
-    Ok(join_all(requests).await.into_iter().flatten().collect())
 }
 
 fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {

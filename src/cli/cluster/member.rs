@@ -332,7 +332,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     }
     out.table(&rows)?;
     out.finish()?;
-    if let Some(witness) = super::witness::describe(&overview) {
+    if let Some(witness) = crate::diagnosis::witness::describe(&overview) {
         crate::cli::failure::note(&witness);
     }
     if cluster.view == ViewSource::Local {

@@ -11,4 +11,3 @@ pub(super) mod node;
 pub(super) mod quota;
 pub(super) mod status;
 pub(super) mod verify;
-mod witness;

@@ -7,16 +7,17 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use self::split::Replies;
-use super::{level, quota, witness};
+use super::{level, quota};
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::help::version::{self, Program};
 use crate::cli::output::{Format, heading, known};
 use crate::cli::support::connect::Global;
 use crate::cli::transfer::sync;
 use crate::client::{Client, Error, Response};
 use crate::clock;
 use crate::config::Span;
+use crate::diagnosis::version::{self, Program};
+use crate::diagnosis::witness;
 use crate::types::AlarmName;
 use crate::wire::StatusReply;
 

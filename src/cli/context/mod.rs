@@ -10,7 +10,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use self::file::{Context, Contexts};
-pub(super) use self::select::{Source, Sources, for_cluster, foreign_endpoint, has_endpoint, resolve};
+pub(super) use self::select::{Source, Sources, for_cluster, foreign_endpoint, resolve};
 use super::Failure;
 use super::failure::note;
 use super::output::{Format, heading};
@@ -18,6 +18,7 @@ use super::support::connect::Global;
 use super::support::{fields, secret_file};
 use crate::config::Span;
 use crate::types::Name;
+pub(super) use crate::types::has_endpoint;
 
 /// Manage contexts: the endpoints and credentials of clusters, saved under names
 ///

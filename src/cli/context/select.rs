@@ -16,7 +16,7 @@ use crate::cli::support::connection::Connection;
 use crate::cli::support::environment::Variables;
 use crate::codec::secret::unquote;
 use crate::config::{paths, wait};
-use crate::types::{InvalidValue, Name, UserName};
+use crate::types::{InvalidValue, Name, UserName, has_endpoint};
 
 /// Where the value of an option came from, in ascending precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -171,12 +171,6 @@ fn complete(connection: &mut Connection, context: &Context, sources: &Sources, f
             context.login.as_deref().map(UserName::of_caller).transpose().map_err(|error| error.to_string())?;
     }
     Ok(())
-}
-
-/// Whether `url` is one of `endpoints`, ignoring differences in spelling.
-pub(in crate::cli) fn has_endpoint(endpoints: &[String], url: &str) -> bool {
-    let parse = |url: &str| url::Url::parse(url.trim()).ok();
-    parse(url).is_some_and(|url| endpoints.iter().any(|endpoint| parse(endpoint).as_ref() == Some(&url)))
 }
 
 /// The error for an endpoint that is given together with a context that it does not belong to.

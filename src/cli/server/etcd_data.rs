@@ -8,6 +8,7 @@ use crate::cli::Failure;
 use crate::host::data_files::{ETCD_ORIGIN, IDENTITY};
 use crate::migrate::cluster::EtcdDirectory;
 use crate::node::EtcdOrigin;
+pub(in crate::cli) use crate::types::escape::quoted;
 
 /// For `serve`: refuses etcd's directory, and migrated data that etcd has outdated.
 pub(in crate::cli) fn refuse_etcd_directory(data_dir: &Path) -> Result<(), Failure> {
@@ -99,11 +100,4 @@ pub(super) fn check_etcd_data(
              away on all members, {migrate}"
         ),
     }))
-}
-
-/// A path as one word for a shell.
-pub(in crate::cli) fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain = text.chars().all(|character| character.is_alphanumeric() || "/:._-".contains(character));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

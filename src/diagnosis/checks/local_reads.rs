@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{MemberReport, Warning, voters};
+use super::voters;
+use crate::diagnosis::report::{MemberReport, Warning};
 use crate::state::Level;
 use crate::wire::{ClusterReply, MemberInfo};
 

@@ -3,7 +3,7 @@
 use crate::wire::ClusterOverview;
 
 /// One sentence on the witness and on which zones can fail; `None` without a witness.
-pub(in crate::cli) fn describe(ClusterOverview { cluster, zones, witness }: &ClusterOverview) -> Option<String> {
+pub(crate) fn describe(ClusterOverview { cluster, zones, witness }: &ClusterOverview) -> Option<String> {
     let witness = witness.as_ref()?;
     let name = |id: &u64| {
         let member = cluster.members.iter().find(|member| member.id == *id);

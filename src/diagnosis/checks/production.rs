@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::diagnosis::{MemberReport, Warning};
 use crate::backup::target::folder_of;
-use crate::config::HostPort;
+use crate::diagnosis::report::{MemberReport, Warning};
 use crate::state::Level;
+use crate::types::HostPort;
 use crate::wire::{BackupsReply, ClusterReply, MemberInfo};
 
 /// `reports` are keyed by the URL at which the node responded. `backups` is absent if it could not be read.

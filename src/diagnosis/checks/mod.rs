@@ -5,20 +5,18 @@
 
 mod certificates;
 mod local_reads;
+mod production;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Serialize;
-
-use super::expiry::CertificateExpiry;
-use super::upgrade;
-use crate::cli::server::etcd_data::quoted;
+use super::report::{Diagnosis, MemberDiagnosis, MemberReport, Warning};
+use super::witness;
 use crate::node::{SecuritySettings, advised_rtt};
+use crate::types::escape::quoted;
 use crate::types::redact_url;
-use crate::wire::{
-    ClusterReply, CopiedCounts, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource,
-};
+use crate::wire::{BackupsReply, ClusterOverview, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
 const ELECTION_PER_RTT: u64 = 10;
@@ -27,86 +25,27 @@ const ELECTION_PER_RTT: u64 = 10;
 /// much. No guarantee depends on the clocks agreeing.
 const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 
-/// The status that a member reported, and when.
-pub(super) struct MemberReport {
-    pub(super) status: StatusReply,
-    /// `None` without the admin permission.
-    pub(super) settings: Option<SettingsReport>,
-    pub(super) expiry: CertificateExpiry,
-    /// This machine's time since the Unix epoch, halfway between the request and the response.
-    pub(super) local_time: Duration,
-    /// Half the request's duration, which bounds the error of the clock offset.
-    pub(super) clock_error: Duration,
-}
-
-/// The state of the cluster, as far as its members reported it.
-#[derive(Debug, Serialize)]
-pub(super) struct Diagnosis {
-    cluster_id: u64,
-    term: u64,
-    leader: Option<u64>,
-    pub(super) members: Vec<MemberDiagnosis>,
-    /// Round-trip times in milliseconds: a row for each member that measures, in the order of `members`.
-    pub(super) rtt_ms: Vec<Vec<Option<f64>>>,
-    /// The Raft timers, if all members that responded use the same ones.
-    pub(super) timers: Option<Timers>,
-    /// The status of the witness, as a sentence.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) witness: Option<String>,
-    /// The mirrors that were checked as standbys.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) mirrors: Vec<MirrorDiagnosis>,
-    pub(super) warnings: Vec<Warning>,
-}
-
-/// Whether a mirror copies users.
-#[derive(Debug, Serialize)]
-pub(super) struct MirrorDiagnosis {
-    pub(super) name: String,
-    /// `null` unless it does.
-    pub(super) copied: Option<CopiedCounts>,
-    /// The same as a sentence.
-    #[serde(skip)]
-    pub(super) summary: String,
-}
-
-/// The diagnosis of one member.
-#[derive(Debug, Serialize)]
-pub(super) struct MemberDiagnosis {
-    id: u64,
-    pub(super) name: String,
-    pub(super) role: &'static str,
-    pub(super) zone: String,
-    /// Whether the member responded.
-    answers: bool,
-    pub(super) version: Option<String>,
-    pub(super) fsync_ms: Option<f64>,
-    /// The member's clock minus this machine's, and the margin of error.
-    pub(super) clock_offset_ms: Option<f64>,
-    pub(super) clock_error_ms: Option<f64>,
-    /// How long a write takes if this member leads; `null` for learners and where too little is known.
-    pub(super) commit_ms: Option<f64>,
-    #[serde(flatten)]
-    pub(super) expiry: CertificateExpiry,
-}
-
 /// The name of the alarm for disabled authentication, and the code of its warning.
 const OPEN_ACCESS: &str = "open_access";
 
 /// The same for a node of another cluster.
 const OTHER_CLUSTER: &str = "other_cluster";
 
-/// A problem that needs the operator's attention.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Warning {
-    /// A stable identifier for scripts.
-    pub(super) code: &'static str,
-    /// The message for the operator.
-    pub(super) text: String,
+/// `reports` are keyed by the URL at which the node responded. `backups` is absent if it could not be read.
+pub(super) fn assemble(
+    overview: &ClusterOverview,
+    reports: BTreeMap<String, MemberReport>,
+    backups: Option<&BackupsReply>,
+) -> Diagnosis {
+    let unfinished = production::warnings(&overview.cluster, &reports, backups);
+    let mut diagnosis = diagnose_nodes(&overview.cluster, reports);
+    diagnosis.warnings.extend(unfinished);
+    diagnosis.witness = witness::describe(overview);
+    diagnosis
 }
 
 /// Diagnoses a cluster from the reports of the nodes at these URLs, which may belong to other clusters.
-pub(super) fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>) -> Diagnosis {
+fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>) -> Diagnosis {
     let mut members = BTreeMap::new();
     let mut warnings = Vec::new();
     for (url, report) in nodes {
@@ -366,7 +305,7 @@ fn timers_with(election_min_ms: u64) -> crate::raft::Timers {
 }
 
 /// The longest round trip that a node's timers are meant for.
-pub(super) fn suitable_rtt(timers: &Timers) -> Duration {
+pub(crate) fn suitable_rtt(timers: &Timers) -> Duration {
     let reported = Duration::from_millis(timers.election_min_ms);
     let current = timers_with(timers.election_min_ms);
     // Only an older release has shorter timers, and its timeouts do not follow the measured round trip.

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::diagnosis::{MemberReport, Warning};
-use crate::cli::help::version::{self, Program};
+use crate::diagnosis::report::{MemberReport, Warning};
+use crate::diagnosis::version::{self, Program};
 use crate::wire::{ClusterReply, MemberInfo};
 
 /// The version that a member runs: from its own status, or else from the cluster's member list.

@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 
-use super::diagnosis::{Diagnosis, MirrorDiagnosis, Warning};
+use super::report::{Diagnosis, MirrorDiagnosis, Warning};
 use crate::client::Client;
 use crate::node::StandbyWarning;
 

@@ -9,13 +9,13 @@ const NEVER_SECONDS: u64 = 253_402_300_799;
 
 /// Each is `None` without TLS, and if it is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub(super) struct CertificateExpiry {
+pub(crate) struct CertificateExpiry {
     /// The earliest of the member's own certificates.
     #[serde(rename = "certificate_expires_unix_ms")]
-    pub(super) node: Option<WallTime>,
+    pub(crate) node: Option<WallTime>,
     /// The earliest of the CA certificates that they lead to.
     #[serde(rename = "ca_expires_unix_ms")]
-    pub(super) ca: Option<WallTime>,
+    pub(crate) ca: Option<WallTime>,
 }
 
 impl CertificateExpiry {

@@ -5,21 +5,19 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
 use serde::Serialize;
+use serde_json::json;
 
-use super::super::diagnosis::MemberReport;
-use super::super::expiry::CertificateExpiry;
-use super::super::report;
-use crate::cli::Failure;
-use crate::cli::context::has_endpoint;
-use crate::cli::output::json_text;
-use crate::cli::support::connect::Global;
 use crate::client::{Client, Error};
 use crate::clock;
-use crate::types::Name;
+use crate::diagnosis::checks;
+use crate::diagnosis::expiry::CertificateExpiry;
+use crate::diagnosis::report::MemberReport;
+use crate::types::{Name, has_endpoint};
 use crate::wire::{ClusterOverview, Code, StatusReply, ViewSource};
 
 /// The size limits of one response and of all responses together, in bytes.
@@ -56,6 +54,19 @@ pub(super) static CLUSTER_DOCUMENTS: [Document; 2] = [
     Document { file: "verify.json", target: "/v1/verify", about: "the status of replica verification" },
 ];
 
+/// Why a document is missing from a bundle.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("{0}")]
+    Unavailable(String),
+    #[error("the node's version has no {0}")]
+    Unsupported(&'static str),
+    #[error("the response is not the status of a node")]
+    NotStatus,
+    #[error(transparent)]
+    Client(Error),
+}
+
 /// A request that failed.
 #[derive(Serialize)]
 pub(super) struct FailedRequest {
@@ -66,15 +77,14 @@ pub(super) struct FailedRequest {
 }
 
 /// What the nodes returned. Nothing is redacted yet.
-#[derive(Default)]
-pub(super) struct Collection {
+pub(super) struct Collection<E> {
     /// The directory names of the members that reported their status.
     pub(super) members: Vec<String>,
     /// The path and content of each file.
     pub(super) files: Vec<(String, String)>,
     pub(super) failed: Vec<FailedRequest>,
     /// The error of the first endpoint, if no node reported its status.
-    pub(super) total_failure: Option<Failure>,
+    pub(super) total_failure: Option<E>,
 }
 
 /// A node that reported its status.
@@ -83,7 +93,7 @@ struct Node {
     client: Client,
     report: MemberReport,
     status: String,
-    cluster: Result<String, Failure>,
+    cluster: Result<String, RequestError>,
     view: Option<ClusterOverview>,
 }
 
@@ -91,7 +101,7 @@ struct Node {
 struct Budget(Cell<usize>);
 
 impl Budget {
-    async fn fetch(&self, client: &Client, document: &Document) -> Result<String, Failure> {
+    async fn fetch(&self, client: &Client, document: &Document) -> Result<String, RequestError> {
         let mut received = 0;
         let admit = |bytes: usize| {
             received += bytes;
@@ -103,22 +113,19 @@ impl Budget {
             Ok(())
         };
         client.document(document.target, admit).await.map_err(|error| match error {
-            Error::Unavailable { last, .. } => Failure::unavailable(last),
-            error if error.code() == Some(Code::NotFound) => {
-                Failure::refused(format!("the node's version has no {}", document.target))
-            }
-            error => error.into(),
+            Error::Unavailable { last, .. } => RequestError::Unavailable(last),
+            error if error.code() == Some(Code::NotFound) => RequestError::Unsupported(document.target),
+            error => RequestError::Client(error),
         })
     }
 
-    async fn probe(&self, url: &str, client: Client) -> Result<Node, Failure> {
+    async fn probe(&self, url: &str, client: Client) -> Result<Node, RequestError> {
         let sent = clock::now();
         let sent_wall = clock::wall();
         let timed = async { (self.fetch(&client, &MEMBER_DOCUMENTS[0]).await, sent.elapsed()) };
         let ((text, took), cluster) = join(timed, self.fetch(&client, &MEMBER_DOCUMENTS[1])).await;
         let text = text?;
-        let status: StatusReply =
-            serde_json::from_str(&text).map_err(|_| Failure::integrity("the response is not the status of a node"))?;
+        let status: StatusReply = serde_json::from_str(&text).map_err(|_| RequestError::NotStatus)?;
         let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
         let view = cluster.as_ref().ok().and_then(|text| serde_json::from_str(text).ok());
         Ok(Node {
@@ -151,17 +158,17 @@ impl Node {
     }
 }
 
-impl Collection {
-    fn fail(&mut self, node: &str, what: &str, failure: &Failure) {
+impl<E: From<RequestError> + fmt::Display> Collection<E> {
+    fn fail(&mut self, node: &str, what: &str, failure: &E) {
         // The failure's text is redacted before it is cut, so a cut can't separate a secret from its URL.
         let error = failure.to_string().chars().take(ERROR_CHARS_MAX).collect();
         self.failed.push(FailedRequest { node: node.to_owned(), what: what.to_owned(), error });
     }
 
-    fn add(&mut self, node: &str, folder: &str, document: &Document, result: Result<String, Failure>) {
+    fn add(&mut self, node: &str, folder: &str, document: &Document, result: Result<String, RequestError>) {
         match result {
             Ok(text) => self.files.push((format!("{folder}{}", document.file), text)),
-            Err(failure) => self.fail(node, document.file, &failure),
+            Err(error) => self.fail(node, document.file, &error.into()),
         }
     }
 
@@ -175,16 +182,17 @@ impl Collection {
     }
 }
 
-/// Collects the bundle's documents. Failed requests are recorded; only invalid options are an error.
-pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
-    // Building a client validates the endpoints and the timeout.
-    global.client()?;
+/// Collects the bundle's documents, and records the requests that fail.
+pub(super) async fn collect<E: From<RequestError> + fmt::Display>(
+    endpoints: &[String],
+    connect: impl Fn(&str) -> Result<Client, E>,
+) -> Collection<E> {
     let budget = Budget(Cell::new(TOTAL_BYTES_MAX));
-    let mut collection = Collection::default();
-    let mut nodes = discover(global, &budget, &mut collection).await?;
+    let mut collection = Collection { members: Vec::new(), files: Vec::new(), failed: Vec::new(), total_failure: None };
+    let mut nodes = discover(endpoints, connect, &budget, &mut collection).await;
     nodes.sort_by(|one, other| one.report.status.name.cmp(&other.report.status.name));
     nodes.iter().for_each(|node| collection.add_member(&node.report.status.name));
-    let Some(best) = (0..nodes.len()).max_by_key(|at| nodes[*at].rank()) else { return Ok(collection) };
+    let Some(best) = (0..nodes.len()).max_by_key(|at| nodes[*at].rank()) else { return collection };
 
     let names = collection.members.clone();
     let folder = |at: usize| format!("members/{}/", names[at]);
@@ -213,19 +221,26 @@ pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
     }
     match view.filter(|view| view.cluster.members.len() <= DISCOVERED_MAX) {
         Some(view) => {
-            let diagnosis = report::assemble(&view, reports, backups.as_ref());
-            collection.files.push(("diagnosis.json".to_owned(), json_text(&diagnosis)?));
+            let diagnosis = checks::assemble(&view, reports, backups.as_ref());
+            collection.files.push(("diagnosis.json".to_owned(), json!(diagnosis).to_string()));
         }
-        None => collection.fail("the cluster", "diagnosis.json", &Failure::unavailable("no node listed the members")),
+        None => {
+            let error = RequestError::Unavailable("no node listed the members".to_owned());
+            collection.fail("the cluster", "diagnosis.json", &error.into());
+        }
     }
     collection.files.sort();
-    Ok(collection)
+    collection
 }
 
 /// The nodes that respond, at the endpoints or at their advertised URLs.
-async fn discover(global: &Global, budget: &Budget, collection: &mut Collection) -> Result<Vec<Node>, Failure> {
-    let probe = async |url: &str| budget.probe(url, global.client_once(url)?).await;
-    let endpoints = global.endpoints()?;
+async fn discover<E: From<RequestError> + fmt::Display>(
+    endpoints: &[String],
+    connect: impl Fn(&str) -> Result<Client, E>,
+    budget: &Budget,
+    collection: &mut Collection<E>,
+) -> Vec<Node> {
+    let probe = async |url: &str| budget.probe(url, connect(url)?).await.map_err(E::from);
     let mut urls: Vec<String> = endpoints.to_vec();
     let mut results = join_all(endpoints.iter().map(|url| probe(url))).await;
 
@@ -264,8 +279,8 @@ async fn discover(global: &Global, budget: &Budget, collection: &mut Collection)
     }
     for (name, url) in missing.values() {
         let why = format!("the member was not found at its advertised client URL '{url}'; add its URL to --endpoint");
-        collection.fail(name, "all files", &Failure::unavailable(why));
+        collection.fail(name, "all files", &RequestError::Unavailable(why).into());
     }
     collection.total_failure = first_failure.filter(|_| nodes.is_empty());
-    Ok(nodes)
+    nodes
 }

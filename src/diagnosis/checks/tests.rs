@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::diagnosis::CertificateExpiry;
 
 /// A member: its name, zone, whether it votes, and its fsync time and clock offset in milliseconds.
 type Row = (&'static str, &'static str, bool, f64, i64);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{MemberReport, Warning};
-use crate::cli::support::fields::time;
+use crate::backup::plan::rfc3339;
+use crate::diagnosis::report::{MemberReport, Warning};
 use crate::types::WallTime;
 
 /// Earlier than the alarm, because `doctor` is run only now and then.
@@ -28,7 +28,7 @@ fn warning(
         let at = expiry(report)?;
         let left = Duration::from_millis(at.get()).saturating_sub(report.local_time);
         let verb = if left.is_zero() { "expired" } else { "expires" };
-        (left < WARNING_TIME).then(|| format!("the {kind} of {} {verb} at {}", report.status.name, time(at)))
+        (left < WARNING_TIME).then(|| format!("the {kind} of {} {verb} at {}", report.status.name, rfc3339(at)))
     };
     let found: Vec<String> = reports.values().filter_map(describe).collect();
     (!found.is_empty())

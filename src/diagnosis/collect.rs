@@ -1,0 +1,72 @@
+//! Asks the cluster for what a diagnosis needs. Each member is asked directly, at an endpoint or at its advertised URL.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::expiry::CertificateExpiry;
+use super::report::{Diagnosis, MemberReport};
+use super::{checks, standby};
+use crate::client::{Client, Error};
+use crate::clock;
+use crate::wire::ClusterReply;
+
+/// Diagnoses the cluster that `client` reaches. `connect` returns a client that tries one URL once.
+pub(crate) async fn examine<E: From<Error>>(
+    client: &Client,
+    endpoints: &[String],
+    connect: impl Fn(&str) -> Result<Client, E>,
+) -> Result<Diagnosis, E> {
+    let overview = client.cluster_overview().await?.value;
+    let reports = collect_reports(&overview.cluster, endpoints, connect).await?;
+    // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
+    let is_admin =
+        |report: &MemberReport| report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some();
+    let is_admin = reports.values().any(is_admin);
+    let backups = if is_admin { Box::pin(client.backups()).await.ok() } else { None };
+    let mut diagnosis = checks::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
+    if is_admin {
+        Box::pin(standby::check(client, &mut diagnosis)).await;
+    }
+    Ok(diagnosis)
+}
+
+/// The status of each node that responds at an endpoint or at a member's URL, by that URL.
+async fn collect_reports<E>(
+    cluster: &ClusterReply,
+    endpoints: &[String],
+    connect: impl Fn(&str) -> Result<Client, E>,
+) -> Result<BTreeMap<String, MemberReport>, E> {
+    let mut found = fetch_reports(endpoints.iter(), &connect).await?;
+    let of_cluster = found.values().filter(|report| report.status.cluster_id == cluster.cluster_id);
+    let responded: Vec<u64> = of_cluster.map(|report| report.status.id).collect();
+    let missing = cluster.members.iter().filter(|member| !responded.contains(&member.id));
+    let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
+    found.extend(fetch_reports(urls, &connect).await?);
+    Ok(found)
+}
+
+async fn fetch_reports<E>(
+    urls: impl Iterator<Item = &String>,
+    connect: impl Fn(&str) -> Result<Client, E>,
+) -> Result<BTreeMap<String, MemberReport>, E> {
+    let clients: Vec<_> = urls.map(|url| connect(url).map(|client| (url, client))).collect::<Result<_, _>>()?;
+    let requests = clients.iter().map(|(url, client)| async move {
+        // The first request opens the connection, so that the second measures only a round trip.
+        client.status().await.ok()?;
+        let sent = clock::now();
+        let sent_wall = clock::wall();
+        let status = client.status().await.ok()?.value;
+        let took = sent.elapsed();
+        let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
+        // A denied request would appear in the audit log.
+        let is_admin = client.permissions().await.is_ok_and(|response| response.value.admin);
+        let text = if is_admin { client.document("/v1/settings", |_| Ok(())).await.ok() } else { None };
+        let settings = text.and_then(|text| serde_json::from_str(&text).ok());
+        let metrics = client.document("/metrics", |_| Ok(())).await.unwrap_or_default();
+        let expiry = CertificateExpiry::from_metrics(&metrics);
+        Some(((*url).clone(), MemberReport { status, settings, expiry, local_time, clock_error: took / 2 }))
+    });
+    Ok(join_all(requests).await.into_iter().flatten().collect())
+}

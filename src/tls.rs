@@ -30,9 +30,10 @@ pub use ca::{CertificateAuthority, IssuedCertificate};
 pub use client::{ClientTls, remedy};
 pub(crate) use client::{certificate_rejection, explain};
 pub(crate) use errors::{describe, is_untrusted};
-pub(crate) use expiry::FileExpiry;
+pub(crate) use expiry::ChainLink;
 #[cfg(test)]
-pub(crate) use expiry::{ChainLink, Expiry};
+pub(crate) use expiry::Expiry;
+pub(crate) use expiry::FileExpiry;
 pub use node::NodeTls;
 pub(crate) use pem::ignored_certificates;
 pub(crate) use server_trust::ServerTrust;

@@ -203,7 +203,17 @@ const MODULES: &[Module] = &[
     },
     Module {
         name: "diagnosis",
-        may_use: &["types", "clock", "state::Level", "raft::Timers", "backup", "node", "wire", "client"],
+        may_use: &[
+            "types",
+            "clock",
+            "tls::ChainLink",
+            "state::Level",
+            "raft::Timers",
+            "backup",
+            "node",
+            "wire",
+            "client",
+        ],
         crates: &[],
     },
     Module {

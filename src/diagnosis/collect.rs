@@ -10,7 +10,7 @@ use super::report::{Diagnosis, MemberReport};
 use super::{checks, standby};
 use crate::client::{Client, Error};
 use crate::clock;
-use crate::wire::ClusterReply;
+use crate::wire::{AlarmInfo, ClusterReply};
 
 /// Diagnoses the cluster that `client` reaches. `connect` returns a client that tries one URL once.
 pub(crate) async fn examine<E: From<Error>>(
@@ -25,11 +25,32 @@ pub(crate) async fn examine<E: From<Error>>(
         |report: &MemberReport| report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some();
     let is_admin = reports.values().any(is_admin);
     let backups = if is_admin { Box::pin(client.backups()).await.ok() } else { None };
-    let mut diagnosis = checks::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value));
+    let relayed = relayed_alarms(client, &overview.cluster, &reports).await;
+    let mut diagnosis = checks::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value), &relayed);
     if is_admin {
         Box::pin(standby::check(client, &mut diagnosis)).await;
     }
     Ok(diagnosis)
+}
+
+/// The alarms of all members, if one of them responds to its peers but not to this machine.
+///
+/// A failure needs no warning of its own, because that member already has one.
+async fn relayed_alarms(
+    client: &Client,
+    cluster: &ClusterReply,
+    reports: &BTreeMap<String, MemberReport>,
+) -> Vec<AlarmInfo> {
+    let responded = responding_members(cluster, reports);
+    if cluster.members.iter().all(|member| responded.contains(&member.id) || !member.reachable) {
+        return Vec::new();
+    }
+    Box::pin(client.alarms()).await.map(|reply| reply.value.alarms).unwrap_or_default()
+}
+
+fn responding_members(cluster: &ClusterReply, reports: &BTreeMap<String, MemberReport>) -> Vec<u64> {
+    let of_cluster = reports.values().filter(|report| report.status.cluster_id == cluster.cluster_id);
+    of_cluster.map(|report| report.status.id).collect()
 }
 
 /// The status of each node that responds at an endpoint or at a member's URL, by that URL.
@@ -39,8 +60,7 @@ async fn collect_reports<E>(
     connect: impl Fn(&str) -> Result<Client, E>,
 ) -> Result<BTreeMap<String, MemberReport>, E> {
     let mut found = fetch_reports(endpoints.iter(), &connect).await?;
-    let of_cluster = found.values().filter(|report| report.status.cluster_id == cluster.cluster_id);
-    let responded: Vec<u64> = of_cluster.map(|report| report.status.id).collect();
+    let responded = responding_members(cluster, &found);
     let missing = cluster.members.iter().filter(|member| !responded.contains(&member.id));
     let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
     found.extend(fetch_reports(urls, &connect).await?);

@@ -74,7 +74,16 @@ pub(crate) struct MemberDiagnosis {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Warning {
     /// A stable identifier for scripts.
-    pub(crate) code: &'static str,
+    pub(crate) code: String,
     /// The message for the operator.
     pub(crate) text: String,
+    /// The name of the active alarm that reports this problem, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) alarm: Option<String>,
+}
+
+impl Warning {
+    pub(super) fn new(code: &str, text: String) -> Self {
+        Self { code: code.to_owned(), text, alarm: None }
+    }
 }

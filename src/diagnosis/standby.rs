@@ -8,7 +8,7 @@ use crate::node::StandbyWarning;
 
 /// Adds the mirrors and their warnings. Needs the admin permission.
 pub(super) async fn check(client: &Client, diagnosis: &mut Diagnosis) {
-    let unchecked = |text: String| Warning { code: StandbyWarning::UNCHECKED, text };
+    let unchecked = |text: String| Warning::new(StandbyWarning::UNCHECKED, text);
     let syncs = match client.syncs().await {
         Ok(reply) => reply.value.syncs,
         Err(error) => {
@@ -33,7 +33,7 @@ pub(super) async fn check(client: &Client, diagnosis: &mut Diagnosis) {
         diagnosis.mirrors.push(MirrorDiagnosis { name, copied: reply.copied, summary });
         for warning in reply.warnings {
             let code = StandbyWarning::CODES.into_iter().find(|code| *code == warning.code);
-            let warning = Warning { code: code.unwrap_or(StandbyWarning::UNCHECKED), text: warning.text };
+            let warning = Warning::new(code.unwrap_or(StandbyWarning::UNCHECKED), warning.text);
             // Mirrors of one source share their users, and so their warnings.
             if !diagnosis.warnings.contains(&warning) {
                 diagnosis.warnings.push(warning);

@@ -1,4 +1,4 @@
-//! Alarms and metrics of the surviving members when others are down, with or without a leader.
+//! Alarms and metrics of the surviving members when others are down, with or without a leader, and in `doctor`.
 
 use std::process::{Command, Output};
 
@@ -6,7 +6,9 @@ use quorate::api::model::AlarmsReply;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::disk::{Disk, Fault};
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::operator::quorate;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
+use crate::cluster_process::witness::until;
 
 /// The output of `quorate alarms` against one node.
 pub(crate) fn alarms(node: &Member, flags: &[&str]) -> String {
@@ -122,4 +124,31 @@ async fn a_hanging_fsync_raises_an_alarm_until_the_fsync_returns() {
     await_alarm_output(&cluster.nodes[leader], &["disk_stalled"]).await;
     disks[follower].clear(Fault::SyncHangs);
     await_no_alarms(&cluster.nodes[leader]).await;
+}
+
+#[apply(concurrent_test!)]
+async fn doctor_shows_a_full_quota_once_even_if_it_cannot_reach_the_leader() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    cluster.ready().await;
+    let at = cluster.leader().await;
+    let leader = &cluster.nodes[at];
+    let follower = &cluster.nodes[(at + 1) % 3];
+    let run = |line: &str| quorate(follower, "", line).unwrap();
+    until(follower, "quota set t/ 100B", "100 B").await;
+    run(&format!("put t/k {}", "x".repeat(97)));
+    assert_eq!(quorate(follower, "", "put t/more x").unwrap_err().0, 1);
+
+    let warning = "warning: a quota is full (critical alarm quota_full, subject t/)";
+    until(follower, "doctor", warning).await;
+    let report = run("doctor");
+    assert!(report.matches("quota_full").count() == 1 && !report.contains("no warnings"), "{report}");
+    let diagnosis: serde_json::Value = serde_json::from_str(&run("doctor --output json")).unwrap();
+    let mut warnings = diagnosis["warnings"].as_array().unwrap().iter();
+    assert!(warnings.any(|warning| warning["code"] == "quota_full" && warning["alarm"] == "quota_full"), "{diagnosis}");
+
+    // Only the leader raises the alarm. Nothing listens at its new URL.
+    let closed = address();
+    run(&format!("member set {} --client-url http://{closed}", leader.name));
+    until(follower, "doctor", &format!("{} does not answer", leader.name)).await;
+    until(follower, "doctor", warning).await;
 }

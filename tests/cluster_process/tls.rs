@@ -332,8 +332,12 @@ async fn doctor_finds_a_node_that_missed_a_step_of_a_ca_rotation_before_any_rest
         }
         node.signal("HUP");
     }
-    for warning in ["n2: new connections to n1 fail", "n3: this node would not start with its certificate files"] {
-        until(warning, async || doctor().contains(warning)).await;
+    for (node, detail) in
+        [("n2", "new connections to n1 fail"), ("n3", "this node would not start with its certificate files")]
+    {
+        // Nodes with the same alarm share a warning.
+        let is_warning = |line: &str| line.contains(&format!("reported by {node}")) && line.contains(detail);
+        until(detail, async || doctor().lines().any(is_warning)).await;
     }
     assert!(cluster.nodes[1].logs().contains("certificate_rejected"));
     std::fs::copy(&both, path("ca.crt")).unwrap();

@@ -15,7 +15,10 @@ use crate::diagnosis::{self, CertificateExpiry, Diagnosis};
 /// Each member reports its round-trip times to the others, its fsync time, its clock and its Raft timers. COMMIT is the
 /// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
 /// member's clock minus this machine's, with the margin of error. With TLS, it shows when each member's certificate and
-/// its CA expire. Warnings do not change the exit code.
+/// its CA expire.
+///
+/// Every active alarm is shown as a warning. Warnings do not change the exit code; to test for alarms in a script, use
+/// 'quorate alarms'.
 ///
 /// With the admin permission, it also checks the backup targets and --local-reads, and COMMIT includes the members
 /// that have that flag. It then checks for each mirror that the source's applications could use this cluster after a

@@ -18,7 +18,7 @@ use crate::diagnosis::checks;
 use crate::diagnosis::expiry::CertificateExpiry;
 use crate::diagnosis::report::MemberReport;
 use crate::types::{Name, has_endpoint};
-use crate::wire::{ClusterOverview, Code, StatusReply, ViewSource};
+use crate::wire::{AlarmsReply, ClusterOverview, Code, StatusReply, ViewSource};
 
 /// The size limits of one response and of all responses together, in bytes.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -202,11 +202,13 @@ pub(super) async fn collect<E: From<RequestError> + fmt::Display>(
     }
     let results = join_all(requests.iter().map(|(at, _, document)| budget.fetch(&nodes[*at].client, document))).await;
     let mut backups = None;
+    let mut relayed: Option<AlarmsReply> = None;
     for ((at, folder, document), result) in requests.iter().zip(results) {
         match (document.target, &result) {
             ("/v1/settings", Ok(text)) => nodes[*at].report.settings = serde_json::from_str(text).ok(),
             ("/metrics", Ok(text)) => nodes[*at].report.expiry = CertificateExpiry::from_metrics(text),
             ("/v1/backups", Ok(text)) if *at == best => backups = serde_json::from_str(text).ok(),
+            ("/v1/alarms", Ok(text)) if *at == best => relayed = serde_json::from_str(text).ok(),
             _ => {}
         }
         collection.add(&names[*at], folder, document, result);
@@ -221,7 +223,8 @@ pub(super) async fn collect<E: From<RequestError> + fmt::Display>(
     }
     match view.filter(|view| view.cluster.members.len() <= DISCOVERED_MAX) {
         Some(view) => {
-            let diagnosis = checks::assemble(&view, reports, backups.as_ref());
+            let relayed = relayed.map(|reply| reply.alarms).unwrap_or_default();
+            let diagnosis = checks::assemble(&view, reports, backups.as_ref(), &relayed);
             collection.files.push(("diagnosis.json".to_owned(), json!(diagnosis).to_string()));
         }
         None => {

@@ -3,34 +3,65 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::alarms::UnreportedAlarms;
 use crate::backup::plan::rfc3339;
+use crate::diagnosis::expiry::CertificateExpiry;
 use crate::diagnosis::report::{MemberReport, Warning};
-use crate::types::WallTime;
+use crate::tls::ChainLink;
+use crate::types::{AlarmName, WallTime};
+use crate::wire::AlarmInfo;
 
 /// Earlier than the alarm, because `doctor` is run only now and then.
 const WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 
-pub(super) fn warnings(reports: &BTreeMap<u64, MemberReport>) -> Vec<Warning> {
-    let renew = "run 'quorate init CLUSTER --renew', or see docs/operate/tls.md#renewing-a-certificate";
-    let node = warning(reports, "certificate", |report| report.expiry.node, renew);
-    let ca = warning(reports, "CA", |report| report.expiry.ca, "see docs/operate/tls.md#rotating-the-ca");
-    node.into_iter().chain(ca).collect()
+/// The certificates that share one warning.
+struct CertificateKind {
+    name: &'static str,
+    expiry: fn(CertificateExpiry) -> Option<WallTime>,
+    /// The subjects of the alarm for them.
+    links: &'static [ChainLink],
+    remedy: &'static str,
+}
+
+const KINDS: [CertificateKind; 2] = [
+    CertificateKind {
+        name: "certificate",
+        expiry: |expiry| expiry.node,
+        links: &[ChainLink::Node],
+        remedy: "run 'quorate init CLUSTER --renew', or see docs/operate/tls.md#renewing-a-certificate",
+    },
+    CertificateKind {
+        name: "CA",
+        expiry: |expiry| expiry.ca,
+        links: &[ChainLink::Intermediate, ChainLink::Root],
+        remedy: "see docs/operate/tls.md#rotating-the-ca",
+    },
+];
+
+pub(super) fn warnings(reports: &BTreeMap<u64, MemberReport>, alarms: &mut UnreportedAlarms<'_>) -> Vec<Warning> {
+    KINDS.iter().filter_map(|kind| warning(reports, kind, alarms)).collect()
 }
 
 /// One warning for all members on which this kind of certificate expires soon.
 fn warning(
     reports: &BTreeMap<u64, MemberReport>,
-    kind: &str,
-    expiry: impl Fn(&MemberReport) -> Option<WallTime>,
-    remedy: &str,
+    kind: &CertificateKind,
+    alarms: &mut UnreportedAlarms<'_>,
 ) -> Option<Warning> {
     let describe = |report: &MemberReport| {
-        let at = expiry(report)?;
+        let at = (kind.expiry)(report.expiry)?;
         let left = Duration::from_millis(at.get()).saturating_sub(report.local_time);
         let verb = if left.is_zero() { "expired" } else { "expires" };
-        (left < WARNING_TIME).then(|| format!("the {kind} of {} {verb} at {}", report.status.name, rfc3339(at)))
+        (left < WARNING_TIME).then(|| format!("the {} of {} {verb} at {}", kind.name, report.status.name, rfc3339(at)))
     };
     let found: Vec<String> = reports.values().filter_map(describe).collect();
-    (!found.is_empty())
-        .then(|| Warning { code: "certificate_expiring", text: format!("{}; {remedy}", found.join(", ")) })
+    if found.is_empty() {
+        return None;
+    }
+    let is_same = |alarm: &AlarmInfo| {
+        let is_listed = reports.get(&alarm.node_id).and_then(describe).is_some();
+        is_listed && kind.links.iter().any(|link| link.name() == alarm.subject)
+    };
+    let name = AlarmName::CertificateExpiring;
+    Some(alarms.merge(Warning::new(name.as_str(), format!("{}; {}", found.join(", "), kind.remedy)), name, is_same))
 }

@@ -38,5 +38,5 @@ pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRepo
     } else {
         return None;
     };
-    Some(Warning { code, text: format!("{} has --local-reads, which works only {condition}", reader.name) })
+    Some(Warning::new(code, format!("{} has --local-reads, which works only {condition}", reader.name)))
 }

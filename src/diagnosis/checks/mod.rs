@@ -3,6 +3,7 @@
 //! It makes no requests. A result that depends on an unknown value is unknown. Commit estimates count only the network
 //! and the disks; the rest is a fraction of a millisecond without load.
 
+mod alarms;
 mod certificates;
 mod local_reads;
 mod production;
@@ -11,12 +12,13 @@ mod upgrade;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use self::alarms::UnreportedAlarms;
 use super::report::{Diagnosis, MemberDiagnosis, MemberReport, Warning};
 use super::witness;
 use crate::node::{SecuritySettings, advised_rtt};
 use crate::types::escape::quoted;
-use crate::types::redact_url;
-use crate::wire::{BackupsReply, ClusterOverview, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
+use crate::types::{AlarmName, redact_url};
+use crate::wire::{AlarmInfo, BackupsReply, ClusterOverview, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
 const ELECTION_PER_RTT: u64 = 10;
@@ -25,27 +27,23 @@ const ELECTION_PER_RTT: u64 = 10;
 /// much. No guarantee depends on the clocks agreeing.
 const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 
-/// The name of the alarm for disabled authentication, and the code of its warning.
-const OPEN_ACCESS: &str = "open_access";
-
-/// The same for a node of another cluster.
-const OTHER_CLUSTER: &str = "other_cluster";
-
 /// `reports` are keyed by the URL at which the node responded. `backups` is absent if it could not be read.
+/// `relayed` are the alarms of all members, as one of them has collected them.
 pub(super) fn assemble(
     overview: &ClusterOverview,
     reports: BTreeMap<String, MemberReport>,
     backups: Option<&BackupsReply>,
+    relayed: &[AlarmInfo],
 ) -> Diagnosis {
     let unfinished = production::warnings(&overview.cluster, &reports, backups);
-    let mut diagnosis = diagnose_nodes(&overview.cluster, reports);
+    let mut diagnosis = diagnose_nodes(&overview.cluster, reports, relayed);
     diagnosis.warnings.extend(unfinished);
     diagnosis.witness = witness::describe(overview);
     diagnosis
 }
 
 /// Diagnoses a cluster from the reports of the nodes at these URLs, which may belong to other clusters.
-fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>) -> Diagnosis {
+fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>, relayed: &[AlarmInfo]) -> Diagnosis {
     let mut members = BTreeMap::new();
     let mut warnings = Vec::new();
     for (url, report) in nodes {
@@ -61,15 +59,15 @@ fn diagnose_nodes(cluster: &ClusterReply, nodes: BTreeMap<String, MemberReport>)
                 status.cluster_id,
                 cluster.cluster_id
             );
-            warnings.push(Warning { code: OTHER_CLUSTER, text });
+            warnings.push(Warning::new(AlarmName::OtherCluster.as_str(), text));
         }
     }
-    let mut diagnosis = diagnose(cluster, &members);
+    let mut diagnosis = diagnose(cluster, &members, relayed);
     diagnosis.warnings.splice(..0, warnings);
     diagnosis
 }
 
-fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
+fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, relayed: &[AlarmInfo]) -> Diagnosis {
     let members = &cluster.members;
     let rtt_ms: Vec<Vec<_>> =
         members.iter().map(|from| members.iter().map(|to| measured_rtt(reports, from.id, to.id)).collect()).collect();
@@ -82,21 +80,17 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Di
         }
     }
     let mut warnings = Vec::new();
-    warn_of_unreachable(&mut warnings, cluster, &diagnoses);
+    let mut alarms = UnreportedAlarms::new(reports, relayed);
+    warn_of_unreachable(&mut warnings, cluster, &diagnoses, &mut alarms);
     warn_of_voters(&mut warnings, cluster);
     warn_of_timers(&mut warnings, cluster, reports, &timers);
-    warn_of_clocks(&mut warnings, &diagnoses);
+    warn_of_clocks(&mut warnings, &diagnoses, &mut alarms);
     warnings.extend(upgrade::warning(cluster, reports));
     warnings.extend(local_reads::warning(cluster, reports));
-    let mut alarms = reports.values().flat_map(|report| &report.status.alarms);
-    if let Some(alarm) = alarms.find(|alarm| alarm.name == OPEN_ACCESS) {
-        let text = format!("{}: {}; {}", alarm.node, alarm.detail, alarm.action);
-        warnings.push(Warning { code: OPEN_ACCESS, text });
-    }
-    warn_of_alarms(&mut warnings, reports);
-    warnings.extend(certificates::warnings(reports));
-    warnings.extend(security_warning(reports));
+    warnings.extend(certificates::warnings(reports, &mut alarms));
+    warnings.extend(security_warning(reports, &mut alarms));
     warnings.extend(reports.values().filter_map(etcd_warning));
+    warnings.extend(alarms.into_warnings());
     Diagnosis {
         cluster_id: cluster.cluster_id,
         term: cluster.term,
@@ -184,10 +178,15 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-fn warn_of_unreachable(warnings: &mut Vec<Warning>, cluster: &ClusterReply, diagnoses: &[MemberDiagnosis]) {
+fn warn_of_unreachable(
+    warnings: &mut Vec<Warning>,
+    cluster: &ClusterReply,
+    diagnoses: &[MemberDiagnosis],
+    alarms: &mut UnreportedAlarms<'_>,
+) {
     if cluster.view == ViewSource::Local {
         let text = "no leader answers; this is the local view of the node that was asked".to_owned();
-        warnings.push(Warning { code: "no_leader", text });
+        warnings.push(alarms.merge(Warning::new(AlarmName::NoLeader.as_str(), text), AlarmName::NoLeader, |_| true));
     }
     for (member, diagnosis) in cluster.members.iter().zip(diagnoses).filter(|(_, diagnosis)| !diagnosis.answers) {
         let name = &diagnosis.name;
@@ -195,53 +194,26 @@ fn warn_of_unreachable(warnings: &mut Vec<Warning>, cluster: &ClusterReply, diag
             "" => format!("{name} can't be asked, because its client URL is unknown; add it to --endpoint"),
             url => format!("{name} does not answer at {url} from here; values that depend on it are unknown"),
         };
-        warnings.push(Warning { code: "no_answer", text });
+        warnings.push(Warning::new("no_answer", text));
     }
     for member in cluster.members.iter().filter(|member| !member.reachable) {
         let text = format!("{} can't be reached by the other members", member.name);
-        warnings.push(Warning { code: "unreachable", text });
-    }
-}
-
-fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberReport>) {
-    let meanings =
-        [("replica_quarantined", "is quarantined, and serves nothing"), ("replica_mismatch", "has found a difference")];
-    for status in reports.values().map(|report| &report.status) {
-        for (code, meaning) in
-            meanings.into_iter().filter(|(code, _)| status.alarms.iter().any(|one| one.name == *code))
-        {
-            warnings.push(Warning { code, text: format!("{} {meaning}; see 'quorate verify --status'", status.name) });
-        }
-        for code in [
-            OTHER_CLUSTER,
-            "member_forgot",
-            "certificate_rejected",
-            "backup_broken",
-            "disk_stalled",
-            "encryption_key_unavailable",
-            "log_missing",
-            "witness_engaged",
-            "witness_unreachable",
-        ] {
-            for alarm in status.alarms.iter().filter(|alarm| alarm.name == code) {
-                warnings.push(Warning { code, text: format!("{}: {}; {}", status.name, alarm.detail, alarm.action) });
-            }
-        }
+        let is_same = |alarm: &AlarmInfo| alarm.subject == member.name;
+        warnings.push(alarms.merge(Warning::new("unreachable", text), AlarmName::MemberUnreachable, is_same));
     }
 }
 
 /// Members of an earlier release are missing from the alarm, so their settings are compared here.
-fn security_warning(reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+fn security_warning(reports: &BTreeMap<u64, MemberReport>, alarms: &mut UnreportedAlarms<'_>) -> Option<Warning> {
     let mut members = BTreeMap::new();
     for report in reports.values() {
         let settings = report.settings.as_ref().map(|reply| SecuritySettings::of(&reply.settings));
         members.insert(report.status.name.clone(), settings.unwrap_or_default());
     }
-    let code = crate::types::AlarmName::SecurityDiffers.as_str();
-    let alarm = reports.values().flat_map(|report| &report.status.alarms).find(|alarm| alarm.name == code);
-    let detail = SecuritySettings::differences(&members, false).or_else(|| Some(alarm?.detail.clone()))?;
+    let detail = SecuritySettings::differences(&members, false)?;
     let text = format!("the members' security settings differ: {detail}; {}", SecuritySettings::ACTION);
-    Some(Warning { code, text })
+    let name = AlarmName::SecurityDiffers;
+    Some(alarms.merge(Warning::new(name.as_str(), text), name, |_| true))
 }
 
 fn etcd_warning(report: &MemberReport) -> Option<Warning> {
@@ -252,7 +224,7 @@ fn etcd_warning(report: &MemberReport) -> Option<Warning> {
         "etcd can still start on {name}, and would lack all writes since the migration; run this there: quorate \
          migrate --retire-etcd --from {dir}"
     );
-    Some(Warning { code: "etcd_not_retired", text })
+    Some(Warning::new("etcd_not_retired", text))
 }
 
 fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
@@ -272,7 +244,7 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
                 count - 1
             ),
         };
-        warnings.push(Warning { code: "even_voters", text });
+        warnings.push(Warning::new("even_voters", text));
     }
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     for voter in voters.iter().filter(|voter| !voter.zone.is_empty()) {
@@ -281,17 +253,17 @@ fn warn_of_voters(warnings: &mut Vec<Warning>, cluster: &ClusterReply) {
     if zones.len() == 2 && zones.values().sum::<usize>() == count {
         let text = "the voters are in two zones; with one or two in each and a bucket as the witness, either zone can \
                     fail: see 'quorate member add --help'";
-        warnings.push(Warning { code: "witness_advised", text: text.to_owned() });
+        warnings.push(Warning::new("witness_advised", text.to_owned()));
     }
     for (zone, inside) in zones {
         let warning = if inside >= needed {
             let text =
                 format!("{inside} of {count} voters, a majority, are in {zone}: if it fails, the quorum is lost");
-            Some(Warning { code: "majority_in_one_zone", text })
+            Some(Warning::new("majority_in_one_zone", text))
         } else if count - inside < needed {
             let text =
                 format!("if {zone} fails, {} of {count} voters are left, and the quorum is {needed}", count - inside);
-            Some(Warning { code: "zone_loses_quorum", text })
+            Some(Warning::new("zone_loses_quorum", text))
         } else {
             None
         };
@@ -323,7 +295,7 @@ fn warn_of_timers(
 ) {
     if timers.len() > 1 {
         let text = "the members have different timers; start all with the same --rtt".to_owned();
-        warnings.push(Warning { code: "timers_differ", text });
+        warnings.push(Warning::new("timers_differ", text));
     }
     let members = &cluster.members;
     let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (from, to)));
@@ -338,13 +310,13 @@ fn warn_of_timers(
              start all nodes with --rtt {advised}",
             from.name, to.name
         );
-        warnings.push(Warning { code: "timers_too_short", text });
+        warnings.push(Warning::new("timers_too_short", text));
     }
 }
 
 /// Warns if two members' clocks differ too much even after the measurement error. This machine's clock is not compared,
 /// because it may be the wrong one.
-fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis]) {
+fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis], alarms: &mut UnreportedAlarms<'_>) {
     let clock = |diagnosis: &MemberDiagnosis| Some((diagnosis.clock_offset_ms?, diagnosis.clock_error_ms?));
     let known = || diagnoses.iter().filter_map(|diagnosis| Some((diagnosis, clock(diagnosis)?)));
     let fastest = known().max_by(|(_, (one, _)), (_, (other, _))| one.total_cmp(other));
@@ -353,7 +325,8 @@ fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis]) {
     let apart = most - least;
     if apart - one_error - other_error > CLOCK_OFFSET_MAX_MS {
         let text = format!("the clocks of {} and {} are {apart:.0} ms apart; check NTP", fast.name, slow.name);
-        warnings.push(Warning { code: "clocks_differ", text });
+        let is_same = |alarm: &AlarmInfo| alarm.subject == fast.name || alarm.subject == slow.name;
+        warnings.push(alarms.merge(Warning::new("clocks_differ", text), AlarmName::ClockDiffers, is_same));
     }
 }
 

@@ -42,18 +42,20 @@ pub(super) fn warnings(
     if is_production && targets.is_empty() && blocks.is_empty() {
         let text =
             "the cluster has no backup target, so losing its disks loses all data; see 'quorate backup add --help'";
-        warnings.push(Warning { code: "no_backup", text: text.to_owned() });
+        warnings.push(Warning::new("no_backup", text.to_owned()));
     }
     let unlimited: BTreeSet<&str> =
         blocks.into_iter().filter(|(_, block)| block["keep"].is_null()).map(|(name, _)| name).collect();
-    warnings.extend(unlimited.into_iter().map(|name| Warning {
-        code: "no_retention",
-        text: format!(
-            "the backup target {name} has no retention, so its archive grows without limit; run 'quorate backup set \
-             {name} keep.window=7d', or set keep.window in its [[backup]] block"
-        ),
-    }));
+    warnings.extend(unlimited.into_iter().map(no_retention));
     warnings
+}
+
+fn no_retention(name: &str) -> Warning {
+    let text = format!(
+        "the backup target {name} has no retention, so its archive grows without limit; run 'quorate backup set {name} \
+         keep.window=7d', or set keep.window in its [[backup]] block"
+    );
+    Warning::new("no_retention", text)
 }
 
 fn unchecked_directory(name: &str) -> Warning {
@@ -62,13 +64,12 @@ fn unchecked_directory(name: &str) -> Warning {
          local disk unnoticed; upgrade all members, and run 'quorate level raise'",
         Level::BACKUP_DIRECTORIES.get()
     );
-    Warning { code: "backup_directory_unchecked", text }
+    Warning::new("backup_directory_unchecked", text)
 }
 
 /// Warns where the state of the archives could not be read, so that "no warnings" does not vouch for them.
 fn unknown_archives(backups: Option<&BackupsReply>) -> Vec<Warning> {
-    let warning =
-        |text: String| Warning { code: "backup_unknown", text: format!("{text}; see 'quorate backup status'") };
+    let warning = |text: String| Warning::new("backup_unknown", format!("{text}; see 'quorate backup status'"));
     let Some(reply) = backups else {
         return vec![warning("the backup targets could not be read, so they were not checked".to_owned())];
     };
@@ -96,7 +97,7 @@ fn plaintext_url(member: &MemberInfo) -> Option<Warning> {
         "{name} serves TLS, but advertises http://{address} to clients; correct its advertise_client_url, and run \
          'quorate member set {name} --client-url https://{address}'"
     );
-    Some(Warning { code: "plaintext_client_url", text })
+    Some(Warning::new("plaintext_client_url", text))
 }
 
 #[cfg(test)]

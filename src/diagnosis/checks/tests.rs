@@ -38,8 +38,13 @@ fn cluster_of(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply,
     (serde_json::from_value(cluster).unwrap(), rows.iter().enumerate().map(status).collect())
 }
 
-fn codes(diagnosis: &Diagnosis) -> Vec<&'static str> {
-    diagnosis.warnings.iter().map(|warning| warning.code).collect()
+/// The diagnosis if no alarms are relayed.
+fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
+    super::diagnose(cluster, reports, &[])
+}
+
+fn codes(diagnosis: &Diagnosis) -> Vec<&str> {
+    diagnosis.warnings.iter().map(|warning| warning.code.as_str()).collect()
 }
 
 fn text(diagnosis: &Diagnosis, code: &str) -> String {
@@ -106,7 +111,7 @@ fn risky_voter_counts_and_zone_placements_cause_warnings() {
     let check = |zones: &[&'static str]| {
         let rows: Vec<Row> = zones.iter().map(|zone| ("n", *zone, true, 1.0, 0)).collect();
         let (cluster, reports) = cluster_of(&rows, |_, _| 1.0);
-        codes(&diagnose(&cluster, &reports))
+        diagnose(&cluster, &reports).warnings.into_iter().map(|warning| warning.code).collect::<Vec<_>>()
     };
     assert_eq!(check(&["a", "b", "c"]), Vec::<&str>::new());
     assert_eq!(check(&["", "", ""]), Vec::<&str>::new());
@@ -171,7 +176,8 @@ fn an_open_access_alarm_on_one_member_causes_a_warning() {
     let alarm = r#"{"name": "open_access", "subject": "clients", "node": "n2", "node_id": 2, "since_unix_ms": 0,
         "detail": "any client can do everything", "action": "enable authentication"}"#;
     reports.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
-    let expected = "n2: any client can do everything; enable authentication";
+    let expected = "authentication is disabled (alarm open_access, subject clients), reported by n2: any client can do \
+                    everything; enable authentication; see docs/runbooks.md#authentication-is-disabled";
     assert_eq!(text(&diagnose(&cluster, &reports), "open_access"), expected);
 }
 
@@ -277,4 +283,92 @@ fn certificate_expiries_are_always_reported_and_cause_a_warning_in_their_last_th
     assert!(near.starts_with("the certificate of a2 expires at 1970-01-30"), "{near}");
     assert!(near.contains("'quorate init CLUSTER --renew'"), "{near}");
     assert!(text(&diagnose_with(365, 0), "certificate_expiring").starts_with("the CA of a2 expired at"));
+}
+
+/// An alarm of the member with this id in [`three_zones`].
+fn alarm(id: u64, name: &str, subject: &str) -> AlarmInfo {
+    AlarmInfo {
+        name: name.to_owned(),
+        subject: subject.to_owned(),
+        node: ["a1", "a2", "b1", "b2", "c1"][id as usize - 1].to_owned(),
+        node_id: id,
+        since_unix_ms: id,
+        detail: "details".to_owned(),
+        action: "action".to_owned(),
+    }
+}
+
+fn raise(reports: &mut BTreeMap<u64, MemberReport>, alarm: AlarmInfo) {
+    reports.get_mut(&alarm.node_id).unwrap().status.alarms.push(alarm);
+}
+
+#[test]
+fn every_alarm_causes_one_warning_with_its_name() {
+    for name in AlarmName::ALL.iter().map(|name| name.as_str()).chain(["from_a_newer_version"]) {
+        let (cluster, mut reports) = three_zones();
+        raise(&mut reports, alarm(2, name, "x"));
+        let diagnosis = diagnose(&cluster, &reports);
+        assert_eq!(codes(&diagnosis), [name]);
+        assert_eq!(diagnosis.warnings[0].alarm.as_deref(), Some(name));
+        assert!(text(&diagnosis, name).contains(&format!("alarm {name}, subject x), reported by a2: details; action")));
+    }
+}
+
+#[test]
+fn equal_alarms_share_a_warning_and_critical_ones_come_first() {
+    let (cluster, mut reports) = three_zones();
+    for id in [1, 2] {
+        raise(&mut reports, alarm(id, "backup_failing", "main"));
+    }
+    raise(&mut reports, alarm(2, "backup_failing", "second"));
+    raise(&mut reports, AlarmInfo { detail: "other details".to_owned(), ..alarm(3, "backup_failing", "main") });
+    raise(&mut reports, alarm(4, "quota_full", "t/"));
+    let warnings = diagnose(&cluster, &reports).warnings;
+    let starts: Vec<_> = warnings.iter().map(|warning| warning.text.split("; ").next().unwrap()).collect();
+    let expected = [
+        "a quota is full (critical alarm quota_full, subject t/), reported by b2: details",
+        "backups are failing (alarm backup_failing, subject main), reported by a1, a2: details",
+        "backups are failing (alarm backup_failing, subject main), reported by b1: other details",
+        "backups are failing (alarm backup_failing, subject second), reported by a2: details",
+    ];
+    assert_eq!(starts, expected);
+}
+
+#[test]
+fn relayed_alarms_count_only_for_the_members_that_did_not_respond() {
+    let (cluster, mut reports) = three_zones();
+    reports.remove(&1);
+    let diagnosis = super::diagnose(&cluster, &reports, &[alarm(1, "quota_full", "t/"), alarm(2, "disk_low", "/")]);
+    assert_eq!(codes(&diagnosis), ["no_answer", "quota_full"]);
+}
+
+#[test]
+fn a_check_keeps_its_code_and_names_the_alarm_for_the_same_problem() {
+    type Fault = fn(&mut ClusterReply, &mut MemberReport);
+    let leaderless: Fault = |cluster, _| cluster.view = ViewSource::Local;
+    let unreachable: Fault = |cluster, _| cluster.members[2].reachable = false;
+    let skewed: Fault = |_, report| report.status.time_unix_ms = Some(1_005_000);
+    let expiring: Fault = |_, report| report.expiry.node = Some(crate::types::WallTime::new(2_000_000));
+    // The fault is at a2, which also raises the alarm.
+    for (fault, name, subject, expected) in [
+        (leaderless, "no_leader", "cluster", &["no_leader"][..]),
+        (leaderless, "quorum_lost", "cluster", &["no_leader", "quorum_lost"]),
+        (unreachable, "member_unreachable", "b1", &["unreachable"]),
+        (unreachable, "member_unreachable", "b2", &["unreachable", "member_unreachable"]),
+        (skewed, "clock_differs", "a2", &["clocks_differ"]),
+        (expiring, "certificate_expiring", "node", &["certificate_expiring"]),
+        (expiring, "certificate_expiring", "client CA", &["certificate_expiring", "certificate_expiring"]),
+    ] {
+        let (mut cluster, mut reports) = three_zones();
+        fault(&mut cluster, reports.get_mut(&2).unwrap());
+        raise(&mut reports, alarm(2, name, subject));
+        let diagnosis = diagnose(&cluster, &reports);
+        assert_eq!(codes(&diagnosis), expected, "{name} of {subject}");
+        let naming: Vec<_> = diagnosis.warnings.iter().filter(|warning| warning.alarm.is_some()).collect();
+        let [warning] = naming[..] else { panic!("{naming:?}") };
+        assert!(
+            warning.alarm.as_deref() == Some(name) && warning.text.contains(&format!("alarm {name}")),
+            "{warning:?}"
+        );
+    }
 }

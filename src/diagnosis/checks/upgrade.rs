@@ -20,11 +20,9 @@ pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRepo
     let members: Vec<_> = cluster.members.iter().filter_map(named).collect();
     let versions: BTreeSet<_> = members.iter().map(|(_, program)| &program.version).collect();
     let levels: BTreeSet<_> = members.iter().filter_map(|(_, program)| program.newest_level).collect();
-    (versions.len() > 1 || levels.len() > 1).then(|| Warning {
-        code: "versions_differ",
-        text: format!(
-            "the members run different versions: {}; finish the rolling upgrade or downgrade",
-            version::by_program(&members).join("; ")
-        ),
+    (versions.len() > 1 || levels.len() > 1).then(|| {
+        let programs = version::by_program(&members).join("; ");
+        let text = format!("the members run different versions: {programs}; finish the rolling upgrade or downgrade");
+        Warning::new("versions_differ", text)
     })
 }

@@ -19,7 +19,7 @@ macro_rules! alarms {
         }
 
         impl AlarmName {
-            pub(super) const ALL: &[Self] = &[$(Self::$variant,)*];
+            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
 
             /// The name in the API, the metrics and the log.
             pub(crate) const fn as_str(self) -> &'static str {

@@ -202,6 +202,21 @@ const MODULES: &[Module] = &[
         crates: &["reqwest", "http"],
     },
     Module {
+        name: "diagnosis",
+        may_use: &[
+            "types",
+            "clock",
+            "tls::ChainLink",
+            "state::Level",
+            "raft::Timers",
+            "backup",
+            "node",
+            "wire",
+            "client",
+        ],
+        crates: &[],
+    },
+    Module {
         name: "migrate",
         may_use: &[
             "types",

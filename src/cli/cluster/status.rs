@@ -7,16 +7,18 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use self::split::Replies;
-use super::{level, quota, witness};
+use super::{level, quota};
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::help::version::{self, Program};
 use crate::cli::output::{Format, heading, known};
 use crate::cli::support::connect::Global;
 use crate::cli::transfer::sync;
 use crate::client::{Client, Error, Response};
 use crate::clock;
 use crate::config::Span;
+use crate::diagnosis::version::{self, Program};
+use crate::diagnosis::witness;
+use crate::types::AlarmName;
 use crate::wire::StatusReply;
 
 /// How often `--wait` polls, and after how long it prints why it is waiting.
@@ -149,7 +151,8 @@ impl Status {
                     programs.push((status.value.name.clone(), Program::of(&status.value)));
                     let has_level = status.value.has_state();
                     format = format.or(status.value.format.filter(|_| has_level));
-                    open = open.or(status.value.alarms.into_iter().find(|alarm| alarm.name == "open_access"));
+                    let mut alarms = status.value.alarms.into_iter();
+                    open = open.or(alarms.find(|alarm| alarm.name == AlarmName::OpenAccess.as_str()));
                     if quotas.is_empty() {
                         quotas = status.value.quotas;
                     }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{MemberReport, Warning, voters};
+use super::voters;
+use crate::diagnosis::report::{MemberReport, Warning};
 use crate::state::Level;
 use crate::wire::{ClusterReply, MemberInfo};
 
@@ -37,5 +38,5 @@ pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRepo
     } else {
         return None;
     };
-    Some(Warning { code, text: format!("{} has --local-reads, which works only {condition}", reader.name) })
+    Some(Warning::new(code, format!("{} has --local-reads, which works only {condition}", reader.name)))
 }

@@ -59,7 +59,7 @@ enum Command {
     List(keys::kv::List),
     History(keys::browse::History),
     Changes(keys::changes::Changes),
-    Undo(keys::undo::Undo),
+    Undo(recovery::undo::Undo),
     Txn(keys::txn::TxnFile),
     Watch(keys::watch::Watch),
     #[command(subcommand)]
@@ -102,7 +102,7 @@ enum Command {
     Verify(cluster::verify::Verify),
     Recover(recovery::recover::Recover),
     #[command(subcommand)]
-    Node(cluster::node::NodeCommand),
+    Node(recovery::node::NodeCommand),
     #[command(subcommand)]
     Bench(testing::bench::BenchCommand),
     Workload(testing::workload::WorkloadCommand),

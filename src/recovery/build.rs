@@ -1,9 +1,9 @@
 //! Builds the data of a new cluster beside the old data, from a survivor, from an archive, or from both.
 
-use super::archives::{Archives, NewestArchive};
+use super::archive::comparison::{Archives, NewestArchive};
+use super::archive::source::ArchivedSource;
 use super::error::{Error, stage_failure};
 use super::observer::Observer;
-use super::source::ArchivedSource;
 use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::{Plan, RestorePoint};
 use crate::backup::rebuild::RebuildError;

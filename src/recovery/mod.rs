@@ -6,35 +6,27 @@
 //! [`recover()`] and [`rejoin()`] are the commands `quorate node recover` and `quorate node rejoin`. `quorate recover`
 //! and `quorate restore` use their parts.
 
-mod archives;
+mod archive;
 mod build;
-pub(crate) mod catalogues;
-mod check;
 mod error;
-mod fence;
-mod nodes;
+mod node;
 mod observer;
-mod plan;
 mod preflight;
-mod procedure;
-mod rejoin;
-mod site;
-mod source;
-mod stores;
 mod witness;
 
-pub(crate) use archives::{Archive, ArchiveAccess, Archives, NewestArchive};
+pub(crate) use archive::catalogues;
+pub(crate) use archive::comparison::{Archive, ArchiveAccess, Archives, NewestArchive};
+pub(crate) use archive::stores::check_options;
 pub(crate) use build::BuiltRecovery;
-pub(crate) use check::Check;
 pub(crate) use error::{
     Error, ErrorKind, catalogue_failure, fetch_failure, marker_failure, stage_failure, store_failure,
 };
-pub(crate) use fence::WitnessChoice;
+pub(crate) use node::check::Check;
+pub(crate) use node::fence::WitnessChoice;
+pub(crate) use node::plan::{FencePlan, Plan, Source};
+pub(crate) use node::procedure::{Outcome, Request, recover};
+pub(crate) use node::rejoin::{Rejoined, rejoin};
+pub(crate) use node::site::{Service, Site};
 pub(crate) use observer::{Observer, ProgressCounter};
-pub(crate) use plan::{FencePlan, Plan, Source};
 pub(crate) use preflight::{Preflight, RespondingMember};
-pub(crate) use procedure::{Outcome, Request, recover};
-pub(crate) use rejoin::{Rejoined, rejoin};
-pub(crate) use site::{Service, Site};
-pub(crate) use stores::check_options;
 pub(crate) use witness::OldWitness;

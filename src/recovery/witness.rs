@@ -1,7 +1,7 @@
 //! Fences the old cluster's witness, so that the other site can't be elected with its vote.
 
+use super::archive::stores::connect;
 use super::error::Error;
-use super::stores::connect;
 use crate::backup::repository::Repository;
 use crate::backup::target::Options;
 use crate::node::{ArchiveLocation, DeclarationParser};

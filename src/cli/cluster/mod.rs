@@ -1,4 +1,4 @@
-//! The commands that set up, inspect and change a cluster and its nodes.
+//! The commands that set up, inspect and change a cluster.
 
 pub(super) mod alarms;
 pub(super) mod doctor;
@@ -7,7 +7,6 @@ pub(super) mod init;
 pub(super) mod leader;
 pub(super) mod level;
 pub(super) mod member;
-pub(super) mod node;
 pub(super) mod quota;
 pub(super) mod status;
 pub(super) mod verify;

@@ -48,7 +48,7 @@ pub(in crate::cli) struct Changes {
 }
 
 /// Parses a time, or a duration before now.
-pub(super) fn parse_moment(text: &str) -> Result<WallTime, String> {
+pub(in crate::cli) fn parse_moment(text: &str) -> Result<WallTime, String> {
     let Ok(age) = parse_duration(text) else {
         return parse_time(text).map_err(|error| format!("{error}; or give a duration before now, such as 2h"));
     };

@@ -6,7 +6,5 @@ pub(super) mod kv;
 pub(super) mod lease;
 pub(super) mod lock;
 pub(super) mod txn;
-pub(super) mod undo;
-pub(super) mod undo_scope;
 pub(super) mod usage;
 pub(super) mod watch;

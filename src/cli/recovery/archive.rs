@@ -23,8 +23,9 @@ use crate::cli::failure::note;
 use crate::cli::support::secret_file;
 use crate::config::{StoreOptions, credentials};
 use crate::node::RestoreError;
+use crate::recovery::catalogues;
 pub(in crate::cli) use crate::recovery::catalogues::ReadableArchive;
-use crate::recovery::{self, Observer, ProgressCounter, catalogues};
+use crate::recovery::{self, Observer, ProgressCounter};
 use crate::storage::growing_file::GrowingFile;
 use crate::types::ClusterId;
 

@@ -31,7 +31,7 @@ use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::keys::undo_scope::{UndoScope, warn_of_leased};
+use crate::cli::recovery::undo_scope::{UndoScope, warn_of_leased};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size};
 use crate::cli::support::prompt::ask;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::batches::{Batch, for_each_page};
 use crate::cli::Failure;
-use crate::cli::keys::undo_scope::KeySample;
+use crate::cli::recovery::undo_scope::KeySample;
 use crate::state::{ChangePosition, LeaseRule, Record, StateView};
 use crate::storage::Error;
 use crate::types::{Key, KeyRange, LeaseId};

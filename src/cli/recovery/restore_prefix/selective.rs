@@ -12,7 +12,7 @@ use super::difference::{Comparison, Difference, PlannedWrite};
 use super::writer::Writer;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::keys::undo_scope::{KeySample, UndoScope, warn_of_split_transaction};
+use crate::cli::recovery::undo_scope::{KeySample, UndoScope, warn_of_split_transaction};
 use crate::cli::support::fields::Field;
 use crate::cli::support::prompt::ask;
 use crate::state::BatchSize;

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::batches::{Batch, successor};
 use crate::cli::Failure;
-use crate::cli::keys::undo_scope::KeySample;
+use crate::cli::recovery::undo_scope::KeySample;
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::state::{Record, is_restored};
 use crate::types::limits::{PAGE_RECORDS_MAX, TXN_KEYS_MAX};

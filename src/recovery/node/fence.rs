@@ -1,11 +1,11 @@
 //! Decides which witnesses `quorate node recover` fences.
 
-use super::error::Error;
 use super::plan::FencePlan;
 use super::site::Site;
-use super::witness::OldWitness;
 use crate::backup::target::Options;
 use crate::raft::WitnessLocation;
+use crate::recovery::error::Error;
+use crate::recovery::witness::OldWitness;
 
 const KEEP_HINT: &str = "to go on without the fence, give --keep-witness instead of --fence-witness";
 

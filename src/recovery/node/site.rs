@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use super::error::Error;
-use super::observer::Observer;
 use crate::config::ResolvedConfig;
 use crate::encryption::{self, KEYRING, KeySource, Keyring};
 use crate::node::{self, ConfiguredArchives, DeclarationParser, DirectoryError, StoredMember};
+use crate::recovery::error::Error;
+use crate::recovery::observer::Observer;
 use crate::telemetry::Metrics;
 use crate::tls::NodeTls;
 use crate::transport::metrics::TransportMetrics;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::error::Error;
 use super::nodes::{self, Nodes, POLL_PAUSE};
 use super::site::Site;
 use crate::clock;
 use crate::node::{MemberState, NodeDescription, StoredMember};
 use crate::raft::WitnessLocation;
+use crate::recovery::error::Error;
 use crate::types::{ClusterId, Revision};
 
 /// A large node takes minutes to start or to catch up. After this long the command ends, and the node goes on.

@@ -6,10 +6,10 @@ use std::io::IsTerminal as _;
 
 use serde_json::json;
 
-use super::changes::parse_moment;
 use super::undo_scope::{KeySample, UndoScope, warn_of_leased, warn_of_split_transaction};
 use crate::cli::Failure;
 use crate::cli::failure::note;
+use crate::cli::keys::changes::parse_moment;
 use crate::cli::output::{Format, json_text, readable};
 use crate::cli::server::run_server::signal;
 use crate::cli::support::connect::Global;

@@ -7,10 +7,8 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 
-use super::archives::ArchiveAccess;
 use super::catalogues::{self, ClusterArchive, ReadableArchive};
-use super::error::Error;
-use super::observer::Observer;
+use super::comparison::ArchiveAccess;
 use super::stores::{READ_TIMEOUT, ReadFailure, connect, within};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;
@@ -21,25 +19,27 @@ use crate::backup::plan::{self, Plan, RestorePoint};
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::node::{ArchiveLocation, StoredMember};
+use crate::recovery::error::Error;
+use crate::recovery::observer::Observer;
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// The archived data that a restore takes.
-pub(super) struct ArchivedSource {
+pub(in crate::recovery) struct ArchivedSource {
     /// The backup target's name.
-    pub(super) name: String,
-    pub(super) repository: Repository,
-    pub(super) catalogue: Catalogue,
+    pub(in crate::recovery) name: String,
+    pub(in crate::recovery) repository: Repository,
+    pub(in crate::recovery) catalogue: Catalogue,
     /// Its highest archived revision is that of all clusters that were found.
-    pub(super) plan: Plan,
-    pub(super) identities: Identities,
+    pub(in crate::recovery) plan: Plan,
+    pub(in crate::recovery) identities: Identities,
 }
 
 /// What is to be restored.
-pub(super) struct Wanted<'a> {
-    pub(super) point: RestorePoint,
+pub(in crate::recovery) struct Wanted<'a> {
+    pub(in crate::recovery) point: RestorePoint,
     /// The id that the operator has given.
-    pub(super) cluster: Option<&'a str>,
-    pub(super) stored: Option<&'a StoredMember>,
+    pub(in crate::recovery) cluster: Option<&'a str>,
+    pub(in crate::recovery) stored: Option<&'a StoredMember>,
 }
 
 /// A backup target that could be read.
@@ -59,7 +59,7 @@ struct Rank {
 }
 
 /// Reads all targets, and plans the restore from the one that reaches furthest.
-pub(super) async fn find(
+pub(in crate::recovery) async fn find(
     locations: Vec<ArchiveLocation>,
     access: &ArchiveAccess,
     wanted: &Wanted<'_>,
@@ -210,7 +210,7 @@ impl ArchivedSource {
         self.identities.is_empty() && self.plan.objects().any(|object| is_encrypted(&object.name))
     }
 
-    pub(super) fn check_key(&self) -> Result<(), Error> {
+    pub(in crate::recovery) fn check_key(&self) -> Result<(), Error> {
         if self.lacks_key() {
             let name = &self.name;
             return Err(Error::usage(format!(
@@ -224,7 +224,7 @@ impl ArchivedSource {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::nodes::tests::id;
+    use crate::recovery::node::nodes::tests::id;
 
     #[test]
     fn a_cluster_is_chosen_only_if_it_has_replaced_the_others() {

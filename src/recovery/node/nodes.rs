@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::error::Error;
 use super::site::Site;
 use crate::clock;
 use crate::net::names::{Names, Server, split_address};
 use crate::node::{self, MemberState, NodeDescription, StoredMember};
 use crate::raft::WitnessLocation;
+use crate::recovery::error::Error;
 use crate::types::{ClusterId, LogPosition, Revision};
 
 /// A node that takes longer to start is treated like one that is stuck.
@@ -177,7 +177,7 @@ pub(super) fn names<'a>(nodes: impl Iterator<Item = &'a NodeDescription>) -> Vec
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(in crate::recovery) mod tests {
     use super::*;
     use crate::node::ListedMember;
     use crate::types::{LogIndex, NodeId, Term};
@@ -191,7 +191,7 @@ pub(super) mod tests {
     }
 
     /// A running member of n1, n2 and n3. Cluster N is at revision N, and was recovered from cluster N - 1.
-    pub(in crate::recovery) fn member(name: &str, cluster: u64, serves: bool) -> NodeDescription {
+    pub(in crate::recovery::node) fn member(name: &str, cluster: u64, serves: bool) -> NodeDescription {
         let listed = |name: &str| ListedMember { name: name.into(), peer_addr: name.into(), votes: true };
         let state = MemberState {
             not_ready: (!serves).then(|| "no leader".into()),
@@ -211,7 +211,7 @@ pub(super) mod tests {
     }
 
     /// As seen from n1.
-    pub(in crate::recovery) fn nodes(all: &[NodeDescription]) -> Nodes {
+    pub(in crate::recovery::node) fn nodes(all: &[NodeDescription]) -> Nodes {
         Nodes { all: all.to_vec(), own_addr: "n1".into() }
     }
 

@@ -5,8 +5,6 @@
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::error::{Error, stage_failure};
-use super::observer::Observer;
 use super::stores::{ReadFailure, connect, read_catalogue};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;
@@ -20,6 +18,8 @@ use crate::backup::stage::{Progress, Stage, StagedCatchUp};
 use crate::backup::target::{self, Options, redacted};
 use crate::node::{ArchiveLocation, DeclarationParser, PendingRecovery, Survivor};
 use crate::raft::LogOutline;
+use crate::recovery::error::{Error, stage_failure};
+use crate::recovery::observer::Observer;
 use crate::types::{ClusterId, LogPosition, Revision};
 
 /// What the operator has given to choose and open archives.
@@ -119,7 +119,7 @@ impl<'a> Archives<'a> {
     }
 
     /// Also compares with these declared targets. Returns whether one of them is newer than all earlier ones.
-    pub(super) async fn add_declared<'d>(
+    pub(in crate::recovery) async fn add_declared<'d>(
         &mut self,
         declarations: impl Iterator<Item = (&'d str, &'d Bytes)>,
     ) -> Result<bool, Error> {
@@ -209,7 +209,7 @@ impl<'a> Archives<'a> {
     }
 
     /// An archived cluster that may have replaced the survivor's. Revisions never go back across a recovery.
-    pub(super) fn successor(&self) -> Option<ClusterId> {
+    pub(in crate::recovery) fn successor(&self) -> Option<ClusterId> {
         let considered = self.all.iter().filter(|archive| !archive.is_ignored);
         considered.flat_map(|archive| &archive.comparison).find_map(|comparison| comparison.successor)
     }
@@ -228,7 +228,7 @@ impl<'a> Archives<'a> {
     }
 
     /// Replaces the newest archive, which has failed, by an equally new one. Returns the failure if there is none.
-    pub(super) fn fall_back(&mut self, failure: Error) -> Result<(), Error> {
+    pub(in crate::recovery) fn fall_back(&mut self, failure: Error) -> Result<(), Error> {
         let Some(failed) = self.newest() else { return Err(failure) };
         let url = failed.location.url.clone();
         let name = &failed.location.name;
@@ -318,7 +318,7 @@ impl NewestArchive<'_> {
         ))
     }
 
-    pub(super) async fn download(
+    pub(in crate::recovery) async fn download(
         &self,
         recovery: &PendingRecovery<'_>,
         observer: &dyn Observer,

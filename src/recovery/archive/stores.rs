@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::error::Error;
 use crate::backup::catalogue::{Catalogue, CatalogueError};
 use crate::backup::marker::MarkerError;
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::target::{self, Options};
 use crate::node::ArchiveLocation;
+use crate::recovery::error::Error;
 use crate::types::ClusterId;
 
 /// How long a store may take for its first responses.
@@ -87,7 +87,7 @@ async fn open(location: ArchiveLocation, mut options: Options) -> Result<Reposit
 
 /// Opens a store, and makes its first requests. If they fail with the command line's `options`, which may be meant for
 /// another store, it tries the location's own settings.
-pub(super) async fn connect<T>(
+pub(in crate::recovery) async fn connect<T>(
     location: &ArchiveLocation,
     options: &Options,
     read: impl AsyncFn(&Repository) -> Result<T, ReadFailure>,

@@ -6,22 +6,22 @@
 
 use std::cell::Cell;
 
-use super::archives::{ArchiveAccess, Archives};
-use super::build::BuiltRecovery;
-use super::catalogues::is_id_of;
 use super::check::{self, Check};
-use super::error::Error;
 use super::fence::{Fence, WitnessChoice};
 use super::nodes::{self, Nodes};
 use super::plan::{FencePlan, Plan, Source};
 use super::site::Site;
-use super::source::{self, Wanted};
 use crate::backup::plan::RestorePoint;
 use crate::node::{
     self, ArchiveLocation, Directory, DirectoryError, NewCluster, RecoverError, RecoverOptions, RecoverySource,
     StoredMember, Survivor,
 };
 use crate::raft::{self, FormerMembers, LogConfig, SalvageReport};
+use crate::recovery::archive::catalogues::is_id_of;
+use crate::recovery::archive::comparison::{ArchiveAccess, Archives};
+use crate::recovery::archive::source::{self, Wanted};
+use crate::recovery::build::BuiltRecovery;
+use crate::recovery::error::Error;
 use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// What the operator has asked for.

@@ -4,10 +4,10 @@
 //! when that cluster has admitted it.
 
 use super::check::{self, Check};
-use super::error::Error;
 use super::nodes::{self, Nodes};
 use super::site::Site;
 use crate::node::{self, NodeDescription, StoredMember};
+use crate::recovery::error::Error;
 use crate::types::{ClusterId, Revision};
 
 /// The result of a rejoin.
@@ -115,7 +115,7 @@ fn revision(node: &NodeDescription) -> Revision {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::nodes::tests::{id, member, nodes};
+    use crate::recovery::node::nodes::tests::{id, member, nodes};
 
     #[test]
     fn a_second_recovery_of_the_same_cluster_can_be_given_up() {

@@ -1,12 +1,12 @@
 //! Reads the catalogues of the clusters in a repository, and selects one.
 
-use super::error::{Error, catalogue_failure, marker_failure};
-use super::observer::Observer;
 use crate::backup::catalogue::{Catalogue, CatalogueError, ChainGap};
 use crate::backup::layout::cluster_name;
 use crate::backup::marker;
 use crate::backup::plan::{revision_max_of, rfc3339};
 use crate::backup::repository::Repository;
+use crate::recovery::error::{Error, catalogue_failure, marker_failure};
+use crate::recovery::observer::Observer;
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// The part of an archive that can be read.
@@ -82,7 +82,7 @@ fn read_failure(repository: &Repository, cluster: ClusterId, error: &CatalogueEr
 }
 
 /// Whether `text` is the cluster's id, as the archive or as `status` spells it.
-pub(super) fn is_id_of(text: &str, cluster: ClusterId) -> bool {
+pub(in crate::recovery) fn is_id_of(text: &str, cluster: ClusterId) -> bool {
     cluster_name(cluster) == text || cluster.to_string() == text
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn select(repository: &Repository, wanted: Option<&str>) -> Res
 }
 
 /// The time alone would recommend the empty cluster that members bootstrap after losing all data.
-pub(super) fn describe((cluster, read): &ClusterArchive) -> String {
+pub(in crate::recovery) fn describe((cluster, read): &ClusterArchive) -> String {
     let name = cluster_name(*cluster);
     let Ok(ReadableArchive { catalogue, .. }) = read else { return format!("{name} (can't be read)") };
     let written = catalogue.head().map_or("?".to_owned(), |head| rfc3339(WallTime::new(head.written_at)));
@@ -133,7 +133,7 @@ pub(crate) async fn revisions_of_others(
 }
 
 /// An upper bound on a cluster's archived revisions. Notes it if that is incomplete or unknown.
-pub(super) fn highest_revision(
+pub(in crate::recovery) fn highest_revision(
     cluster: ClusterId,
     read: &Result<ReadableArchive, Error>,
     observer: &dyn Observer,

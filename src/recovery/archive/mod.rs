@@ -1,0 +1,6 @@
+//! Reads archives for a recovery: opens the stores, chooses the cluster and the source, and downloads it.
+
+pub(crate) mod catalogues;
+pub(super) mod comparison;
+pub(super) mod source;
+pub(super) mod stores;

@@ -68,6 +68,7 @@ mod migrate;
 mod net;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod node;
+mod process;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod raft;
 mod rate_limit;

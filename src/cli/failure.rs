@@ -3,17 +3,17 @@
 //! The line has no line breaks, and secrets in it are masked. A pipe that its reader closed is not a failure.
 
 use std::ffi::OsString;
-use std::fmt;
-use std::io;
 use std::process::ExitCode;
+use std::{fmt, io};
 
 use clap::error::ErrorKind;
 
 use super::help::hints;
 use super::terminal;
+use crate::config::secret_file::MissingSecretFile;
 use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
-use crate::types::{Sink, redact_urls};
+use crate::types::{Sink, one_line, without_secrets};
 use crate::{client, migrate, recovery};
 
 /// The documented exit codes, other than 0.
@@ -98,29 +98,17 @@ impl fmt::Display for Failure {
 
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
-        let exit = match &error {
-            client::Error::Usage(_) | client::Error::Local { .. } => Exit::Usage,
-            client::Error::Refused(_) => Exit::Refused,
-            client::Error::Unavailable { .. } | client::Error::OutcomeUnknown { .. } | client::Error::Incomplete(_) => {
-                Exit::Unavailable
-            }
-            client::Error::Integrity(_) => Exit::Integrity,
-        };
-        Self::Line(exit, error.to_string())
+        recovery::Error::from(error).into()
     }
 }
 
 impl From<migrate::Error> for Failure {
     fn from(error: migrate::Error) -> Self {
         match error {
-            migrate::Error::Client(error) => error.into(),
+            // A closed pipe is no failure.
             migrate::Error::Output(error) => error.into(),
-            migrate::Error::Invalid(message) => Self::usage(message),
-            migrate::Error::Corrupt(message) => Self::integrity(message),
-            migrate::Error::Build(error) => super::recovery::archive::restore_failure(*error),
-            migrate::Error::Conflict(message) => Self::refused(message),
-            migrate::Error::Contended(message) => Self::unavailable(message),
             migrate::Error::Hinted { cause, hint } => Self::from(*cause).with(&hint),
+            error => recovery::Error::from(error).into(),
         }
     }
 }
@@ -134,6 +122,12 @@ impl From<recovery::Error> for Failure {
             recovery::ErrorKind::Corrupt => Exit::Integrity,
         };
         Self::Line(exit, error.message)
+    }
+}
+
+impl From<MissingSecretFile> for Failure {
+    fn from(error: MissingSecretFile) -> Self {
+        Self::usage(error.to_string())
     }
 }
 
@@ -231,30 +225,6 @@ fn command_of(mut command: &clap::Command, words: impl Iterator<Item = OsString>
         }
     }
     path
-}
-
-/// Hides credentials in URLs, and private keys given in place of a file name. The argument parser and libraries quote
-/// their input.
-fn without_secrets(text: &str) -> String {
-    let in_pem = |character: char| {
-        character.is_ascii_alphanumeric() || character.is_whitespace() || "+/=-\\".contains(character)
-    };
-    let text = mask_after(&redact_urls(text), "PRIVATE KEY-----", in_pem);
-    mask_after(&text, "AGE-SECRET-KEY-1", |character| character.is_ascii_alphanumeric())
-}
-
-/// Replaces the characters that follow each `marker` and satisfy `is_secret`.
-fn mask_after(mut text: &str, marker: &str, is_secret: impl Fn(char) -> bool) -> String {
-    let mut masked = String::new();
-    while let Some((before, after)) = text.split_once(marker) {
-        text = after.trim_start_matches(&is_secret);
-        masked.extend([before, marker, if text.len() < after.len() { "***" } else { "" }]);
-    }
-    masked + text
-}
-
-fn one_line(text: &str) -> String {
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ use failure::Failure;
 use output::Output;
 use support::connect::Global;
 
+use crate::process;
+
 /// A strongly consistent key-value store: Raft, plain HTTP, disaster recovery built in
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version = help::version::of_this_program(), propagate_version = true, max_term_width = 100)]
@@ -217,9 +219,9 @@ fn prepare_process(command: &Command) -> Result<(), Failure> {
     let creates_node =
         matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_) | Command::Node(_));
     if serves || creates_node || matches!(command, Command::Backup(_) | Command::Auth(_)) {
-        support::permissions::restrict_new_files();
+        process::permissions::restrict_new_files();
     }
-    if serves { server::hangup::survive() } else { Ok(()) }
+    if serves { Ok(process::hangup::survive()?) } else { Ok(()) }
 }
 
 /// Passes on the exit code of the command that `lock` or `elect` ran.

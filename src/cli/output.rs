@@ -10,6 +10,10 @@ use serde::Serialize;
 use super::Failure;
 use super::terminal::{self, DataWriter};
 use crate::types::escape;
+pub(super) use crate::types::escape::readable;
+
+/// A field's name and value.
+pub(super) type Field = (&'static str, serde_json::Value);
 
 /// How results are written.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -99,22 +103,6 @@ pub(super) fn known(value: Option<impl ToString>) -> String {
 pub(super) fn json_text(value: &impl Serialize) -> Result<String, Failure> {
     serde_json::to_string(value)
         .map_err(|error| Failure::integrity(format!("can't encode the result as JSON: {error}")))
-}
-
-/// Bytes as text, with control characters, backslashes and invalid UTF-8 escaped as in Rust.
-pub(super) fn readable(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '\\' => text.push_str("\\\\"),
-                control if control.is_control() => text.extend(control.escape_default()),
-                plain => text.push(plain),
-            }
-        }
-        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
-    }
-    text
 }
 
 #[cfg(test)]

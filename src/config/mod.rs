@@ -15,6 +15,7 @@ mod file;
 mod listeners;
 mod memory;
 pub mod paths;
+pub(crate) mod secret_file;
 mod settings;
 mod sync;
 mod tls;

@@ -1,13 +1,12 @@
 //! Builds the data of a new cluster beside the old data, from a survivor, from an archive, or from both.
 
 use super::archive::comparison::{Archives, NewestArchive};
+use super::archive::replay::ArchiveSource;
 use super::archive::source::ArchivedSource;
-use super::error::{Error, stage_failure};
+use super::error::Error;
 use super::observer::Observer;
 use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::{Plan, RestorePoint};
-use crate::backup::rebuild::RebuildError;
-use crate::backup::stage::{Progress, Stage};
 use crate::clock;
 use crate::node::{Directory, NewCluster, PendingRecovery, RecoverError, RecoverOptions, RestoreError, Survivor};
 use crate::raft::{RecoveredState, RevisionBump, SalvageReport, WitnessLocation};
@@ -53,19 +52,18 @@ impl<'a> BuiltRecovery<'a> {
         seen: Revision,
         observer: &dyn Observer,
     ) -> Result<Self, Error> {
+        let ArchivedSource { repository, catalogue, identities, .. } = source;
+        let archive = ArchiveSource { repository, catalogue, identities, observer };
         let attempt = async |plan: &Plan| {
             let pending = PendingRecovery::replace(directory, plan.cluster, member.clone())?;
-            let state = Box::pin(state_at_point(&pending, source, plan, observer)).await?;
+            let state = Box::pin(state_at_point(&pending, archive, plan)).await?;
             Ok::<_, Error>(state.map(|state| (pending, state)))
         };
         let mut built = attempt(&source.plan).await?;
-        if matches!(built, Err(RebuildError::Mismatch { .. }))
-            && let Some(longer) = source.plan.with_later_log(&source.catalogue)
-        {
-            observer.note("a corrupt member has archived revisions that are too high; reading more of the log");
+        if let Some(longer) = archive.longer_plan(&source.plan, &built) {
             built = attempt(&longer).await?;
         }
-        let (pending, state) = built.map_err(RestoreError::from)?;
+        let (pending, state) = built?;
         let plan = Plan { revision_archived_max: source.plan.revision_archived_max.max(seen), ..source.plan.clone() };
         Ok(Self { state, pending, raise: RevisionBump::To(plan.new_revision(clock::wall())) })
     }
@@ -153,19 +151,15 @@ async fn continue_from(
 /// The inner error is that of the replay.
 async fn state_at_point(
     pending: &PendingRecovery<'_>,
-    source: &ArchivedSource,
+    archive: ArchiveSource<'_>,
     plan: &Plan,
-    observer: &dyn Observer,
-) -> Result<Result<RecoveredState, RebuildError>, Error> {
-    let failed = |error| stage_failure(&source.repository, &error);
-    let stage = Stage::open(&pending.stage()).map_err(failed)?;
-    let fetched = observer.progress("fetching", plan.bytes());
-    let count = move |progress: Progress| fetched(progress.bytes());
-    let staged = stage.fill(&source.repository, plan, &source.identities, count).await.map_err(failed)?;
+) -> Result<Result<RecoveredState, RestoreError>, Error> {
+    let observer = archive.observer;
+    let staged = archive.download(plan, &pending.stage(), None).await?;
     let mut state = pending.load_snapshot(staged.snapshot.clone()).await?;
     let applied = observer.progress("applying", staged.log_bytes());
     let replayed = pending.replay(&mut state, staged.steps(), plan.target, move |bytes| applied(bytes as u64));
-    Ok(replayed.map(|(_, mismatches)| {
+    Ok(replayed.map_err(RestoreError::from).map(|(_, mismatches)| {
         warn_of_mismatches(&mismatches, observer);
         state
     }))

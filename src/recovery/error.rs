@@ -1,16 +1,20 @@
-//! Why a recovery did not succeed, and how the errors of stores and directories are classified.
+//! Why a procedure did not succeed, and how the errors of lower layers are classified.
 
 use std::fmt;
 
 use crate::backup::catalogue::CatalogueError;
 use crate::backup::manifest::ManifestError;
 use crate::backup::marker::MarkerError;
+use crate::backup::plan::PlanError;
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::seal::OpenError;
 use crate::backup::stage::StageError;
 use crate::backup::transfer::FetchError;
+use crate::config::ConfigError;
+use crate::config::secret_file::MissingSecretFile;
 use crate::node::{DirectoryError, RecoverError, RestoreError};
-use crate::raft;
+use crate::types::{one_line, without_secrets};
+use crate::{client, migrate, raft};
 
 /// The kinds correspond to the exit codes of the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +28,7 @@ pub(crate) enum ErrorKind {
     Corrupt,
 }
 
-/// What failed, and what to do. The message may contain a URL with a secret, so mask it before it is shown.
+/// What failed, and what to do. The message may contain a URL with a secret, so show [`Error::masked`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct Error {
@@ -52,6 +56,58 @@ impl Error {
     /// Appends a hint to the message.
     pub(crate) fn with(self, hint: &str) -> Self {
         Self { message: format!("{}; {hint}", self.message), ..self }
+    }
+
+    /// The message on one line and without secrets, for a log or a stored report.
+    pub(crate) fn masked(&self) -> String {
+        one_line(&without_secrets(&self.message))
+    }
+}
+
+impl From<client::Error> for Error {
+    fn from(error: client::Error) -> Self {
+        let kind = match &error {
+            client::Error::Usage(_) | client::Error::Local { .. } => ErrorKind::Usage,
+            client::Error::Refused(_) => ErrorKind::Refused,
+            client::Error::Unavailable { .. } | client::Error::OutcomeUnknown { .. } | client::Error::Incomplete(_) => {
+                ErrorKind::Unavailable
+            }
+            client::Error::Integrity(_) => ErrorKind::Corrupt,
+        };
+        Self { kind, message: error.to_string() }
+    }
+}
+
+impl From<migrate::Error> for Error {
+    fn from(error: migrate::Error) -> Self {
+        match error {
+            migrate::Error::Client(error) => error.into(),
+            migrate::Error::Output(error) => Self::unavailable(format!("can't write the output: {error}")),
+            migrate::Error::Invalid(message) => Self::usage(message),
+            migrate::Error::Corrupt(message) => Self::corrupt(message),
+            migrate::Error::Build(error) => (*error).into(),
+            migrate::Error::Conflict(message) => Self::refused(message),
+            migrate::Error::Contended(message) => Self::unavailable(message),
+            migrate::Error::Hinted { cause, hint } => Self::from(*cause).with(&hint),
+        }
+    }
+}
+
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
+impl From<MissingSecretFile> for Error {
+    fn from(error: MissingSecretFile) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
+impl From<PlanError> for Error {
+    fn from(error: PlanError) -> Self {
+        Self::usage(error.to_string())
     }
 }
 

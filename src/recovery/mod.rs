@@ -1,26 +1,43 @@
-//! The decisions of disaster recovery: which data to take, what to fence, when to refuse, and what to check.
+//! The procedures of disaster recovery: which data to take, what to fence, when to refuse, and what to check.
 //!
-//! The module prints nothing. It reports through an [`Observer`], and returns plans and results as data. `node` has the
-//! steps that change a data directory.
+//! The module prints nothing. It reports through an [`Observer`], and returns plans and results as data. `crate::node`
+//! has the steps that change a data directory.
 //!
-//! [`recover()`] and [`rejoin()`] are the commands `quorate node recover` and `quorate node rejoin`. `quorate recover`
-//! and `quorate restore` use their parts.
+//! | command | procedure |
+//! |---|---|
+//! | `node recover`, `node rejoin` | [`recover()`], [`rejoin()`] |
+//! | `recover`, etcd's `--force-new-cluster` | [`directory`] |
+//! | `restore` | [`restore`] |
+//! | `restore --prefix` | [`prefix`] |
+//! | `undo` | [`undo`] |
+//! | `auth recover` | [`admin_token`] |
+//! | `backup verify`, `backup drill`, `backup keys check` | [`verification`] |
+//! | `backup init` | [`backup_directory`] |
 
+pub(crate) mod admin_token;
 mod archive;
+pub(crate) mod backup_directory;
 mod build;
+pub(crate) mod configured;
+pub(crate) mod directory;
 mod error;
+pub(crate) mod files;
 mod node;
 mod observer;
+pub(crate) mod prefix;
 mod preflight;
+pub(crate) mod restore;
+pub(crate) mod scope;
+pub(crate) mod start;
+pub(crate) mod undo;
+pub(crate) mod verification;
+pub(crate) mod warnings;
 mod witness;
 
-pub(crate) use archive::catalogues;
 pub(crate) use archive::comparison::{Archive, ArchiveAccess, Archives, NewestArchive};
 pub(crate) use archive::stores::check_options;
-pub(crate) use build::BuiltRecovery;
-pub(crate) use error::{
-    Error, ErrorKind, catalogue_failure, fetch_failure, marker_failure, stage_failure, store_failure,
-};
+pub(crate) use archive::{catalogues, replay};
+pub(crate) use error::{Error, ErrorKind, catalogue_failure, fetch_failure, marker_failure, store_failure};
 pub(crate) use node::check::Check;
 pub(crate) use node::fence::WitnessChoice;
 pub(crate) use node::plan::{FencePlan, Plan, Source};

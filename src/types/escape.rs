@@ -4,6 +4,7 @@
 //! contain are U+007F to U+009F, and those are escaped as in JSON.
 
 use std::borrow::Cow;
+use std::path::Path;
 
 /// Escapes all control characters except line feeds and tabs.
 pub(crate) fn lines(text: &str) -> Cow<'_, str> {
@@ -28,6 +29,29 @@ fn escape(text: &str, needs_escape: impl Fn(char) -> bool) -> Cow<'_, str> {
         }
     }
     Cow::Owned(escaped)
+}
+
+/// Bytes as text, with control characters, backslashes and invalid UTF-8 escaped as in Rust.
+pub(crate) fn readable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '\\' => text.push_str("\\\\"),
+                control if control.is_control() => text.extend(control.escape_default()),
+                plain => text.push(plain),
+            }
+        }
+        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+    }
+    text
+}
+
+/// A path as one word for a shell.
+pub(crate) fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = text.chars().all(|character| character.is_alphanumeric() || "/:._-".contains(character));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ pub use member::{DesiredRole, Member};
 #[doc(hidden)]
 pub use prefixes::prefixes_of;
 #[doc(hidden)]
+pub(crate) use redact::{one_line, without_secrets};
 pub use redact::{redact_url, redact_url_and_path, redact_urls};
 pub use sink::{Brokers, Sink, SinkKind};
 pub use user_name::{USER_NAME_BYTES_MAX, UserName};

@@ -76,6 +76,31 @@ fn end_of_credentials(rest: &str) -> Option<usize> {
     if hosts.split(',').all(has_valid_port) { authority.rfind('@') } else { rest.rfind('@') }
 }
 
+/// Hides credentials in URLs, and private keys given in place of a file name. The argument parser and libraries quote
+/// their input.
+pub(crate) fn without_secrets(text: &str) -> String {
+    let in_pem = |character: char| {
+        character.is_ascii_alphanumeric() || character.is_whitespace() || "+/=-\\".contains(character)
+    };
+    let text = mask_after(&redact_urls(text), "PRIVATE KEY-----", in_pem);
+    mask_after(&text, "AGE-SECRET-KEY-1", |character| character.is_ascii_alphanumeric())
+}
+
+/// Replaces the characters that follow each `marker` and satisfy `is_secret`.
+fn mask_after(mut text: &str, marker: &str, is_secret: impl Fn(char) -> bool) -> String {
+    let mut masked = String::new();
+    while let Some((before, after)) = text.split_once(marker) {
+        text = after.trim_start_matches(&is_secret);
+        masked.extend([before, marker, if text.len() < after.len() { "***" } else { "" }]);
+    }
+    masked + text
+}
+
+/// The text with each run of white space as one space.
+pub(crate) fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -97,6 +97,11 @@ pub(crate) fn parse_unambiguous_size(text: &str) -> Result<u64, InvalidValue> {
     Ok(size)
 }
 
+/// Formats a size with a binary unit.
+pub(crate) fn format_size(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().iec().to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -30,6 +30,7 @@ use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
 use crate::state::snapshot;
 use crate::storage::growing_file::GrowingFile;
+use crate::types::units::format_size as size;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
 /// How many objects are downloaded concurrently.
@@ -97,11 +98,6 @@ pub enum StageError {
         /// What is wrong with it.
         why: String,
     },
-}
-
-/// Formats a size with a binary unit.
-fn size(bytes: u64) -> String {
-    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 /// A progress event of a download.

@@ -1,20 +1,16 @@
-//! The options that `backup verify` and `backup drill` share, repetition with `--every`, and storing their reports.
-//!
-//! A repeated check continues after a failure. A report that can't be stored causes a warning, not a failure.
+//! The options that `backup verify` and `backup drill` share, and repetition with `--every`.
 
 use std::path::PathBuf;
 
 use super::location::Location;
-use crate::backup::report::{self, StoredReport};
-use crate::backup::repository::Repository;
-use crate::cli::recovery::archive::{ClusterArg, KeyArgs, StoreArgs};
+use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::interrupt::interruptible;
-use crate::cli::support::scratch::{Scratch, scratch};
-use crate::cli::{Failure, failure};
+use crate::cli::support::progress::Console;
+use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::config::{Span, StoreOptions};
 use crate::node::DrillSettings;
-use crate::types::ClusterId;
+use crate::recovery::verification::ArchiveCheck;
 
 /// The arguments that `verify` and `drill` share.
 #[derive(Debug, clap::Args)]
@@ -25,7 +21,7 @@ pub(super) struct CheckArgs {
     #[command(flatten)]
     cluster: ClusterArg,
     #[command(flatten)]
-    pub(super) keys: KeyArgs,
+    keys: KeyArgs,
     #[command(flatten)]
     store: StoreArgs,
     /// Directory for temporary files [default: the system's temporary directory]
@@ -67,25 +63,17 @@ impl CheckArgs {
     }
 
     /// Opens the repository, and selects the cluster.
-    pub(super) async fn open(&self, global: &Global) -> Result<(Repository, ClusterId), Failure> {
+    pub(super) async fn open(&self, global: &Global) -> Result<ArchiveCheck<'_>, Failure> {
         let location = Location::resolve(global, &self.repository, &self.store).await?;
         let repository = location.open()?.limited(self.bandwidth);
         let cluster = location.cluster(&repository, &self.cluster).await?;
-        Ok((repository, cluster))
-    }
-
-    /// A temporary directory that is removed on drop.
-    pub(super) fn scratch(&self) -> Result<Scratch, Failure> {
-        scratch(self.scratch.as_ref())
-    }
-
-    /// Stores a report in the repository, unless `--no-proof` was given.
-    pub(super) async fn store_report(&self, repository: &Repository, cluster: ClusterId, report: &StoredReport) {
-        if self.no_proof {
-            return;
-        }
-        if let Err(error) = report::write(repository, cluster, report).await {
-            failure::note(&format!("can't store the verification report: {error}"));
-        }
+        Ok(ArchiveCheck {
+            repository,
+            cluster,
+            identity_files: &self.keys.identity,
+            scratch: self.scratch.as_ref(),
+            stores_report: !self.no_proof,
+            observer: &Console,
+        })
     }
 }

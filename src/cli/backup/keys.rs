@@ -7,16 +7,13 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::location::Location;
-use crate::backup::layout::is_encrypted;
-use crate::backup::manifest::Object;
-use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
-use crate::backup::transfer;
 use crate::cli::Failure;
 use crate::cli::output::Format;
-use crate::cli::recovery::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields;
+use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
+use crate::recovery::verification::keys::{self, Decryption};
 
 /// Generate and check the keys of encrypted archives
 #[derive(Debug, clap::Subcommand)]
@@ -77,20 +74,14 @@ impl Check {
         }
         let location = Location::resolve(global, &self.repository, &self.store).await?;
         let repository = location.open()?;
-        let catalogue = archive::read(&repository, location.cluster(&repository, &self.cluster).await?).await?;
-        let segments = catalogue.segments();
-        let ends = segments.first().into_iter().chain(segments.last()).copied();
-        let mut found = Vec::new();
-        for object in catalogue.fulls().into_iter().chain(ends) {
-            found.push((object.name.clone(), decryption_status(&repository, object, &identities).await?));
-        }
-        found.dedup();
+        let cluster = location.cluster(&repository, &self.cluster).await?;
+        let found = keys::check(&repository, cluster, &identities).await?;
         let undecryptable = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
         let mut out = global.out();
         match out.format {
             Format::Json => {
                 let objects: Vec<Value> =
-                    found.iter().map(|(name, state)| json!({ "name": name, "state": state.text() })).collect();
+                    found.iter().map(|(name, state)| json!({ "name": name, "state": state_text(state) })).collect();
                 out.json(&json!({ "public_keys": identities.public(), "objects": objects, "shut": undecryptable }))?;
             }
             Format::Text => {
@@ -98,7 +89,10 @@ impl Check {
                     out.line(&format!("public key  {public}"))?;
                 }
                 out.table(
-                    &found.iter().map(|(name, state)| vec![state.text().to_owned(), name.clone()]).collect::<Vec<_>>(),
+                    &found
+                        .iter()
+                        .map(|(name, state)| vec![state_text(state).to_owned(), name.clone()])
+                        .collect::<Vec<_>>(),
                 )?;
             }
         }
@@ -113,36 +107,11 @@ impl Check {
     }
 }
 
-/// Whether the given private keys decrypt an object.
-#[derive(PartialEq, Eq)]
-enum Decryption {
-    NotEncrypted,
-    Succeeds,
-    Fails(String),
-}
-
-impl Decryption {
-    /// The value of `state` in the output.
-    fn text(&self) -> &str {
-        match self {
-            Self::NotEncrypted => "not encrypted",
-            Self::Succeeds => "opens",
-            Self::Fails(reason) => reason,
-        }
-    }
-}
-
-async fn decryption_status(
-    repository: &Repository,
-    object: &Object,
-    identities: &Identities,
-) -> Result<Decryption, Failure> {
-    if !is_encrypted(&object.name) {
-        return Ok(Decryption::NotEncrypted);
-    }
-    match transfer::opens(repository, object, identities).await {
-        Ok(()) => Ok(Decryption::Succeeds),
-        Err(transfer::FetchError::Store(error)) => Err(archive::store(repository, &error)),
-        Err(error) => Ok(Decryption::Fails(error.to_string())),
+/// The value of `state` in the output.
+fn state_text(decryption: &Decryption) -> &str {
+    match decryption {
+        Decryption::NotEncrypted => "not encrypted",
+        Decryption::Succeeds => "opens",
+        Decryption::Fails(reason) => reason,
     }
 }

@@ -9,8 +9,9 @@ use crate::backup::layout::cluster_name;
 use crate::backup::repository::Repository;
 use crate::backup::target::{Options, folder_of};
 use crate::cli::Failure;
-use crate::cli::recovery::archive::{self, ClusterArg, StoreArgs};
 use crate::cli::support::connect::Global;
+use crate::cli::support::repository::{ClusterArg, StoreArgs};
+use crate::recovery::catalogues;
 use crate::types::ClusterId;
 use crate::wire::BackupInfo;
 
@@ -58,7 +59,8 @@ impl Location {
 
     /// Selects the cluster: the one in `--cluster`, else the running one, else the repository's only one.
     pub(super) async fn cluster(&self, repository: &Repository, wanted: &ClusterArg) -> Result<ClusterId, Failure> {
-        archive::cluster(repository, &wanted.or(self.cluster.map(cluster_name))).await
+        let running = self.cluster.map(cluster_name);
+        Ok(catalogues::select(repository, wanted.id().or(running.as_deref())).await?)
     }
 }
 

@@ -20,14 +20,15 @@ use crate::backup::transfer::StoreDataError;
 use crate::backup::trim::TrimError;
 use crate::cli::Failure;
 use crate::cli::output::Format;
-use crate::cli::recovery::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, size};
 use crate::cli::support::interrupt::interruptible;
-use crate::cli::support::scratch::scratch;
-use crate::cli::support::secret_file;
+use crate::cli::support::progress::bytes_bar;
+use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::clock;
-use crate::config::Span;
+use crate::config::{Span, secret_file};
+use crate::recovery::files::scratch::scratch;
+use crate::recovery::{Error, catalogue_failure, catalogues, fetch_failure, marker_failure, store_failure};
 
 /// The values of the author field in the manifests and reports that these commands write.
 const PRUNER: &str = "quorate backup prune";
@@ -92,7 +93,7 @@ impl Prune {
             )));
         }
         let repository = self.store.open(&self.repository)?;
-        let cluster = archive::cluster(&repository, &self.cluster).await?;
+        let cluster = catalogues::select(&repository, self.cluster.id()).await?;
         let keep = RetentionPolicy {
             window: self.window.0,
             hourly: self.hourly,
@@ -103,13 +104,13 @@ impl Prune {
         };
         let how = PruneOptions { keep: &keep, grace: self.grace.0, by: PRUNER, lost: self.lost, dry_run: self.dry_run };
         if how.grace < prune::NAME_WITHIN {
-            return Err(prune_failure(&repository, &PruneError::Grace(how.grace)));
+            return Err(prune_failure(&repository, &PruneError::Grace(how.grace)).into());
         }
         let now = match self.dry_run {
             true => clock::wall(),
             false => {
                 let begun = prune::begin(&repository, cluster, PRUNER).await;
-                begun.map_err(|error| archive::store(&repository, &error))?
+                begun.map_err(|error| store_failure(&repository, &error))?
             }
         };
         let pruned = prune::run(&repository, cluster, how, now).await;
@@ -118,15 +119,15 @@ impl Prune {
     }
 }
 
-fn prune_failure(repository: &Repository, error: &PruneError) -> Failure {
+fn prune_failure(repository: &Repository, error: &PruneError) -> Error {
     match error {
-        PruneError::Store(error) => archive::store(repository, error),
-        PruneError::Marker(error) => archive::marker_failure(repository, error),
-        PruneError::Catalogue(error) => archive::catalogue_failure(repository, "", error),
-        PruneError::Trim(TrimError::Chain(error)) => archive::catalogue_failure(repository, "", error),
-        PruneError::Trim(TrimError::Refused { source, .. }) => archive::store(repository, source),
-        PruneError::Incomplete { .. } => Failure::integrity(error.to_string()),
-        PruneError::Grace(_) => Failure::usage(error.to_string()),
+        PruneError::Store(error) => store_failure(repository, error),
+        PruneError::Marker(error) => marker_failure(repository, error),
+        PruneError::Catalogue(error) => catalogue_failure(repository, "", error),
+        PruneError::Trim(TrimError::Chain(error)) => catalogue_failure(repository, "", error),
+        PruneError::Trim(TrimError::Refused { source, .. }) => store_failure(repository, source),
+        PruneError::Incomplete { .. } => Error::corrupt(error.to_string()),
+        PruneError::Grace(_) => Error::usage(error.to_string()),
     }
 }
 
@@ -240,7 +241,7 @@ impl Copy {
         let folder = scratch(self.scratch.as_ref())?;
         let reseal = ReencryptOptions { identities: &identities, recipients: &recipients, scratch: folder.path() };
         let reseal = (!recipients.is_empty()).then_some(reseal);
-        let bar = archive::bytes_bar("copying", 0);
+        let bar = bytes_bar("copying", 0);
         let seen = |done: CopySummary, bytes_total| {
             bar.set_length(bytes_total);
             bar.set_position(done.bytes);
@@ -261,22 +262,22 @@ impl Copy {
     }
 }
 
-fn copy_failure(from: &Repository, to: &Repository, error: &CopyError) -> Failure {
+fn copy_failure(from: &Repository, to: &Repository, error: &CopyError) -> Error {
     match error {
-        CopyError::Source(error) => archive::marker_failure(from, error),
-        CopyError::Catalogue(error) => archive::catalogue_failure(from, "", error),
-        CopyError::Fetch(error) => archive::fetch_failure(from, error),
-        CopyError::Store(error) => archive::store(from, error),
-        CopyError::TargetCatalogue(error) => archive::catalogue_failure(to, "", error),
+        CopyError::Source(error) => marker_failure(from, error),
+        CopyError::Catalogue(error) => catalogue_failure(from, "", error),
+        CopyError::Fetch(error) => fetch_failure(from, error),
+        CopyError::Store(error) => store_failure(from, error),
+        CopyError::TargetCatalogue(error) => catalogue_failure(to, "", error),
         CopyError::TargetStore(error)
         | CopyError::Put(StoreDataError::Store(error))
-        | CopyError::Target(ProbeError::Store { source: error, .. }) => archive::store(to, error),
-        CopyError::Target(ProbeError::Marker(error)) => archive::marker_failure(to, error),
-        CopyError::Put(StoreDataError::Local(_)) => Failure::usage(format!(
+        | CopyError::Target(ProbeError::Store { source: error, .. }) => store_failure(to, error),
+        CopyError::Target(ProbeError::Marker(error)) => marker_failure(to, error),
+        CopyError::Put(StoreDataError::Local(_)) => Error::usage(format!(
             "{error}; temporary files go to --scratch, or else to the system's temporary directory"
         )),
         CopyError::Target(ProbeError::Right { .. } | ProbeError::Replaces { .. }) | CopyError::NoArchive { .. } => {
-            Failure::usage(error.to_string())
+            Error::usage(error.to_string())
         }
     }
 }

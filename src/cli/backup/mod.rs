@@ -9,7 +9,6 @@ mod init;
 mod keys;
 mod location;
 mod maintenance;
-mod resources;
 mod show;
 mod status;
 mod targets;

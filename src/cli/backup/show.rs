@@ -11,12 +11,13 @@ use crate::backup::manifest::Object;
 use crate::backup::plan;
 use crate::backup::report::{self, ReportKind, StoredReport};
 use crate::backup::repository::Repository;
-use crate::cli::failure::Exit;
 use crate::cli::output::Format;
-use crate::cli::recovery::archive::{self, ClusterArchive, ClusterArg, ReadableArchive, StoreArgs};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size, time};
+use crate::cli::support::repository::{ClusterArg, StoreArgs};
 use crate::cli::{Failure, Output};
+use crate::recovery::catalogues::{self, ClusterArchive, ReadableArchive};
+use crate::recovery::{Error, ErrorKind, store_failure};
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// List the clusters that have an archive in a repository
@@ -46,7 +47,7 @@ pub(in crate::cli) struct Show {
 impl List {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let repository = Location::resolve(global, &self.repository, &self.store).await?.open()?;
-        let clusters = archive::catalogues(&repository).await?;
+        let clusters = catalogues::read_all(&repository).await?;
         let mut out = global.out();
         match out.format {
             Format::Json => {
@@ -65,14 +66,14 @@ impl List {
         out.finish()?;
         // Corruption shows in the cluster's row. An unavailable store fails the command, because the result is unknown.
         match clusters.into_iter().find_map(|(_, read)| read.err().filter(is_unavailable)) {
-            Some(failure) => Err(failure),
+            Some(failure) => Err(failure.into()),
             None => Ok(()),
         }
     }
 }
 
-fn is_unavailable(failure: &Failure) -> bool {
-    matches!(failure, Failure::Line(Exit::Unavailable, _))
+fn is_unavailable(error: &Error) -> bool {
+    error.kind == ErrorKind::Unavailable
 }
 
 /// The summary of a cluster's archive, or the error from reading it.
@@ -84,7 +85,7 @@ fn listed((cluster, read): &ClusterArchive) -> Vec<Field> {
         Err(failure) => vec![
             ("cluster", json!(cluster_name(*cluster))),
             ("cluster_id", json!(cluster.get())),
-            ("error", json!(failure.to_string())),
+            ("error", json!(failure.masked())),
         ],
     }
 }
@@ -107,7 +108,7 @@ fn row((cluster, read): &ClusterArchive) -> Vec<String> {
         Ok(archive) => archive,
         Err(failure) => {
             let unknown = std::iter::repeat_n("?".to_owned(), 4);
-            return std::iter::once(cluster_name(*cluster)).chain(unknown).chain([failure.to_string()]).collect();
+            return std::iter::once(cluster_name(*cluster)).chain(unknown).chain([failure.masked()]).collect();
         }
     };
     let windows = windows(catalogue);
@@ -142,7 +143,7 @@ impl Show {
         let location = Location::resolve(global, &self.repository, &self.store).await?;
         let repository = location.open()?;
         let cluster = location.cluster(&repository, &self.cluster).await?;
-        let ReadableArchive { catalogue, gap } = archive::read_to_gap(&repository, cluster).await?;
+        let ReadableArchive { catalogue, gap } = catalogues::read_to_gap(&repository, cluster).await?;
         let gaps = gaps(&catalogue);
         let reports = latest_reports(&repository, catalogue.cluster()).await?;
         let mut out = global.out();
@@ -167,7 +168,7 @@ async fn latest_reports(repository: &Repository, cluster: ClusterId) -> Result<V
     let mut found = Vec::new();
     for kind in [ReportKind::Verify, ReportKind::Drill] {
         let newest = report::newest(repository, cluster, kind, false).await;
-        found.extend(newest.map_err(|error| archive::store(repository, &error))?);
+        found.extend(newest.map_err(|error| store_failure(repository, &error))?);
     }
     Ok(found)
 }

@@ -1,25 +1,19 @@
-//! `backup verify`: checks an archive for missing and corrupt data, at one of four levels.
+//! `backup verify`: the flags and the report of checking an archive.
 //!
-//! The archive only gains a verification report. All findings are printed, and corruption is exit code 4.
+//! All findings are printed, and corruption is exit code 4.
+
+use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
 use super::check::CheckArgs;
-use crate::backup::layout::{cluster_name, is_encrypted};
-use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
-use crate::backup::verify::{self, Level, Report, Severity, VerifyError, VerifyOptions};
+use crate::backup::layout::cluster_name;
+use crate::backup::verify::{Level, Progress, Report, Severity};
 use crate::cli::Failure;
-use crate::cli::failure::Exit;
 use crate::cli::output::Format;
-use crate::cli::recovery::archive;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size};
-use crate::clock;
-use crate::types::ClusterId;
-
-/// The author that the report records.
-const AUTHOR: &str = "quorate backup verify";
+use crate::cli::support::progress::bytes_bar;
 
 /// Check an archive for missing or corrupt data
 ///
@@ -51,58 +45,20 @@ impl Verify {
     }
 
     async fn once(&self, global: &Global) -> Result<(), Failure> {
-        let (repository, cluster) = self.check.open(global).await?;
-        let catalogue = match archive::read(&repository, cluster).await {
-            Ok(catalogue) => Some(catalogue),
-            // Continue if the manifest chain is corrupt: the verification reports that as a finding, with advice.
-            Err(Failure::Line(Exit::Integrity, _)) => None,
-            Err(error) => return Err(error),
+        let check = self.check.open(global).await?;
+        // The bar appears with the first progress, and dropping it clears it.
+        let bar = LazyLock::new(|| bytes_bar("checking", 0));
+        let progress = move |progress: Progress| {
+            bar.set_length(progress.bytes_total);
+            bar.set_position(progress.bytes);
         };
-        let identities = self.check.keys.identities()?;
-        let sealed = catalogue.is_some_and(|found| found.objects().any(|object| is_encrypted(&object.name)));
-        let deepest = if sealed && identities.is_empty() { Level::Chain } else { Level::Replay };
-        let level = self.level.and_then(Level::of).unwrap_or(deepest);
-        let began = clock::wall();
-        let report = self.report(&repository, cluster, level, &identities).await?;
-        self.check.store_report(&repository, cluster, &report.proof(AUTHOR, began, clock::wall())).await;
+        let report = check.verify(self.level.and_then(Level::of), progress).await?;
         print(global, &report)?;
         if report.passed() {
             Ok(())
         } else {
             Err(Failure::integrity("the archive failed verification; see the findings above"))
         }
-    }
-
-    async fn report(
-        &self,
-        repository: &Repository,
-        cluster: ClusterId,
-        level: Level,
-        identities: &Identities,
-    ) -> Result<Report, Failure> {
-        let folder = self.check.scratch()?;
-        let bar = archive::bytes_bar("checking", 0);
-        let scope = VerifyOptions { level, identities, scratch: folder.path() };
-        let seen = |progress: verify::Progress| {
-            bar.set_length(progress.bytes_total);
-            bar.set_position(progress.bytes);
-        };
-        let report = verify::verify(repository, cluster, scope, &seen).await;
-        bar.finish_and_clear();
-        report.map_err(|error| verify_failure(repository, &error))
-    }
-}
-
-fn verify_failure(repository: &Repository, error: &VerifyError) -> Failure {
-    match error {
-        VerifyError::Store(error) => archive::store(repository, error),
-        VerifyError::Marker(error) => archive::marker_failure(repository, error),
-        VerifyError::NoArchive { .. }
-        | VerifyError::NoIdentity
-        | VerifyError::WrongIdentity
-        | VerifyError::Newer { .. }
-        | VerifyError::Scratch { .. }
-        | VerifyError::Replay(_) => Failure::usage(error.to_string()),
     }
 }
 

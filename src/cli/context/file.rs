@@ -13,8 +13,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::Failure;
+use crate::cli::output::Field;
 use crate::cli::support::environment::Variables;
-use crate::cli::support::fields::Field;
 use crate::codec::text;
 use crate::config::{syntax_hint, wait, without_values};
 use crate::types::{BaseUrl, Name, UserName};

@@ -15,8 +15,8 @@ use super::Failure;
 use super::failure::note;
 use super::output::{Format, heading};
 use super::support::connect::Global;
-use super::support::{fields, secret_file};
-use crate::config::Span;
+use super::support::fields;
+use crate::config::{Span, secret_file};
 use crate::types::Name;
 
 /// Manage contexts: the endpoints and credentials of clusters, saved under names

@@ -7,7 +7,6 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::kv::text_line;
 use super::lease::seconds;
 use crate::cli::Failure;
 use crate::cli::failure::note;
@@ -230,5 +229,12 @@ impl Locks {
             Format::Text => out.table(&std::iter::once(head).chain(all.iter().map(row)).collect::<Vec<_>>())?,
         }
         out.finish()
+    }
+}
+
+pub(super) fn text_line(record: &Record) -> String {
+    match &record.value {
+        Some(value) => format!("{}\t{}", readable(&record.key), readable(value)),
+        None => readable(&record.key),
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use super::browse::{self, Filter};
+use super::browse::{self, Filter, text_line};
 use crate::cli::Failure;
 use crate::cli::output::{Format, json_text, readable};
 use crate::cli::support::connect::{Global, ReadArgs, key, range, standard_input};
@@ -16,7 +16,6 @@ use crate::client::{Client, Expiry, ListOptions, Precondition, WriteOptions};
 use crate::config::{Span, wait};
 use crate::types::limits::PAGE_RECORDS_DEFAULT;
 use crate::types::{KeyRange, LeaseId, Revision};
-use crate::wire::Record;
 
 /// Write a value
 #[derive(Debug, clap::Args)]
@@ -275,12 +274,5 @@ impl List {
             out.line(if first { "]}" } else { "\n]}" })?;
         }
         out.finish()
-    }
-}
-
-pub(super) fn text_line(record: &Record) -> String {
-    match &record.value {
-        Some(value) => format!("{}\t{}", readable(&record.key), readable(value)),
-        None => readable(&record.key),
     }
 }

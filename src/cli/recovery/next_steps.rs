@@ -2,18 +2,13 @@
 //!
 //! A command is printed only if it is known to be right for the directory. Otherwise the step is a sentence.
 
-mod start;
-
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use self::start::{SERVICE_CONFIG, Start};
-use crate::cli::failure::note;
-use crate::migrate::cluster::EtcdDirectory;
+use crate::encryption;
 use crate::node::NewCluster;
 use crate::raft::Recovered;
-use crate::types::{Member, Revision};
-use crate::{clock, encryption};
+use crate::recovery::start::{SERVICE_CONFIG, Start, is_migrated, service_owner};
+use crate::types::Member;
 
 /// Addresses for a copy. They are not the defaults, because the node may be running.
 const LOOPBACK_FLAGS: &str = "--client-addr 127.0.0.1:7490 --peer-addr 127.0.0.1:7491";
@@ -28,21 +23,6 @@ fn quoted(word: &str) -> String {
 
 fn quoted_path(path: &Path) -> String {
     quoted(path.display().to_string().trim_end_matches('/'))
-}
-
-/// Warns if the new revision is ahead of this machine's clock. Uses standard error, so it shows with JSON output too.
-pub(in crate::cli) fn warn_of_clock(created: &NewCluster) {
-    if created.made.as_ref().is_some_and(|made| made.revision > Revision::at_time(clock::wall())) {
-        note(
-            "warning: the new revision is ahead of this machine's clock, so a later recovery from other data may reuse \
-             revisions. Check the clock; see docs/operate/recovery.md#revisions-after-a-recovery",
-        );
-    }
-}
-
-/// Whether the directory is the one that a migration in place has created inside etcd's.
-fn is_migrated(data_dir: &Path) -> bool {
-    data_dir.parent().map(EtcdDirectory).is_some_and(|etcd| etcd.migrated() == data_dir && etcd.marker().exists())
 }
 
 /// The first two steps in etcd mode, where a member must be added before it joins.
@@ -99,13 +79,7 @@ impl NewMember<'_> {
 
     /// The command that gives the files to the service's user, if root has written them.
     fn chown(&self, config: &Path) -> Option<String> {
-        let directory = self.data_dir.metadata().ok()?;
-        let identity = self.data_dir.join("identity").metadata().ok()?;
-        let owner = match (identity.uid(), directory.uid()) {
-            (0, 0) if config == Path::new(SERVICE_CONFIG) => "quorate:".to_owned(),
-            (0, user @ 1..) => format!("{user}:{}", directory.gid()),
-            _ => return None,
-        };
+        let owner = service_owner(self.data_dir, config)?;
         Some(format!("chown -R {owner} {}", quoted_path(self.data_dir)))
     }
 

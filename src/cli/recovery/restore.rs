@@ -4,41 +4,37 @@
 //! directory that is not empty. The same command resumes an interrupted restore. `restore_prefix` restores a part of
 //! the data.
 
-mod configured_store;
-
-use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-pub(in crate::cli) use self::configured_store::with_configured_store;
-use super::archive::{self, ClusterArg, Console, KeyArgs, StoreArgs, fetch_and_share, restore_failure};
 use super::next_steps;
 use super::recover::{self, Recover};
-use super::restore_prefix::{ArchiveSource, PrefixArgs};
-use super::restore_warnings::{needs_later_log, report_failed_check, report_mismatches};
+use super::restore_prefix::{PrefixArgs, mismatch_fields};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
 use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
-use crate::backup::stage::StagedFiles;
+use crate::cli::Failure;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
-use crate::cli::support::encryption_key::EncryptionArg;
+use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
 use crate::cli::support::fields::{self, Field, size, time};
 use crate::cli::support::interrupt::interruptible;
-use crate::cli::support::prompt::ask;
-use crate::cli::support::scratch::{Scratch, scratch};
-use crate::cli::{Failure, failure};
-use crate::clock;
+use crate::cli::support::progress::Console;
+use crate::cli::support::prompt::{ask, require_terminal};
+use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs, with_configured_store};
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster};
+use crate::node::NewCluster;
 use crate::raft::RevisionBump;
-use crate::recovery::catalogues;
-use crate::types::{LogIndex, Member, Revision, WallTime};
+use crate::recovery::files::scratch::{Scratch, scratch};
+use crate::recovery::replay::{self, ArchiveSource};
+use crate::recovery::restore::{self, Destination, NewNode, Outcome};
+use crate::recovery::warnings::failed_check;
+use crate::recovery::{catalogues, configured};
+use crate::types::{Revision, WallTime};
 
 /// Whether to preview or perform the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -110,52 +106,14 @@ pub(in crate::cli) struct Restore {
     yes: bool,
 }
 
-/// The restore point. The default is the end of the archive.
-#[derive(Debug, Clone, clap::Args)]
-#[group(multiple = false)]
-pub(in crate::cli) struct PointArgs {
-    /// Restore the state at this revision
-    #[arg(long, value_name = "REVISION")]
-    to_revision: Option<u64>,
-    /// Restore the state just before the first write proposed after this time, in UTC: 2026-11-20T09:30:00Z
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    to_time: Option<WallTime>,
-    /// Restore the state after this Raft log entry
-    #[arg(long, value_name = "INDEX")]
-    to_index: Option<u64>,
-}
-
-pub(in crate::cli) fn parse_time(text: &str) -> Result<WallTime, String> {
-    let parsed = humantime::parse_rfc3339_weak(text);
-    let since = parsed.ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let millis = since.and_then(|since| u64::try_from(since.as_millis()).ok());
-    millis.map(WallTime::new).ok_or_else(|| "it must be a time in UTC like 2026-11-20T09:30:00Z".to_owned())
-}
-
-impl PointArgs {
-    pub(in crate::cli) fn target(&self) -> RestorePoint {
-        match (self.to_revision, self.to_time, self.to_index) {
-            (Some(revision), ..) => RestorePoint::Revision(Revision::new(revision)),
-            (_, Some(time), _) => RestorePoint::Time(time),
-            (.., Some(index)) => RestorePoint::Index(LogIndex::new(index)),
-            (None, None, None) => RestorePoint::Latest,
-        }
-    }
-}
-
-/// The data directory, name and addresses of the new member.
-struct NewNode {
-    data_dir: PathBuf,
-    member: Member,
-    /// The file in `--config`.
-    config: Option<PathBuf>,
-}
-
 impl Restore {
     pub(in crate::cli) async fn run(mut self, global: &Global) -> Result<(), Failure> {
         self.apply_config();
         self.subtree.check(self.point.target())?;
-        let asks = self.asks()?;
+        let asks = self.step == Step::Run && !self.yes;
+        if asks {
+            require_terminal()?;
+        }
         if !self.from.contains(":/") && !Path::new(&self.from).is_dir() {
             // A plan needs no data directory, so it uses a temporary one.
             let folder = if self.step == Step::Plan { Some(scratch(None)?) } else { None };
@@ -165,73 +123,34 @@ impl Restore {
         (self.store, self.keys) =
             with_configured_store(self.encryption.config.as_deref(), &self.from, &self.store, &self.keys);
         let repository = self.store.open(&self.from)?;
-        let catalogue = archive::catalogue(&repository, &self.cluster, self.has_point()).await?;
+        let catalogue = catalogues::for_restore(&repository, self.cluster.id(), self.has_point(), &Console).await?;
         let (plan, after_change) = self.plans(&repository, &catalogue).await?;
-        let failed = report_failed_check(&repository, plan.cluster).await;
-        let fields = [self.fields(&repository, &catalogue, &plan), failed].concat();
+        let failed = failed_check(&repository, plan.cluster, &Console).await;
+        let mut fields = self.fields(&repository, &catalogue, &plan);
+        fields.extend(failed.map(|finding| ("failed_check", json!(finding))));
         if self.step == Step::Plan {
             return Self::print_plan(global, fields, &plan);
         }
-        let identities = self.keys.for_plan(&plan)?;
-        if self.subtree.is_given() {
-            let source = ArchiveSource { repository: &repository, catalogue: &catalogue, identities: &identities };
-            let encrypts = self.encryption.source()?.is_some();
-            return interruptible(self.subtree.run(global, &source, &plan, after_change, asks, encrypts)).await;
-        }
-        let node = node.expect("a full restore has a node");
-        let encryption = self.encryption.unlock(&[], Some(&node.data_dir))?;
-        let empty_dir = match RestoreDirectory::open(&node.data_dir).map_err(Failure::of_recovery)? {
-            Restorable::Empty(empty_dir) => empty_dir,
-            Restorable::Unfinished(unfinished) => {
-                let same = unfinished.is_restore_of(plan.cluster, plan.target, &node.member.name);
-                same.map_err(Failure::of_recovery)?;
-                failure::note("an earlier restore was interrupted before its last step; finishing it");
-                let mut created = unfinished.finish().map_err(Failure::of_recovery)?;
-                created.founder.member.peer_addr.clone_from(&node.member.peer_addr);
+        let identities = replay::identities_for(&plan, &self.keys.identity)?;
+        let source = ArchiveSource {
+            repository: &repository,
+            catalogue: &catalogue,
+            identities: &identities,
+            observer: &Console,
+        };
+        let Some(node) = node else {
+            let encrypts = self.encryption.options().source()?.is_some();
+            return interruptible(self.subtree.run(global, source, &plan, after_change, asks, encrypts)).await;
+        };
+        let directory = match Destination::open(&node, &plan, &Console)? {
+            Destination::Empty(directory) => directory,
+            Destination::Finished(created) => {
                 return print(global, Vec::new(), recover::result(&created), &created, &node);
             }
         };
-        self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
-        encryption.begin()?;
-        let started = clock::now();
-        let attempt = async |directory, plan: &Plan| {
-            let (restore, staged) = download(directory, &repository, plan, &identities).await?;
-            let fetched = started.elapsed();
-            let bar = archive::bytes_bar("applying", staged.log_bytes());
-            let counted = bar.clone();
-            let raise = self.raise(plan);
-            let count = move |bytes| counted.inc(bytes as u64);
-            let restored = restore.finish(staged, plan.target, node.member.clone(), raise, count).await;
-            bar.finish_and_clear();
-            Ok::<_, Failure>((restored, fetched))
-        };
-        let (mut restored, mut fetched) = Box::pin(attempt(empty_dir, &plan)).await?;
-        if let Some(longer) = plan.with_later_log(&catalogue).filter(|_| needs_later_log(&restored))
-            && let Ok(Restorable::Empty(directory)) = RestoreDirectory::open(&node.data_dir)
-        {
-            (restored, fetched) = Box::pin(attempt(directory, &longer)).await?;
-        }
-        let (restored, mismatches) = restored.map_err(restore_failure)?;
-        let created = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };
-        let mut result = recover::result(&created);
-        result.retain(|(name, _)| *name != "old_data");
-        result.extend(reached(&restored).into_iter().chain(report_mismatches(&mismatches, &plan)));
-        result.extend([
-            ("fetch_ms", json!(u64::try_from(fetched.as_millis()).unwrap_or(u64::MAX))),
-            ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
-        ]);
-        print(global, fields, result, &created, &node)
-    }
-
-    /// Whether the operator must confirm. Fails if that is not possible.
-    fn asks(&self) -> Result<bool, Failure> {
-        let asks = self.step == Step::Run && !self.yes;
-        if asks && !std::io::stdin().is_terminal() {
-            return Err(Failure::usage(
-                "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
-            ));
-        }
-        Ok(asks)
+        self.confirm(global, &fields, &(explanation(&plan) + encryption_notice(&directory.encryption)), asks).await?;
+        let outcome = Box::pin(directory.restore(source, &plan, self.bump_revision)).await?;
+        print(global, fields, result_fields(&outcome), &outcome.created, &node)
     }
 
     fn has_point(&self) -> bool {
@@ -253,17 +172,9 @@ impl Restore {
                 "--salvage is for snapshot files; to avoid a corrupt object in a repository, use --full-before or --to-index",
             ));
         }
-        let mut plan = plan::plan(catalogue, point).map_err(|error| archive::plan_failure(&error))?;
-        if let Some(index) = self.full_before {
-            plan = plan.starting_before(catalogue, index).ok_or_else(|| {
-                Failure::usage(format!(
-                    "--full-before {index}: the log does not lead from such a snapshot to the restore point; \
-                     'quorate backup show' lists the snapshots and gaps"
-                ))
-            })?;
-        }
+        let mut plan = restore::plan(catalogue, point, self.full_before)?;
         if !self.subtree.is_given() {
-            self.include_other_clusters(repository, &mut plan).await?;
+            restore::include_other_clusters(repository, &mut plan, self.bump_revision, &Console).await?;
         }
         Ok(plan)
     }
@@ -297,16 +208,17 @@ impl Restore {
             bump_revision: self.bump_revision,
             encryption: self.encryption,
             yes: self.yes,
-            is_forced: false,
         })
     }
 
     /// Takes the options that were not given from `--config`, unless the given ones describe another node.
     fn apply_config(&mut self) {
-        let Some(settings) = recover::settings_of(&self.encryption, self.name.as_ref(), self.peer_addr.as_ref()) else {
+        let Some(settings) =
+            configured::settings_of(&self.encryption.options(), self.name.as_ref(), self.peer_addr.as_ref())
+        else {
             return;
         };
-        self.client_url = self.client_url.take().map(|url| recover::reachable_url(url, &settings));
+        self.client_url = self.client_url.take().map(|url| configured::reachable_url(url, &settings, &Console));
         // A copy in another directory must not take the addresses of a running node.
         if self.data_dir.is_none() || self.data_dir == settings.data_dir {
             self.peer_addr = settings.configured_peer_addr().cloned();
@@ -317,36 +229,16 @@ impl Restore {
     }
 
     fn node(&self) -> Result<NewNode, Failure> {
+        let key = self.encryption.options();
         let (Some(data_dir), Some(name), Some(peer_addr)) = (&self.data_dir, &self.name, &self.peer_addr) else {
             // An unusable --config is the likelier cause.
-            self.encryption.source()?;
+            key.source()?;
             return Err(Failure::usage(
                 "a restore needs --data-dir, --name and --peer-addr of the new node; 'quorate restore plan' does not",
             ));
         };
-        let member = recover::first_member(&self.encryption, name, peer_addr, self.client_url.clone());
-        Ok(NewNode { data_dir: data_dir.clone(), member, config: self.encryption.config.clone() })
-    }
-
-    /// Raises the plan's highest archived revision to the highest of any cluster in the repository.
-    async fn include_other_clusters(&self, repository: &Repository, plan: &mut Plan) -> Result<(), Failure> {
-        for (cluster, highest) in catalogues::revisions_of_others(repository, plan.cluster, &Console).await? {
-            let name = cluster_name(cluster);
-            if self.bump_revision.is_some_and(|skipped| plan.revision_min.get().saturating_add(skipped) < highest.get())
-            {
-                failure::note(&format!(
-                    "warning: cluster {name} in this repository has reached revision {highest}, so revisions and \
-                     fencing tokens go back for its clients; omit --bump-revision to prevent that"
-                ));
-            }
-            plan.revision_archived_max = plan.revision_archived_max.max(highest);
-        }
-        Ok(())
-    }
-
-    fn raise(&self, plan: &Plan) -> RevisionBump {
-        let unseen = || RevisionBump::To(plan.new_revision(clock::wall()));
-        self.bump_revision.map_or_else(unseen, RevisionBump::By)
+        let member = configured::first_member(&key, name, peer_addr, self.client_url.clone(), &Console);
+        Ok(NewNode { data_dir: data_dir.clone(), member, key })
     }
 
     /// Prints what a restore would do.
@@ -379,7 +271,7 @@ impl Restore {
     /// The report on a plan.
     fn fields(&self, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Vec<Field> {
         let state = plan.full.state.map(|state| state.revision);
-        let revision = match self.raise(plan) {
+        let revision = match restore::revision_bump(plan, self.bump_revision) {
             RevisionBump::To(revision) => json!(revision.get()),
             // The bump is added to a revision that is known only after the log is replayed.
             RevisionBump::By(_) => Value::Null,
@@ -411,24 +303,6 @@ impl Restore {
         ];
         fields.extend(plan.astray.iter().flat_map(anomaly_fields));
         fields
-    }
-}
-
-/// Downloads the objects of a plan, and loads its snapshot meanwhile.
-async fn download(
-    directory: RestoreDirectory,
-    repository: &Repository,
-    plan: &Plan,
-    identities: &Identities,
-) -> Result<(OverlappedRestore, StagedFiles), Failure> {
-    let stage = directory.stage();
-    let (restore, snapshot) = OverlappedRestore::begin(directory, plan.cluster).map_err(restore_failure)?;
-    match fetch_and_share(repository, plan, identities, &stage, Some(snapshot)).await {
-        Ok(staged) => Ok((restore, staged)),
-        Err(failure) => {
-            restore.abandon().await;
-            Err(failure)
-        }
     }
 }
 
@@ -499,10 +373,12 @@ pub(in crate::cli) fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockA
     )
 }
 
-/// The output fields for the point that the restore reached.
-fn reached(restored: &RestoredCluster) -> [Field; 7] {
-    let reached = &restored.reached;
-    [
+/// The output fields for the new cluster, and for the point that the restore reached.
+fn result_fields(Outcome { created, reached, mismatches, fetch_time, build_time }: &Outcome) -> Vec<Field> {
+    let millis = |time: &Duration| json!(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    let mut fields = recover::result(created);
+    fields.retain(|(name, _)| *name != "old_data");
+    fields.extend([
         ("index", json!(reached.position.index.get())),
         ("last_write_at", json!(reached.last_command_at.map(time))),
         ("state_hash", json!(format!("{:032x}", reached.hash))),
@@ -510,7 +386,10 @@ fn reached(restored: &RestoredCluster) -> [Field; 7] {
         ("log_writes", json!(reached.commands)),
         ("writes_left_out_of_the_last_entry", json!(reached.left_out)),
         ("states_compared", json!(reached.compared)),
-    ]
+    ]);
+    fields.extend(mismatch_fields(mismatches));
+    fields.extend([("fetch_ms", millis(fetch_time)), ("build_ms", millis(build_time))]);
+    fields
 }
 
 fn print(
@@ -520,14 +399,13 @@ fn print(
     created: &NewCluster,
     node: &NewNode,
 ) -> Result<(), Failure> {
-    next_steps::warn_of_clock(created);
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(&fields::object(fields.into_iter().chain(result)))?,
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&next_steps::describe(created, &node.data_dir, &[], node.config.as_deref()))?;
+            out.text(&next_steps::describe(created, &node.data_dir, &[], node.key.config.as_deref()))?;
         }
     }
     out.finish()
@@ -536,6 +414,7 @@ fn print(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::LogIndex;
 
     #[test]
     fn the_clock_warning_lists_the_revisions_to_choose_from() {
@@ -553,15 +432,6 @@ mod tests {
             "the point is revision 80, index 90",
         ] {
             assert!(fields.contains(what), "{what}: {fields}");
-        }
-    }
-
-    #[test]
-    fn only_utc_times_are_accepted() {
-        assert_eq!(parse_time("2023-11-14T22:13:20.123Z"), Ok(WallTime::new(1_700_000_000_123)));
-        assert_eq!(parse_time("2023-11-14 22:13:20"), Ok(WallTime::new(1_700_000_000_000)));
-        for other in ["", "yesterday", "2023-11-14", "2023-11-14T22:13:20+02:00", "1969-12-31T00:00:00Z"] {
-            assert!(parse_time(other).unwrap_err().contains("UTC"), "{other}");
         }
     }
 }

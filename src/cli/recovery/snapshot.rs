@@ -79,12 +79,12 @@ impl SnapshotCommand {
                 ]
             }
             Self::Inspect(Inspect { file, encryption }) => {
-                encryption.unlock_existing(&file)?;
+                encryption.options().unlock_existing(&file)?;
                 let meta = snapshot::inspect(source(&file)?).map_err(|error| failure(&file, &error))?;
                 meta_fields(&meta)
             }
             Self::Verify(Verify { file, encryption }) => {
-                encryption.unlock_existing(&file)?;
+                encryption.options().unlock_existing(&file)?;
                 let summary = snapshot::verify(source(&file)?).map_err(|error| failure(&file, &error))?;
                 let mut fields = meta_fields(&summary.meta);
                 fields.extend([

@@ -4,13 +4,13 @@
 
 use std::path::{Path, PathBuf};
 
-use super::run_server;
 use crate::cli::failure::note;
 use crate::cli::help::version;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::{Failure, Output};
 use crate::config::{CLIENT_PORT_DEFAULT, ResolvedConfig, Size};
+use crate::process;
 
 /// Run a development cluster on this machine, in one process
 ///
@@ -44,7 +44,7 @@ impl Dev {
         let nodes = ResolvedConfig::dev(self.nodes, &self.data_dir, self.port, self.memory)?;
         let banner = banner(&nodes, &self.data_dir);
         version::warn_if_unoptimized();
-        run_server::run_dev(nodes, move || {
+        process::dev::run(nodes, move || {
             let mut out = Output::new(Format::Text);
             out.text(&banner)?;
             out.finish()

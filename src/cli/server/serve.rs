@@ -2,12 +2,12 @@
 //!
 //! The whole configuration is validated before anything is changed on disk.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::{etcd_data, run_server};
 use crate::cli::Failure;
-use crate::cli::support::secret_file;
-use crate::config::{NodeSettings, ResolvedConfig};
+use crate::config::NodeSettings;
+use crate::process;
+use crate::process::settings::resolve;
 
 /// Run one node of a cluster
 ///
@@ -37,37 +37,8 @@ impl Serve {
     pub(in crate::cli) fn run(self, unknown: &[String], mut warnings: Vec<String>) -> Result<(), Failure> {
         let (config, of_file) = resolve(self.config.as_deref(), self.settings, unknown)?;
         warnings.extend(of_file);
-        require_secret_files(&config)?;
-        etcd_data::refuse_etcd_directory(&config.data_dir)?;
-        run_server::run(config, unknown, &warnings, None)
+        Ok(process::serve::run(config, unknown, &warnings)?)
     }
-}
-
-/// Merges the flags and variables over the file. Also returns the warnings about the file and the JWT claim.
-pub(in crate::cli) fn resolve(
-    file: Option<&Path>,
-    flags: NodeSettings,
-    unknown: &[String],
-) -> Result<(ResolvedConfig, Vec<String>), Failure> {
-    let resolved = file.map(NodeSettings::from_file_with_warnings).transpose().and_then(|file| {
-        let (file, mut warnings) = file.unwrap_or_default();
-        let settings = flags.or(file);
-        warnings.extend(settings.jwt_claim.as_deref().and_then(crate::cli::support::warnings::of_jwt_claim));
-        Ok((ResolvedConfig::resolve(settings)?, warnings))
-    });
-    resolved.map_err(|error| match unknown {
-        [] => Failure::from(error),
-        names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
-    })
-}
-
-/// Fails if a file with a secret does not exist, without showing its name.
-pub(in crate::cli) fn require_secret_files(config: &ResolvedConfig) -> Result<(), Failure> {
-    secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
-    secret_file::require("--tls-key", config.tls.key.as_deref())?;
-    secret_file::require("--tls-peer-key", config.tls.peer_key.as_deref())?;
-    secret_file::require("--tls-peer-client-key", config.tls.peer_client_key.as_deref())?;
-    secret_file::require_key(config.encryption_key.as_ref())
 }
 
 #[cfg(test)]

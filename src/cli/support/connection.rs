@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::secret_file;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::client::{Builder, Client};
 use crate::codec::secret;
+use crate::config::secret_file;
 use crate::tls::ClientTls;
 use crate::types::UserName;
 use crate::workload;

@@ -3,15 +3,13 @@
 //! A blank variable counts as unset. Quotes, spaces and line ends around a value are removed. Unknown `QUORATE_*`
 //! variables are detected, so that typos can be reported.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-
 use clap::builder::{PathBufValueParser, Resettable, TypedValueParser as _};
 use clap::{Arg, Args as _, Command, FromArgMatches as _, ValueHint};
 
 use crate::cli::failure::{self, Failure};
 use crate::codec::secret::unquote;
 use crate::config::{NodeSettings, paths};
+pub(in crate::cli) use crate::process::settings::Variables;
 
 const PREFIX: &str = "QUORATE_";
 
@@ -19,9 +17,6 @@ const PREFIX: &str = "QUORATE_";
 /// and scripts.
 const NON_SETTING_PREFIXES: [&str; 5] =
     ["QUORATE_BACKUP_", "QUORATE_COMMIT", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
-
-/// The variables of a process by their names.
-pub(in crate::cli) type Variables = BTreeMap<OsString, OsString>;
 
 /// Changes the command line definition so that it cleans up values from the environment, and expands `~` in paths.
 pub(in crate::cli) fn normalized(definition: Command, variables: &Variables) -> Command {

@@ -7,11 +7,10 @@ use serde_json::{Map, Value};
 use super::connect::Global;
 use crate::backup::plan::rfc3339;
 use crate::cli::Failure;
+pub(in crate::cli) use crate::cli::output::Field;
 use crate::cli::output::Format;
+pub(in crate::cli) use crate::types::units::format_size as size;
 use crate::types::{WallTime, escape};
-
-/// A field's name and value.
-pub(in crate::cli) type Field = (&'static str, Value);
 
 /// The fields as a JSON object.
 pub(in crate::cli) fn object(fields: impl IntoIterator<Item = Field>) -> Map<String, Value> {
@@ -45,9 +44,4 @@ pub(in crate::cli) fn print(global: &Global, fields: Vec<Field>) -> Result<(), F
 /// Formats a time as RFC 3339 in UTC.
 pub(in crate::cli) fn time(at: WallTime) -> String {
     rfc3339(at)
-}
-
-/// Formats a size with a binary unit.
-pub(in crate::cli) fn size(bytes: u64) -> String {
-    bytesize::ByteSize(bytes).display().iec().to_string()
 }

@@ -4,7 +4,7 @@
 //! behind.
 
 use crate::cli::Failure;
-use crate::cli::server::run_server::signal;
+use crate::process::signals::signal;
 
 /// Runs `work` until it finishes or a signal arrives. It must not block the thread for long, as a terminal prompt
 /// would.

@@ -1,4 +1,4 @@
-//! What many commands share: global options, connections, prompts, secrets and temporary files.
+//! What many commands share: global options, connections, prompts, progress, and the flags for keys and repositories.
 
 pub(super) mod connect;
 pub(super) mod connection;
@@ -6,8 +6,7 @@ pub(super) mod encryption_key;
 pub(super) mod environment;
 pub(super) mod fields;
 pub(super) mod interrupt;
-pub(super) mod permissions;
+pub(super) mod progress;
 pub(super) mod prompt;
-pub(super) mod scratch;
-pub(super) mod secret_file;
+pub(super) mod repository;
 pub(super) mod warnings;

@@ -21,6 +21,14 @@ pub(in crate::cli) fn optional_password(question: &str) -> Result<Option<String>
     Ok((!line.is_empty()).then(|| line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned()))
 }
 
+/// Fails if nobody could answer [`ask`].
+pub(in crate::cli) fn require_terminal() -> Result<(), Failure> {
+    if io::stdin().is_terminal() {
+        return Ok(());
+    }
+    Err(Failure::usage("can't ask for confirmation, because standard input is not a terminal; give --yes to proceed"))
+}
+
 /// Prints `explanation` and asks for confirmation. Uses standard error, because a script may read standard output.
 pub(in crate::cli) async fn ask(explanation: &str) -> Result<(), Failure> {
     terminal::write_stderr(&format!("{explanation}\nTo proceed, type yes: "))?;

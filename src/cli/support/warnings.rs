@@ -33,17 +33,6 @@ pub(in crate::cli) fn of_arguments(definition: &Command, matches: &ArgMatches) -
     warnings
 }
 
-/// The warning for a claim that does not identify a user for good.
-pub(in crate::cli) fn of_jwt_claim(claim: &str) -> Option<String> {
-    let editable = ["preferred_username", "email", "name", "nickname", "given_name", "family_name", "upn"];
-    editable.contains(&claim).then(|| {
-        format!(
-            "--jwt-claim: '{claim}' can change at the provider, and a user who takes another user's name there gets that \
-             user's roles here; use 'sub' or 'oid'"
-        )
-    })
-}
-
 fn quantity(matches: &ArgMatches, id: &str) -> Option<Quantity> {
     let types = [
         (matches!(matches.try_get_one::<Span>(id), Ok(Some(_))), Quantity::Duration),

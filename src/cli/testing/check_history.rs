@@ -12,8 +12,8 @@ use serde_json::json;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::{Format, Output};
-use crate::cli::recovery::archive::bytes_bar;
 use crate::cli::support::connect::Global;
+use crate::cli::support::progress::bytes_bar;
 use crate::workload::history::{self, CheckResult, FileError, History, Verdict};
 
 /// The size of the read buffer, in bytes.

@@ -14,12 +14,11 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{interval, sleep};
 
-use crate::cli::Failure;
 use crate::cli::output::Format;
-use crate::cli::server::run_server::signal;
 use crate::cli::support::connect::{Global, ensure_file_limit};
-use crate::cli::terminal;
+use crate::cli::{Failure, terminal};
 use crate::config::{Size, Span, wait};
+use crate::process::signals::signal;
 use crate::workload::history::{Operation, Writer};
 use crate::workload::{Error, Mix, NOTES_MAX, Recording, RecordingConfig, RecordingProtocol, Summary, WatchReport};
 

@@ -11,19 +11,19 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::export::FormatName;
-use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::server::run_server::signal;
 use crate::cli::support::connect::Global;
+use crate::cli::support::fields;
 use crate::cli::support::prompt::optional_password;
-use crate::cli::support::{fields, secret_file};
-use crate::cli::terminal;
+use crate::cli::{Failure, terminal};
 use crate::client::Client;
+use crate::config::secret_file;
 use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
 use crate::migrate::formats::{Header, Parsed, ReadOptions, Selection, TableOptions, excerpt, summarize};
 use crate::migrate::import::{Existing, Importer, Phase};
 use crate::migrate::live::SourceOptions;
 use crate::migrate::{folder, input};
+use crate::process::signals::signal;
 use crate::tls::ClientTls;
 use crate::types::redact_url;
 

@@ -8,17 +8,14 @@ use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::import::{SourceArgs, is_url};
-use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;
 use crate::cli::recovery::recover;
-use crate::cli::server::etcd_data;
-use crate::cli::server::run_server::Signals;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;
-use crate::cli::support::scratch::{Scratch, scratch};
-use crate::cli::terminal;
+use crate::cli::support::progress::Console;
+use crate::cli::{Failure, terminal};
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption::{self, Keyring};
 use crate::migrate::Error;
@@ -27,6 +24,10 @@ use crate::migrate::cluster::{
 };
 use crate::migrate::live::Connection;
 use crate::node::{ClusterBuilder, Restorable, RestoreDirectory};
+use crate::process::etcd::data;
+use crate::process::signals::Signals;
+use crate::recovery::configured::first_member;
+use crate::recovery::files::scratch::{Scratch, scratch};
 use crate::types::Member;
 
 /// Migrate from etcd to a new cluster, keeping revisions, leases, users and roles
@@ -213,7 +214,7 @@ impl Migrate {
 
     fn retire(&self) -> Result<(), Failure> {
         let directory = EtcdDirectory(&self.from);
-        etcd_data::retire(directory, self.wal_dir.as_deref())?;
+        data::retire(directory, self.wal_dir.as_deref())?;
         let kept = Some(directory.retired()).filter(|folder| folder.exists());
         let kept = kept.map(|folder| format!("; its data is kept in {}", folder.display())).unwrap_or_default();
         note(&format!("etcd can no longer start in {}{kept}", self.from.display()));
@@ -237,12 +238,12 @@ impl Migrate {
                 dir.display()
             )));
         }
-        Ok((dir, recover::first_member(&self.encryption, name, peer_addr, self.client_url.clone())))
+        Ok((dir, first_member(&self.encryption.options(), name, peer_addr, self.client_url.clone(), &Console)))
     }
 
     /// Locks the directory, and starts an empty state in it.
     fn begin(&self, dir: &Path, member: Member) -> Result<Migration, Failure> {
-        let key = self.encryption.unlock(&[], (!self.check).then_some(dir))?;
+        let key = self.encryption.options().unlock(&[], (!self.check).then_some(dir))?;
         let Restorable::Empty(directory) = RestoreDirectory::open(dir).map_err(Failure::of_recovery)? else {
             return Err(Failure::refused(format!(
                 "{} holds a migration, restore or recovery that was interrupted in its last step; name a new or an \

@@ -9,22 +9,24 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use crate::backup::plan::{self, RestorePoint};
+use crate::backup::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;
-use crate::cli::recovery::archive::{self, ClusterArg, KeyArgs, StoreArgs};
-use crate::cli::recovery::restore::{PointArgs, with_configured_store};
-use crate::cli::recovery::restore_prefix::{ArchiveSource, blocking};
-use crate::cli::recovery::restore_warnings::report_failed_check;
-use crate::cli::recovery::snapshot_file::{ReadableSnapshot, failure, warn_if_stale};
+use crate::cli::recovery::snapshot_file::{failure, warn_if_stale};
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;
+use crate::cli::support::progress::Console;
 use crate::cli::support::prompt::ask;
-use crate::cli::support::scratch::scratch;
+use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs, with_configured_store};
 use crate::encryption::{self, DataFile, Keyring};
 use crate::etcd::{Measurement, NativeSnapshot, SnapshotStream, differences};
+use crate::recovery::files::scratch::scratch;
+use crate::recovery::files::snapshot::ReadableSnapshot;
+use crate::recovery::replay::{ArchiveSource, blocking, identities_for};
+use crate::recovery::warnings::failed_check;
+use crate::recovery::{catalogues, restore};
 use crate::state::StateMachine;
 use crate::state::snapshot::{self, SnapshotMeta};
 use crate::types::ClusterId;
@@ -100,10 +102,10 @@ impl ToEtcd {
             _ if self.point.target() != RestorePoint::Latest => {
                 return Err(Failure::usage("--to-revision, --to-time and --to-index need a repository as --from"));
             }
-            Some(file) => self.encryption.unlock_existing(Path::new(file)).map(|()| file.into())?,
+            Some(file) => self.encryption.options().unlock_existing(Path::new(file)).map(|()| file.into())?,
             None => download(global, folder).await?,
         };
-        let readable = ReadableSnapshot::open(&file, Some(&folder.to_owned())).await?;
+        let readable = ReadableSnapshot::open(&file, Some(&folder.to_owned()), &Console).await?;
         let cluster = snapshot::inspect(&readable.path).map_err(|error| failure(&file, &error))?.cluster_id;
         let path = readable.path.clone();
         let state_dir = folder.join("state");
@@ -115,12 +117,17 @@ impl ToEtcd {
         let (store, keys) = with_configured_store(self.encryption.config.as_deref(), url, &self.store, &self.keys);
         let repository = store.open(url)?;
         let has_point = self.point.target() != RestorePoint::Latest;
-        let catalogue = archive::catalogue(&repository, &self.cluster, has_point).await?;
-        let plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
+        let catalogue = catalogues::for_restore(&repository, self.cluster.id(), has_point, &Console).await?;
+        let plan = restore::plan(&catalogue, self.point.target(), None)?;
         plan.astray.into_iter().for_each(|anomaly| note(&crate::cli::recovery::restore::warning(anomaly)));
-        report_failed_check(&repository, plan.cluster).await;
-        let identities = keys.for_plan(&plan)?;
-        let source = ArchiveSource { repository: &repository, catalogue: &catalogue, identities: &identities };
+        failed_check(&repository, plan.cluster, &Console).await;
+        let identities = identities_for(&plan, &keys.identity)?;
+        let source = ArchiveSource {
+            repository: &repository,
+            catalogue: &catalogue,
+            identities: &identities,
+            observer: &Console,
+        };
         Ok((Box::pin(source.build_state(&plan, folder, "archive")).await?.0, plan.cluster))
     }
 }

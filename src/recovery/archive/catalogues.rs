@@ -149,3 +149,15 @@ pub(in crate::recovery) fn highest_revision(
         }
     }
 }
+
+/// The catalogue to restore the `wanted` cluster from. `has_point` says whether the operator has named a restore point.
+pub(crate) async fn for_restore(
+    repository: &Repository,
+    wanted: Option<&str>,
+    has_point: bool,
+    observer: &dyn Observer,
+) -> Result<Catalogue, Error> {
+    let archive = read_to_gap(repository, select(repository, wanted).await?).await?;
+    archive.check_gap(repository, has_point, observer)?;
+    Ok(archive.catalogue)
+}

@@ -2,5 +2,6 @@
 
 pub(crate) mod catalogues;
 pub(super) mod comparison;
+pub(crate) mod replay;
 pub(super) mod source;
 pub(super) mod stores;

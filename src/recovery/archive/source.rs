@@ -9,10 +9,11 @@ use futures::future::join_all;
 
 use super::catalogues::{self, ClusterArchive, ReadableArchive};
 use super::comparison::ArchiveAccess;
+use super::replay;
 use super::stores::{READ_TIMEOUT, ReadFailure, connect, within};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;
-use crate::backup::layout::{cluster_name, is_encrypted};
+use crate::backup::layout::cluster_name;
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::marker;
 use crate::backup::plan::{self, Plan, RestorePoint};
@@ -201,13 +202,13 @@ fn plan_from(
     observer: &dyn Observer,
 ) -> Result<(Catalogue, Plan), Error> {
     archive.check_gap(repository, point != RestorePoint::Latest, observer)?;
-    let plan = plan::plan(&archive.catalogue, point).map_err(|error| Error::usage(error.to_string()))?;
+    let plan = plan::plan(&archive.catalogue, point)?;
     Ok((archive.catalogue, plan))
 }
 
 impl ArchivedSource {
     fn lacks_key(&self) -> bool {
-        self.identities.is_empty() && self.plan.objects().any(|object| is_encrypted(&object.name))
+        replay::lacks_key(&self.plan, &self.identities)
     }
 
     pub(in crate::recovery) fn check_key(&self) -> Result<(), Error> {

@@ -13,10 +13,11 @@ use crate::audit;
 use crate::backup::layout::{Layout, is_encrypted};
 use crate::backup::seal::{Identities, OpenError, OpenReader};
 use crate::cli::Failure;
-use crate::cli::recovery::archive::{self, ClusterArg, KeyArgs, StoreArgs};
 use crate::cli::support::connect::Global;
+use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::client::{self, Client};
 use crate::codec::text;
+use crate::recovery::{catalogues, store_failure};
 use crate::wire::Code;
 
 /// The largest object of a repository that is read, in bytes.
@@ -88,9 +89,9 @@ impl SourceArgs {
 
     async fn repository(&self, url: &str, keys: &Identities, each: LineCallback<'_>) -> Result<(), Failure> {
         let repository = self.store.open(url)?;
-        let cluster = archive::cluster(&repository, &self.cluster).await?;
+        let cluster = catalogues::select(&repository, self.cluster.id()).await?;
         let folder = Layout::new(cluster).audits();
-        let objects = repository.list(&folder, None).await.map_err(|error| archive::store(&repository, &error))?;
+        let objects = repository.list(&folder, None).await.map_err(|error| store_failure(&repository, &error))?;
         let mut logs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for object in objects.iter().filter(|object| Layout::audited(&object.name).is_some()) {
             let (log, _) = object.name.rsplit_once('/').unwrap_or_default();
@@ -103,7 +104,7 @@ impl SourceArgs {
             let mut lines = Lines { log, begins: true, each };
             for name in parts {
                 let content = repository.get(name, OBJECT_BYTES_MAX).await;
-                let content = content.map_err(|error| archive::store(&repository, &error))?;
+                let content = content.map_err(|error| store_failure(&repository, &error))?;
                 lines.read(name, &decrypted(name, &content, keys)?);
             }
         }

@@ -13,7 +13,7 @@ use crate::cli::failure::note;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::connection::Connection;
-use crate::cli::support::secret_file;
+use crate::config::secret_file;
 use crate::service::NewToken;
 use crate::types::UserName;
 

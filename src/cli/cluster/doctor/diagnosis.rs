@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use super::expiry::CertificateExpiry;
 use super::upgrade;
-use crate::cli::server::etcd_data::quoted;
 use crate::node::{SecuritySettings, advised_rtt};
+use crate::types::escape::quoted;
 use crate::types::redact_url;
 use crate::wire::{
     ClusterReply, CopiedCounts, MemberInfo, MemberRole, SettingsReport, StatusReply, Timers, ViewSource,

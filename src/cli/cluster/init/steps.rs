@@ -9,7 +9,7 @@ use super::node::Node;
 use super::state::{KeyKind, Rotation};
 use super::stores::Witness;
 use crate::backup::target;
-use crate::cli::server::etcd_data::quoted;
+use crate::types::escape::quoted;
 
 /// Numbered steps, each with its commands.
 #[derive(Default)]

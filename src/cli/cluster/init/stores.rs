@@ -8,8 +8,7 @@ use super::files::{self, CREDENTIALS, WITNESS_CREDENTIALS, installed, usage};
 use super::node;
 use crate::backup::{address, credentials, target};
 use crate::cli::Failure;
-use crate::cli::support::secret_file;
-use crate::config::BackupBlock;
+use crate::config::{BackupBlock, secret_file};
 
 /// The options that name a store's server, without the prefix of a cloud.
 const ENDPOINT_OPTIONS: [&str; 4] = ["endpoint", "endpoint_url", "endpoint_url_s3", "base_url"];

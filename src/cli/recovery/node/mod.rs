@@ -1,12 +1,9 @@
 //! `node recover` and `node rejoin`: disaster recovery on the node of this machine. `recovery` makes the decisions.
 
-mod account;
-mod machine;
+mod config;
 mod recover;
 mod rejoin;
 mod report;
-mod service;
-mod service_variables;
 
 use std::process::ExitCode;
 

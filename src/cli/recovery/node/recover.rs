@@ -6,22 +6,23 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use super::machine::{ConfigArg, Machine};
+use super::config::ConfigArg;
 use super::report::{self, Report};
 use crate::backup::plan::RestorePoint;
 use crate::backup::seal::Identities;
-use crate::cli::recovery::archive::{ClusterArg, StoreArgs};
-use crate::cli::recovery::next_steps;
-use crate::cli::recovery::recover::report_salvage;
-use crate::cli::recovery::restore::PointArgs;
-use crate::cli::server::etcd_data::quoted;
+use crate::cli::recovery::recover::salvage_fields;
 use crate::cli::support::connect::Global;
 use crate::cli::support::environment::Variables;
 use crate::cli::support::fields::time;
-use crate::cli::support::{prompt, secret_file};
+use crate::cli::support::progress::Console;
+use crate::cli::support::prompt;
+use crate::cli::support::repository::{ClusterArg, PointArgs, StoreArgs};
 use crate::cli::{Failure, client_command, terminal};
+use crate::config::secret_file;
 use crate::encryption::KeySource;
-use crate::recovery::{self, ArchiveAccess, Error, Outcome, Plan, Request, Site, WitnessChoice};
+use crate::process::machine::Machine;
+use crate::recovery::{self, ArchiveAccess, Error, Outcome, Plan, Request, Site, WitnessChoice, warnings};
+use crate::types::escape::quoted;
 
 /// Make this node the only member of a new cluster, after a lost quorum, lost disks or a mistake
 ///
@@ -73,12 +74,12 @@ pub(in crate::cli) struct Recover {
 
 impl Recover {
     pub(super) fn run(self, global: &Global, variables: &Variables) -> Result<ExitCode, Failure> {
-        let machine = Machine::find(&self.config, variables)?;
+        let machine = self.config.machine(variables)?;
         // The node's user may be unable to read these files.
         let request = self.request()?;
         let rehearsal = self.rehearse.as_ref().map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
         rehearsal.iter().try_for_each(|dir| Site::check_rehearsal_dir(&machine.config.data_dir, dir))?;
-        let mut site = machine.enter(rehearsal.as_ref().unwrap_or(&machine.config.data_dir))?;
+        let mut site = machine.enter(rehearsal.as_ref().unwrap_or(&machine.config.data_dir), &Console)?;
         if let Some(dir) = &rehearsal {
             site = site.for_rehearsal(dir);
         }
@@ -146,7 +147,8 @@ fn read_identities(file: &Path) -> Result<Identities, Failure> {
 fn describe(outcome: Outcome, point: RestorePoint, site: &Site<'_>, machine: &Machine) -> Report {
     let Outcome { cluster, created, last_write_at, salvage, has_fenced, check } = outcome;
     let mut report = Report::new(cluster, created.is_some());
-    created.iter().for_each(next_steps::warn_of_clock);
+    created.iter().for_each(|created| warnings::warn_of_clock(created, &Console));
+    salvage.iter().for_each(|salvage| warnings::warn_of_doubtful_writes(salvage, &Console));
     let made = created.as_ref().and_then(|created| created.made.as_ref());
     let aside = created.as_ref().and_then(|created| created.aside.as_ref()).map(|path| path.display().to_string());
     report.lines.push(match (made, point) {
@@ -169,7 +171,7 @@ fn describe(outcome: Outcome, point: RestorePoint, site: &Site<'_>, machine: &Ma
         ("old_data", json!(aside)),
         ("witness_fenced", json!(has_fenced)),
     ]);
-    report.fields.extend(report_salvage(salvage));
+    report.fields.extend(salvage_fields(salvage.as_ref()));
     match check {
         _ if site.is_rehearsal => {
             let place = format!("To look at the data on {}, run:", site.member.client_url);

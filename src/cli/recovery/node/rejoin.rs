@@ -2,10 +2,11 @@
 
 use std::process::ExitCode;
 
-use super::machine::{ConfigArg, Machine};
+use super::config::ConfigArg;
 use super::report::Report;
 use crate::cli::support::connect::Global;
 use crate::cli::support::environment::Variables;
+use crate::cli::support::progress::Console;
 use crate::cli::{Failure, client_command};
 use crate::config::HostPort;
 use crate::recovery::{self, Rejoined};
@@ -28,8 +29,8 @@ pub(in crate::cli) struct Rejoin {
 
 impl Rejoin {
     pub(super) fn run(self, global: &Global, variables: &Variables) -> Result<ExitCode, Failure> {
-        let machine = Machine::find(&self.config, variables)?;
-        let site = machine.enter(&machine.config.data_dir)?;
+        let machine = self.config.machine(variables)?;
+        let site = machine.enter(&machine.config.data_dir, &Console)?;
         let via = self.address.as_ref().map(ToString::to_string);
         let Rejoined { cluster, was_member, had_data, check } =
             client_command(async { Ok(Box::pin(recovery::rejoin(&site, via.as_deref())).await?) })?;

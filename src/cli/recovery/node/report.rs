@@ -6,18 +6,18 @@ use std::process::ExitCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::machine::Machine;
 use crate::backup::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::Exit;
 use crate::cli::output::Format;
 use crate::cli::recovery::restore;
-use crate::cli::server::etcd_data::quoted;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size, time};
+use crate::process::machine::Machine;
 use crate::raft::WitnessLocation;
 use crate::recovery::{Check, FencePlan, Plan, Site, Source};
 use crate::types::ClusterId;
+use crate::types::escape::quoted;
 
 /// A few lines: the source, what is lost, and what is fenced.
 pub(super) fn plan(plan: &Plan, site: &Site<'_>) -> String {

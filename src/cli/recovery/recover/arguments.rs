@@ -2,7 +2,7 @@
 
 use crate::backup::target::Options;
 use crate::cli::Failure;
-use crate::cli::recovery::archive::{KeyArgs, StoreArgs};
+use crate::cli::support::repository::{KeyArgs, StoreArgs};
 use crate::recovery::{self, ArchiveAccess};
 
 #[derive(Debug, Default, clap::Args)]

@@ -3,12 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::backup::target::redacted;
-use crate::cli::Failure;
-use crate::cli::failure::note;
 use crate::cli::support::fields::{self, Field, size, time};
 use crate::node::{NewCluster, Survivor};
 use crate::raft::{SalvageReport, Survey};
-use crate::recovery::{Archive, Archives, NewestArchive};
+use crate::recovery::directory::Inspection;
+use crate::recovery::{Archive, Archives, Error, NewestArchive};
 use crate::types::{LogPosition, Member, NodeId};
 
 /// The report on the surviving data, from which the operator chooses a node.
@@ -54,17 +53,11 @@ pub(super) fn fields(survivor: &Survivor, archives: &Archives<'_>) -> Vec<Field>
     fields
 }
 
-/// Returns the fields that report a salvage, and warns of doubtful writes.
-pub(in crate::cli) fn report_salvage(report: Option<SalvageReport>) -> Vec<Field> {
+/// The fields that report a salvage.
+pub(in crate::cli) fn salvage_fields(report: Option<&SalvageReport>) -> Vec<Field> {
     let Some(SalvageReport { deleted_keys, doubtful_writes }) = report else { return Vec::new() };
-    if doubtful_writes > 0 {
-        note(&format!(
-            "warning: the last {doubtful_writes} writes may depend on a lost value, so their outcomes may have \
-             changed; check what clients wrote last"
-        ));
-    }
     let keys: Vec<String> = deleted_keys.iter().map(ToString::to_string).collect();
-    vec![("deleted_keys", keys.into()), ("doubtful_writes", doubtful_writes.into())]
+    vec![("deleted_keys", keys.into()), ("doubtful_writes", (*doubtful_writes).into())]
 }
 
 fn member_json((id, member, voter): &(NodeId, Member, bool)) -> Value {
@@ -116,9 +109,10 @@ fn archive_text(archive: &Value) -> String {
 }
 
 /// Explains what a recovery would keep and lose.
-pub(super) fn consequences(survivor: &Survivor, archives: &Archives<'_>) -> String {
+pub(super) fn consequences(inspection: &Inspection<'_>) -> String {
+    let survivor = inspection.survivor();
     let survey = survivor.survey();
-    if needs_no_recovery(survivor, archives) {
+    if inspection.needs_no_recovery() {
         return "\nIt is the only voter: its quorum is not lost, and it can be started as it is.\n".to_owned();
     }
     let mut lines = Vec::new();
@@ -138,7 +132,10 @@ pub(super) fn consequences(survivor: &Survivor, archives: &Archives<'_>) -> Stri
         ));
     }
     lines.extend(
-        archives.newest().map_or_else(|| outcome_of_survivor(survey, survivor.is_from_etcd), outcome_of_archive),
+        inspection
+            .archives
+            .newest()
+            .map_or_else(|| outcome_of_survivor(survey, survivor.is_from_etcd), outcome_of_archive),
     );
     if survivor.witness().is_some() {
         lines.push(
@@ -209,11 +206,6 @@ fn outcome_of_archive(archive: NewestArchive<'_>) -> Vec<String> {
     lines
 }
 
-/// Whether the node can be started as it is.
-pub(super) fn needs_no_recovery(survivor: &Survivor, archives: &Archives<'_>) -> bool {
-    survivor.has_quorum() && archives.newest().is_none()
-}
-
 /// The archives that were compared, and the source that is taken.
 fn source_fields(survivor: &Survivor, archives: &Archives<'_>) -> [Field; 5] {
     let newest = archives.newest();
@@ -237,7 +229,7 @@ fn archive_json(archives: &Archives<'_>, archive: &Archive) -> Value {
         Ok(found) if found.plan.is_some() => "newer",
         Ok(_) => "not_newer",
     };
-    let data_error = archive.data_error.clone().map(|error| Failure::from(error).to_string());
+    let data_error = archive.data_error.as_ref().map(Error::masked);
     json!({
         "name": archive.location.name,
         "url": redacted(&archive.location.url),

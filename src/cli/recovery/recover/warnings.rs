@@ -1,12 +1,10 @@
-//! The warnings of `recover`: the findings of its preflight checks, and a witness that is not fenced.
+//! The warnings of `recover` about the findings of its preflight checks.
 
 use serde_json::{Value, json};
 
-use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::cli::support::connection::Connection;
 use crate::cli::support::fields::Field;
-use crate::raft::WitnessLocation;
 use crate::recovery::{Preflight, RespondingMember};
 
 /// The cluster id in the status of the node at `client_url`.
@@ -58,12 +56,4 @@ pub(super) fn text(preflight: &Preflight) -> String {
 pub(super) fn fields(preflight: &Preflight) -> Vec<Field> {
     let responding: Value = preflight.responding.iter().map(member_json).collect();
     vec![("responding_members", responding), ("warnings", json!(all(preflight)))]
-}
-
-pub(super) fn warn_unfenced(WitnessLocation { url, folder, .. }: &WitnessLocation) {
-    note(&format!(
-        "warning: the witness is not fenced, so the old cluster's other site can start and serve as a second cluster. \
-         Unless this is a rehearsal, recover with --as-new-cluster --fence-witness. After the recovery, \
-         'quorate recover --data-dir DIR --fence-former-witness' fences {url}/{folder}"
-    ));
 }

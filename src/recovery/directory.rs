@@ -1,0 +1,316 @@
+//! `quorate recover`: creates a new cluster from a stopped node's directory, or from a snapshot file.
+//!
+//! It has three steps: [`Request::open`], [`Source::inspect`] and [`Inspection::recover`]. The caller reports and asks
+//! for confirmation before the last one. Until then nothing is changed, except that an interrupted recovery is
+//! finished.
+
+use std::path::PathBuf;
+
+use super::archive::comparison::{ArchiveAccess, Archives};
+use super::build::BuiltRecovery;
+use super::configured::{reachable_url, settings_of, zone_of};
+use super::error::Error;
+use super::files::key::{Encryption, KeyOptions};
+use super::files::snapshot::ReadableSnapshot;
+use super::observer::Observer;
+use super::preflight::Preflight;
+use super::warnings::{warn_of_clock, warn_of_doubtful_writes, warn_unfenced};
+use super::witness::OldWitness;
+use crate::backup::target::Options;
+use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, archive_config};
+use crate::node::{
+    ArchiveLocation, ConfiguredArchives, DeclarationParser, NewCluster, RecoverError, RecoverOptions, RecoverySource,
+    Survivor,
+};
+use crate::raft::{FormerMembers, LogConfig, SalvageReport, WitnessLocation};
+
+/// How far a recovery goes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Intent {
+    #[default]
+    Report,
+    /// It recovers if the operator confirms the report.
+    RecoverIfConfirmed,
+    Recover,
+}
+
+/// What the operator has asked for.
+#[derive(Debug, Default)]
+pub(crate) struct Request {
+    pub(crate) intent: Intent,
+    pub(crate) data_dir: PathBuf,
+    /// A snapshot file to take instead of a node's data.
+    pub(crate) from: Option<PathBuf>,
+    pub(crate) name: Option<Name>,
+    pub(crate) peer_addr: Option<HostPort>,
+    pub(crate) client_url: Option<BaseUrl>,
+    /// The zone of the new member, for a snapshot file.
+    pub(crate) zone: Option<String>,
+    pub(crate) skipped_revisions: Option<u64>,
+    pub(crate) accepts_lost_end: bool,
+    pub(crate) may_salvage: bool,
+    pub(crate) fences_witness: bool,
+    /// Whether the backup targets of the configuration file are left out.
+    pub(crate) ignores_configured_archives: bool,
+    pub(crate) key: KeyOptions,
+}
+
+/// What a directory or a snapshot file turns out to hold.
+pub(crate) enum Opened<'a> {
+    Source(Box<Source<'a>>),
+    /// An earlier recovery was interrupted, and is finished now.
+    Finished(Box<Outcome>),
+    /// The node has never been a member, as this error says.
+    NoData(Error),
+}
+
+/// The locked data that a recovery starts from.
+pub(crate) struct Source<'a> {
+    request: &'a Request,
+    observer: &'a dyn Observer,
+    survivor: Box<Survivor>,
+    pub(crate) encryption: Encryption,
+    targets: Vec<ArchiveLocation>,
+    parser: DeclarationParser,
+    /// A converted snapshot is removed after `survivor` has closed it.
+    _snapshot: Option<ReadableSnapshot>,
+}
+
+/// A source, compared with the archives and the running members.
+pub(crate) struct Inspection<'a> {
+    source: &'a Source<'a>,
+    store_options: &'a Options,
+    pub(crate) archives: Archives<'a>,
+    pub(crate) preflight: Preflight,
+}
+
+/// The result of a recovery.
+pub(crate) struct Outcome {
+    pub(crate) created: NewCluster,
+    pub(crate) salvage: Option<SalvageReport>,
+    /// The old cluster's witness, if it is known to have one.
+    pub(crate) witness: Option<WitnessLocation>,
+    /// The names of the former members, if they are known.
+    pub(crate) removed: Vec<String>,
+}
+
+impl Request {
+    /// Completes the client URL and the zone from the configuration file, if that describes this node.
+    pub(crate) fn with_configuration(mut self, observer: &dyn Observer) -> Self {
+        let Some(settings) = settings_of(&self.key, self.name.as_ref(), self.peer_addr.as_ref()) else { return self };
+        self.client_url = self.client_url.map(|url| reachable_url(url, &settings, observer));
+        if self.from.is_some() {
+            self.zone = zone_of(&settings);
+            self.client_url = self.client_url.or(settings.advertise_client_url);
+        }
+        self
+    }
+
+    /// Locks and reads the directory or the snapshot file.
+    pub(crate) async fn open<'a>(&'a self, observer: &'a dyn Observer) -> Result<Opened<'a>, Error> {
+        // A mistyped path must not create a directory.
+        let writes =
+            self.intent != Intent::Report && self.from.clone().unwrap_or_else(|| self.data_dir.join("LOCK")).exists();
+        let read: Vec<_> = self.from.as_deref().into_iter().chain([&*self.data_dir]).collect();
+        let encryption = self.key.unlock(&read, writes.then_some(&*self.data_dir))?;
+        // A corrupt file must not leave a keyring behind, so it is verified first if there is a key.
+        let follows_at_once = self.intent == Intent::Recover && self.key.source()?.is_none();
+        let mut snapshot = None;
+        let opened = match &self.from {
+            None => Survivor::open(&self.data_dir, LogConfig::default()).await,
+            Some(file) => {
+                let path = &snapshot.insert(ReadableSnapshot::open(file, None, observer).await?).path;
+                Survivor::open_file_with(path, &self.data_dir, LogConfig::default(), follows_at_once).await
+            }
+        };
+        let mut survivor = match opened {
+            Ok(RecoverySource::Survivor(survivor)) => survivor,
+            Ok(RecoverySource::Unfinished(unfinished)) => {
+                unfinished.is_recovery()?;
+                self.check_unfinished(observer)?;
+                let salvage = unfinished.salvage()?.inspect(|salvage| warn_of_doubtful_writes(salvage, observer));
+                let created = unfinished.finish()?;
+                warn_of_clock(&created, observer);
+                return Ok(Opened::Finished(Box::new(Outcome {
+                    created,
+                    salvage,
+                    witness: None,
+                    removed: Vec::new(),
+                })));
+            }
+            Err(error @ (RecoverError::NoMember(_) | RecoverError::NeverFormed(_))) => {
+                return Ok(Opened::NoData(error.into()));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        survivor.is_from_etcd = snapshot.as_ref().is_some_and(|file| file.is_from_etcd);
+        survivor.zone.clone_from(&self.zone);
+        if !survivor.lost_values.is_empty() {
+            observer.warn(&format!(
+                "these values are corrupt: {}. Unless they are only history, a recovery needs --salvage",
+                survivor.lost_values
+            ));
+        }
+        let ConfiguredArchives { targets, allow } = self.configured_archives(observer)?;
+        let parser = DeclarationParser { allow, ..DECLARE };
+        let source = Source { request: self, observer, survivor, encryption, targets, parser, _snapshot: snapshot };
+        Ok(Opened::Source(Box::new(source)))
+    }
+
+    /// Fails unless this request may finish an interrupted recovery.
+    fn check_unfinished(&self, observer: &dyn Observer) -> Result<(), Error> {
+        if self.intent == Intent::Report {
+            return Err(Error::refused(
+                "a recovery of this directory was confirmed and interrupted; give --as-new-cluster to finish it",
+            ));
+        }
+        if self.fences_witness {
+            observer.warn(
+                "the witness is fenced only if the interrupted command had --fence-witness too; if not, run \
+                 'quorate recover --fence-former-witness' next",
+            );
+        }
+        Ok(())
+    }
+
+    /// The witness that an earlier recovery has recorded, and the parser for its declaration. Neither locks nor changes
+    /// the directory.
+    pub(crate) fn former_witness(
+        &self,
+        observer: &dyn Observer,
+    ) -> Result<(WitnessLocation, DeclarationParser), Error> {
+        let Some(location) = FormerMembers::read_witness(&self.data_dir) else {
+            return Err(Error::usage(format!(
+                "{} has no readable record of a former witness; check --data-dir, and run this as the node's user, on \
+                 the node that was recovered",
+                self.data_dir.display()
+            )));
+        };
+        Ok((location, DeclarationParser { allow: self.configured_archives(observer)?.allow, ..DECLARE }))
+    }
+
+    /// The backup settings of `--config`, followed by the targets that the node recorded at its last start.
+    fn configured_archives(&self, observer: &dyn Observer) -> Result<ConfiguredArchives, Error> {
+        let recorded = ConfiguredArchives::read(&self.data_dir);
+        let Some(file) = self.key.config.as_ref().filter(|_| !self.ignores_configured_archives) else {
+            return Ok(recorded);
+        };
+        match archive_config(&NodeSettings::from_file(file)?) {
+            Ok(config) => {
+                let mut configured = ConfiguredArchives::of(&config);
+                configured.targets.extend(recorded.targets);
+                Ok(configured)
+            }
+            Err(error) => {
+                observer.warn(&format!("the backup targets in {} can't be used: {error}", file.display()));
+                Ok(recorded)
+            }
+        }
+    }
+
+    fn options(&self) -> RecoverOptions {
+        RecoverOptions {
+            name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+            peer_addr: self.peer_addr.as_ref().map(ToString::to_string),
+            client_url: self.client_url.as_ref().map(ToString::to_string),
+            skipped_revisions: self.skipped_revisions.unwrap_or_default(),
+            accept_lost_end: self.accepts_lost_end,
+        }
+    }
+}
+
+impl Source<'_> {
+    /// Compares the data with the archives, and checks the witness and the old members. `cluster_at` asks a client URL
+    /// for its cluster id.
+    pub(crate) async fn inspect<'a>(
+        &'a self,
+        access: &'a ArchiveAccess,
+        cluster_at: impl AsyncFn(&str) -> Option<u64>,
+    ) -> Result<Inspection<'a>, Error> {
+        let Self { request, survivor, targets, parser, observer, .. } = self;
+        let archives = Archives::compare(access, survivor, targets.clone(), parser, *observer).await?;
+        self.check_witness(&archives, &access.options).await?;
+        let knows_config = !targets.is_empty() || request.key.config.is_some();
+        let preflight =
+            Preflight::run(cluster_at, &request.data_dir, survivor, !archives.all.is_empty(), knows_config).await;
+        Ok(Inspection { source: self, store_options: &access.options, archives, preflight })
+    }
+
+    /// Checks that the survivor's witness can be fenced, or warns that it will not be.
+    async fn check_witness(&self, archives: &Archives<'_>, options: &Options) -> Result<(), Error> {
+        let witness = self.survivor.witness();
+        if !self.request.fences_witness {
+            witness.iter().for_each(|witness| warn_unfenced(witness, self.observer));
+        } else if let Err(error) = self.open_witness(witness, options).await {
+            if archives.newest().is_none() {
+                return Err(error);
+            }
+            let reason = error.masked();
+            self.observer.warn(&format!("the recovery fails unless the archive names a newer witness: {reason}"));
+        }
+        Ok(())
+    }
+
+    async fn open_witness(&self, location: Option<WitnessLocation>, options: &Options) -> Result<OldWitness, Error> {
+        let Some(location) = location else {
+            return Err(Error::usage(
+                "this data names no witness; omit --fence-witness. If it was recovered already, run \
+                 'quorate recover --fence-former-witness' on it instead",
+            ));
+        };
+        OldWitness::open(location, &self.parser, options).await
+    }
+}
+
+impl Inspection<'_> {
+    pub(crate) fn survivor(&self) -> &Survivor {
+        &self.source.survivor
+    }
+
+    /// Whether the node can be started as it is.
+    pub(crate) fn needs_no_recovery(&self) -> bool {
+        self.survivor().has_quorum() && self.archives.newest().is_none()
+    }
+
+    /// Whether the survivor's own data allows the request.
+    pub(crate) fn permits(&self) -> Result<(), RecoverError> {
+        let request = self.source.request;
+        match self.survivor().permits(&request.options()) {
+            // A sole voter that is behind its archive is an old copy, and must not be started as it is. One that
+            // needs a salvage may not start.
+            Err(RecoverError::HasQuorum(_)) if self.archives.newest().is_some() || request.may_salvage => Ok(()),
+            checked => checked,
+        }
+    }
+
+    /// Fails if the survivor or an archive forbids the recovery. Call it before [`Self::recover`].
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.permits()?;
+        self.archives.check()
+    }
+
+    /// Builds the new cluster's data, fences the witness if that was requested, and moves the old data aside.
+    pub(crate) async fn recover(&mut self) -> Result<Outcome, Error> {
+        let source = self.source;
+        let Source { request, survivor, .. } = source;
+        let observer = source.observer;
+        source.encryption.begin()?;
+        let options = request.options();
+        let mut built =
+            BuiltRecovery::of_survivor(survivor, &options, &mut self.archives, request.skipped_revisions, observer)
+                .await?;
+        let salvage = built.remove_lost_values(request.may_salvage)?;
+        salvage.iter().for_each(|salvage| warn_of_doubtful_writes(salvage, observer));
+        // The archived entries may have added or replaced the witness.
+        let witness = built.witness();
+        if request.fences_witness {
+            source.open_witness(witness.clone(), self.store_options).await?.fence().await?;
+        } else if witness != survivor.witness() {
+            witness.iter().for_each(|witness| warn_unfenced(witness, observer));
+        }
+        let created = built.finish().await?;
+        warn_of_clock(&created, observer);
+        let removed = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
+        Ok(Outcome { created, salvage, witness, removed })
+    }
+}

@@ -1,0 +1,127 @@
+//! `quorate restore --prefix`: restores one prefix from an archive into a running cluster.
+//!
+//! A prefix that fits in one transaction is restored atomically. The keys get new revisions, and replaced values stay
+//! in history. `whole` writes every key. A restore that leaves some keys alone compares key by key instead
+//! (`selective`). [`PrefixRestore::plan`] changes nothing, so the caller can ask for confirmation before
+//! [`PrefixRestore::write`].
+
+mod batches;
+mod difference;
+mod selective;
+mod whole;
+mod writer;
+
+use std::path::PathBuf;
+
+use self::batches::Survey;
+use self::difference::Comparison;
+use self::selective::SelectiveRestore;
+use self::whole::WholeRestore;
+use self::writer::Writer;
+use super::archive::replay::{ArchiveSource, blocking};
+use super::error::Error;
+use super::files::scratch::{Scratch, scratch};
+use super::scope::Scope;
+use crate::backup::mismatches::HashMismatches;
+use crate::backup::plan::Plan;
+use crate::backup::rebuild::ReplaySummary;
+use crate::client::Client;
+use crate::encryption::{self, Keyring};
+use crate::state::StateMachine;
+use crate::types::KeyRange;
+
+/// What the operator has asked for.
+pub(crate) struct Request<'a> {
+    pub(crate) prefix: KeyRange,
+    /// The running cluster's URL, for messages.
+    pub(crate) into: &'a str,
+    pub(crate) plan: &'a Plan,
+    /// The plan for the state after the one change to undo.
+    pub(crate) after_change: Option<Plan>,
+    pub(crate) scope: Scope,
+    pub(crate) replace: bool,
+    /// Whether a selective restore also writes keys that had a lease.
+    pub(crate) new_leases: bool,
+    /// The parent of the temporary directory.
+    pub(crate) scratch: Option<&'a PathBuf>,
+    /// Whether the temporary files are encrypted.
+    pub(crate) encrypts: bool,
+}
+
+/// The writes of a restore.
+pub(crate) enum Writes {
+    Whole(Box<WholeRestore>),
+    Selective(Box<SelectiveRestore>),
+}
+
+/// A restore that is checked, and ready to write.
+pub(crate) struct PrefixRestore {
+    pub(crate) writes: Writes,
+    /// The archived point.
+    pub(crate) reached: ReplaySummary,
+    pub(crate) mismatches: HashMismatches,
+    writer: Writer,
+    // The states close their files before the folder is removed.
+    _states: Vec<StateMachine>,
+    _folder: Scratch,
+}
+
+impl PrefixRestore {
+    /// Rebuilds the archived state, and compares it with the cluster of `client`.
+    pub(crate) async fn plan(client: Client, source: ArchiveSource<'_>, request: &Request<'_>) -> Result<Self, Error> {
+        let Request { prefix, plan, scope, .. } = request;
+        let observer = source.observer;
+        let mut writer = Writer::new(client);
+        // Contact the cluster before the download, so that a wrong URL or a missing permission is reported at once.
+        writer.count(prefix).await?;
+
+        let folder = scratch(request.scratch)?;
+        if request.encrypts {
+            encryption::unlock(folder.path(), Keyring::ephemeral());
+        }
+        let (machine, reached, mut mismatches) = source.build_state(plan, folder.path(), "old").await?;
+        let view = machine.reader().view();
+        let scanned = prefix.clone();
+        let survey = blocking(move || Ok(Survey::of(&view, &scanned)?)).await?;
+        if survey.skipped_claims > 0 {
+            observer
+                .note(&format!("lock and election claims are not restored; {} were skipped", survey.skipped_claims));
+        }
+        if survey.keys == 0 && scope.change.is_none() {
+            return Err(Error::refused(format!(
+                "cluster {} had no key with this prefix at revision {}; nothing was changed",
+                plan.cluster, reached.revision
+            )));
+        }
+
+        let mut states = vec![machine];
+        if let Some(plan) = &request.after_change {
+            let (machine, _, later_mismatches) = source.build_state(plan, folder.path(), "changed").await?;
+            states.push(machine);
+            if mismatches.count() == 0 {
+                mismatches = later_mismatches;
+            }
+        }
+        let old = states[0].reader().view();
+        let writes = if scope.is_selective() {
+            let after_change = states.get(1).map(|machine| machine.reader().view());
+            let comparison =
+                Comparison { old, after_change, only_deleted: scope.only_deleted, new_leases: request.new_leases };
+            Writes::Selective(Box::new(
+                SelectiveRestore::plan(&mut writer, comparison, prefix, *scope, observer).await?,
+            ))
+        } else {
+            Writes::Whole(Box::new(WholeRestore::plan(&mut writer, old, &survey, request, observer).await?))
+        };
+        Ok(Self { writes, reached, mismatches, writer, _states: states, _folder: folder })
+    }
+
+    /// Returns the newest revision that the restore has written or read.
+    pub(crate) async fn write(&mut self) -> Result<u64, Error> {
+        match &self.writes {
+            Writes::Whole(whole) => whole.write_all(&mut self.writer).await?,
+            Writes::Selective(selective) => selective.write_all(&mut self.writer).await?,
+        }
+        Ok(self.writer.revision)
+    }
+}

@@ -1,0 +1,50 @@
+//! `quorate backup keys check`: tries private keys on the objects of an archive.
+
+use crate::backup::layout::is_encrypted;
+use crate::backup::manifest::Object;
+use crate::backup::repository::Repository;
+use crate::backup::seal::Identities;
+use crate::backup::transfer;
+use crate::recovery::catalogues;
+use crate::recovery::error::{Error, store_failure};
+use crate::types::ClusterId;
+
+/// Whether the given private keys decrypt an object.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Decryption {
+    NotEncrypted,
+    Succeeds,
+    Fails(String),
+}
+
+/// Tries the keys on all full backups, and on the first and last log segments. Returns each object's name and result.
+pub(crate) async fn check(
+    repository: &Repository,
+    cluster: ClusterId,
+    identities: &Identities,
+) -> Result<Vec<(String, Decryption)>, Error> {
+    let catalogue = catalogues::read(repository, cluster).await?;
+    let segments = catalogue.segments();
+    let ends = segments.first().into_iter().chain(segments.last()).copied();
+    let mut found = Vec::new();
+    for object in catalogue.fulls().into_iter().chain(ends) {
+        found.push((object.name.clone(), decryption_status(repository, object, identities).await?));
+    }
+    found.dedup();
+    Ok(found)
+}
+
+async fn decryption_status(
+    repository: &Repository,
+    object: &Object,
+    identities: &Identities,
+) -> Result<Decryption, Error> {
+    if !is_encrypted(&object.name) {
+        return Ok(Decryption::NotEncrypted);
+    }
+    match transfer::opens(repository, object, identities).await {
+        Ok(()) => Ok(Decryption::Succeeds),
+        Err(transfer::FetchError::Store(error)) => Err(store_failure(repository, &error)),
+        Err(error) => Ok(Decryption::Fails(error.to_string())),
+    }
+}

@@ -4,13 +4,14 @@
 //! arguments.
 
 mod bootstrap;
+mod recover;
 mod setup;
 
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::admin_recovery::RecoverAdmin;
+use self::recover::RecoverAdmin;
 use crate::cli::Failure;
 use crate::cli::output::{Format, heading, readable};
 use crate::cli::support::connect::Global;

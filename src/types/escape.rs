@@ -31,6 +31,22 @@ fn escape(text: &str, needs_escape: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
+/// Bytes as text, with control characters, backslashes and invalid UTF-8 escaped as in Rust.
+pub(crate) fn readable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '\\' => text.push_str("\\\\"),
+                control if control.is_control() => text.extend(control.escape_default()),
+                plain => text.push(plain),
+            }
+        }
+        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+    }
+    text
+}
+
 /// A path as one word for a shell.
 pub(crate) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();

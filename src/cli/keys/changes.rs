@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::{Format, Output, heading, json_text, known, readable};
-use crate::cli::recovery::restore::parse_time;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::time;
+use crate::cli::support::repository::parse_time;
 use crate::client::{ChangesQuery, Client};
 use crate::clock;
 use crate::types::WallTime;
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Changes {
 }
 
 /// Parses a time, or a duration before now.
-pub(super) fn parse_moment(text: &str) -> Result<WallTime, String> {
+pub(in crate::cli) fn parse_moment(text: &str) -> Result<WallTime, String> {
     let Ok(age) = parse_duration(text) else {
         return parse_time(text).map_err(|error| format!("{error}; or give a duration before now, such as 2h"));
     };

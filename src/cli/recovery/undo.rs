@@ -1,0 +1,164 @@
+//! `undo`: the flags, the question and the result of putting a prefix or a key back to an earlier revision.
+
+use std::ffi::OsString;
+
+use serde_json::json;
+
+use super::undo_scope::UndoScope;
+use crate::cli::Failure;
+use crate::cli::failure::note;
+use crate::cli::keys::changes::parse_moment;
+use crate::cli::output::{Format, json_text, readable};
+use crate::cli::support::connect::Global;
+use crate::cli::support::fields::{self, Field};
+use crate::cli::support::progress::Console;
+use crate::cli::support::prompt::{ask, require_terminal};
+use crate::client::UndoQuery;
+use crate::config::Span;
+use crate::process::signals::signal;
+use crate::recovery::undo::{self, DryRun, Totals, WRITING_ACTIONS, pinned_options};
+use crate::types::WallTime;
+use crate::wire::UndoItem;
+
+/// The actions of the API that every undo reports.
+const ACTIONS: [&str; 8] =
+    ["create", "change", "delete", "conflict", "already_restored", "lock_claim", "lease_ended", "mirrored"];
+
+/// The actions that only a selective undo has.
+const SELECTIVE_ACTIONS: [&str; 4] = ["changed_later", "recreated", "live_lease", "detached"];
+
+/// Put a prefix or a key back to an earlier moment, from the history
+///
+/// --change reverts one change, and --only-deleted brings back deleted keys. Without them, all changes after the moment
+/// are undone.
+///
+/// It shows what would be created, changed and deleted, and asks for confirmation. Keys that change after this preview
+/// are not written; the exit code is then 1. Lock claims and mirrored keys are never written. For a moment that is
+/// compacted, use 'quorate restore --prefix'.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  quorate undo --prefix config/ --change 4711\n  \
+    quorate undo --prefix config/ --change 4711..4730 --only-deleted\n  \
+    quorate undo --prefix config/ --before 4711\n  quorate undo config/app --to-time 10m --dry-run")]
+#[command(group = clap::ArgGroup::new("keys").required(true), group = clap::ArgGroup::new("moment").arg("change").required(true))]
+pub(in crate::cli) struct Undo {
+    /// The key to put back
+    #[arg(group = "keys")]
+    key: Option<OsString>,
+    /// Put back all keys with this prefix
+    #[arg(long, value_name = "PREFIX", group = "keys")]
+    prefix: Option<OsString>,
+    /// Go back to just before this revision, as listed by 'quorate changes'
+    #[arg(long, value_name = "REVISION", group = "moment", value_parser = clap::value_parser!(u64).range(1..))]
+    before: Option<u64>,
+    /// Go back to just after this revision
+    #[arg(long, value_name = "REVISION", group = "moment")]
+    to_revision: Option<u64>,
+    /// Go back to a time in UTC, or by a duration such as 10m
+    #[arg(long, value_name = "TIME", group = "moment", value_parser = parse_moment)]
+    to_time: Option<WallTime>,
+    #[command(flatten)]
+    scope: UndoScope,
+    /// As --skip-leased, but put back keys that were deleted or detached from a lease that is still live
+    #[arg(long, conflicts_with = "skip_leased")]
+    reattach: bool,
+    /// Write no key that changed after this revision; confirms a dry run, or resumes an undo [default: the newest]
+    #[arg(long, value_name = "REVISION", conflicts_with = "to_time")]
+    preview_revision: Option<u64>,
+    /// Also restore keys whose lease has ended, on new leases with this TTL
+    #[arg(long, value_name = "DURATION")]
+    lease_ttl: Option<Span>,
+    /// List every key of the preview, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+fn result_fields(totals: &Totals, query: &UndoQuery) -> Vec<Field> {
+    let mut all = Vec::from(ACTIONS.map(|action| (action, json!(totals.count(action)))));
+    if query.through_revision.is_some() || query.only_deleted || query.live_leases.is_some() {
+        all.extend(SELECTIVE_ACTIONS.map(|action| (action, json!(totals.count(action)))));
+    }
+    all.extend([
+        ("to_revision", json!(query.to_revision)),
+        ("preview_revision", json!(query.preview_revision)),
+        ("revision", json!(totals.revision)),
+    ]);
+    all
+}
+
+async fn dry_run(global: &Global, mut undo: undo::Undo<'_>) -> Result<(), Failure> {
+    const OPENING: &str = "{\"items\":[";
+    let mut out = global.out();
+    let mut separator = OPENING;
+    let print = |item: &UndoItem| match out.format {
+        Format::Json => out.text(&format!("{}\n{}", std::mem::replace(&mut separator, ","), json_text(item)?)),
+        Format::Text => out.line(&format!("{}\t{}", item.action, readable(&item.key))),
+    };
+    let DryRun { totals, rejection } = undo.dry_run(print).await?;
+    rejection.iter().for_each(|reason| note(&format!("this undo would be rejected: {}", reason.masked())));
+    if out.format == Format::Json {
+        let rest = json_text(&fields::object(result_fields(&totals, &undo.query)))?;
+        out.line(&format!("{}],{}", if separator == OPENING { OPENING } else { "\n" }, &rest[1..]))?;
+        return out.finish();
+    }
+    out.finish()?;
+    if rejection.is_none() {
+        note(&format!("nothing was changed; to write exactly this preview, use {}", pinned_options(&undo.query)));
+    }
+    Ok(())
+}
+
+impl Undo {
+    fn query(&self) -> UndoQuery {
+        let scope = self.scope.get();
+        let before = scope.change.map(|change| change.first).or(self.before);
+        let name = if self.key.is_some() { "key" } else { "prefix" };
+        UndoQuery {
+            keys: (
+                name,
+                self.key.as_ref().or(self.prefix.as_ref()).cloned().unwrap_or_default().into_encoded_bytes().into(),
+            ),
+            to_revision: before.map(|revision| revision - 1).or(self.to_revision),
+            to_unix_ms: self.to_time.map(WallTime::get),
+            preview_revision: self.preview_revision,
+            lease_ttl: self.lease_ttl.map(|ttl| ttl.0),
+            through_revision: scope.change.map(|change| change.last),
+            only_deleted: scope.only_deleted,
+            live_leases: if self.reattach { Some("reattach") } else { scope.skip_leased.then_some("skip") },
+            all_or_nothing: scope.is_all_or_nothing(),
+        }
+    }
+
+    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        if !self.dry_run && !self.yes {
+            require_terminal()?;
+        }
+        let client = global.client()?;
+        let mut undo = undo::Undo { client: &client, query: self.query(), scope: self.scope.get(), observer: &Console };
+        if self.dry_run {
+            return dry_run(global, undo).await;
+        }
+        let preview = undo.preview(!self.yes).await?;
+        let mut written = None;
+        if preview.totals.writes() > 0 {
+            if !self.yes {
+                ask(&question(&undo, &preview.totals)).await?;
+            }
+            written = Some(undo.write(&preview, signal()?).await?);
+        }
+        let result = written.as_ref().unwrap_or(&preview.totals);
+        fields::print(global, result_fields(result, &undo.query))?;
+        Ok(undo.check_complete(&preview, result)?)
+    }
+}
+
+fn question(undo: &undo::Undo<'_>, totals: &Totals) -> String {
+    let line = |action: &&str| Some(format!("\n  {action} {}: {}", totals.count(action), totals.names(action)?));
+    let lines: String = WRITING_ACTIONS.iter().filter_map(line).collect();
+    match undo.scope.change {
+        Some(_) => format!("Undoing this change will:{lines}"),
+        None => format!("Going back to revision {} will:{lines}", undo.query.to_revision.unwrap_or(0)),
+    }
+}

@@ -1,0 +1,362 @@
+//! Finds the archives of a cluster that is being recovered, and compares them with the surviving data.
+//!
+//! Comparing needs no private key, and writes nothing. An unreachable archive only causes a warning.
+
+use bytes::Bytes;
+use futures::future::join_all;
+
+use super::stores::{ReadFailure, connect, read_catalogue};
+use crate::backup::address::normal;
+use crate::backup::catalogue::Catalogue;
+use crate::backup::catch_up::CatchUpPlan;
+use crate::backup::layout::cluster_name;
+use crate::backup::marker;
+use crate::backup::plan::{RestorePoint, plan, revision_max_of, rfc3339};
+use crate::backup::repository::Repository;
+use crate::backup::seal::Identities;
+use crate::backup::stage::{Progress, Stage, StagedCatchUp};
+use crate::backup::target::{self, Options, redacted};
+use crate::node::{ArchiveLocation, DeclarationParser, PendingRecovery, Survivor};
+use crate::raft::LogOutline;
+use crate::recovery::error::{Error, stage_failure};
+use crate::recovery::observer::Observer;
+use crate::types::{ClusterId, LogPosition, Revision};
+
+/// What the operator has given to choose and open archives.
+#[derive(Default)]
+pub(crate) struct ArchiveAccess {
+    /// The URLs of further repositories.
+    pub(crate) given: Vec<String>,
+    /// The names of the targets not to continue from.
+    pub(crate) ignored: Vec<String>,
+    pub(crate) identities: Identities,
+    pub(crate) options: Options,
+    /// Whether no archive is compared, for a restore of exactly one snapshot file.
+    pub(crate) is_disabled: bool,
+}
+
+impl ArchiveAccess {
+    pub(super) fn given_locations(&self) -> Result<Vec<ArchiveLocation>, Error> {
+        let location = |url: &String| {
+            target::check(url).map_err(|error| Error::usage(format!("--archive: {error}")))?;
+            Ok(ArchiveLocation { name: redacted(url), url: url.clone(), ..ArchiveLocation::default() })
+        };
+        self.given.iter().map(location).collect()
+    }
+
+    /// The given private keys, and those that the target's settings name. A key file that is missing matters only if
+    /// the archive is needed, which is reported then.
+    pub(super) fn identities_for(&self, location: &ArchiveLocation) -> Identities {
+        let mut identities = self.identities.clone();
+        if let Some(Ok(configured)) = location.identity_file.as_deref().map(Identities::from_file) {
+            identities.add(configured);
+        }
+        identities
+    }
+}
+
+/// One backup target, and the result of comparing its archive.
+pub(crate) struct Archive {
+    pub(crate) location: ArchiveLocation,
+    pub(crate) is_ignored: bool,
+    pub(crate) comparison: Result<Comparison, ReadFailure>,
+    /// Why its data could not be used, if an equally new archive was taken instead.
+    pub(crate) data_error: Option<Error>,
+}
+
+/// What a readable archive has.
+pub(crate) struct Comparison {
+    repository: Repository,
+    identities: Identities,
+    /// The cluster's last archived entry.
+    pub(crate) last: Option<LogPosition>,
+    /// `None` if the archive can add nothing to the surviving data.
+    pub(crate) plan: Option<CatchUpPlan>,
+    /// Upper bounds on the archived revisions of this cluster, and of the others in the repository.
+    revision_max: Revision,
+    others_revision_max: Revision,
+    /// The other cluster with the highest revision, if that is above this cluster's.
+    successor: Option<ClusterId>,
+}
+
+/// The archive from which a recovery continues.
+#[derive(Clone, Copy)]
+pub(crate) struct NewestArchive<'a> {
+    pub(crate) location: &'a ArchiveLocation,
+    pub(crate) plan: &'a CatchUpPlan,
+    comparison: &'a Comparison,
+}
+
+/// All known archives of the old cluster.
+pub(crate) struct Archives<'a> {
+    access: &'a ArchiveAccess,
+    survivor: &'a Survivor,
+    parser: &'a DeclarationParser,
+    observer: &'a dyn Observer,
+    outline: LogOutline,
+    pub(crate) all: Vec<Archive>,
+}
+
+impl<'a> Archives<'a> {
+    /// Compares the survivor with the `configured` targets, its declared targets, and those of `--archive`.
+    pub(crate) async fn compare(
+        access: &'a ArchiveAccess,
+        survivor: &'a Survivor,
+        configured: Vec<ArchiveLocation>,
+        parser: &'a DeclarationParser,
+        observer: &'a dyn Observer,
+    ) -> Result<Self, Error> {
+        let mut archives = Self { access, survivor, parser, observer, outline: LogOutline::default(), all: Vec::new() };
+        if access.is_disabled {
+            return Ok(archives);
+        }
+        let given = access.given_locations()?;
+        archives.outline = survivor.outline().await?;
+        let declarations = std::mem::take(&mut archives.outline.declarations);
+        let declared = archives.parse(declarations.iter().rev().map(|(name, json)| (name.as_str(), json)));
+        archives.add(configured.into_iter().chain(declared).chain(given)).await?;
+        Ok(archives)
+    }
+
+    /// Also compares with these declared targets. Returns whether one of them is newer than all earlier ones.
+    pub(in crate::recovery) async fn add_declared<'d>(
+        &mut self,
+        declarations: impl Iterator<Item = (&'d str, &'d Bytes)>,
+    ) -> Result<bool, Error> {
+        let before = self.end();
+        let declared = self.parse(declarations);
+        self.add(declared).await?;
+        self.check()?;
+        Ok(self.end() != before)
+    }
+
+    /// The locations of declared targets. A declaration that this node would reject is listed as unreadable.
+    fn parse<'d>(&mut self, declarations: impl Iterator<Item = (&'d str, &'d Bytes)>) -> Vec<ArchiveLocation> {
+        let mut locations = Vec::new();
+        for (name, declaration) in declarations {
+            match self.parser.parse_stored(declaration) {
+                Ok(settings) => locations.push(ArchiveLocation::of(&settings)),
+                Err(error) => {
+                    let location = ArchiveLocation { name: name.to_owned(), ..ArchiveLocation::default() };
+                    if self.all.iter().all(|known| known.location != location) {
+                        self.push(location, Err(error.into()));
+                    }
+                }
+            }
+        }
+        locations
+    }
+
+    async fn add(&mut self, locations: impl IntoIterator<Item = ArchiveLocation>) -> Result<(), Error> {
+        let mut new: Vec<ArchiveLocation> = Vec::new();
+        for location in locations {
+            let mut known = self.all.iter().map(|archive| &archive.location).chain(&new);
+            if !known.any(|known| normal(&known.url) == normal(&location.url)) {
+                new.push(location);
+            }
+        }
+        let reported = self.all.len();
+        let compared = join_all(new.iter().map(|location| self.read(location))).await;
+        for (location, comparison) in new.into_iter().zip(compared) {
+            // Most likely a mistyped URL, and the operator expects its data.
+            if self.is_given(&location) && !comparison.as_ref().is_ok_and(|found| found.last.is_some()) {
+                let why = comparison
+                    .err()
+                    .map_or_else(|| "it holds no archive of this cluster".to_owned(), |error| error.reason);
+                return Err(Error::usage(format!("--archive {}: {why}; correct or omit it", redacted(&location.url))));
+            }
+            self.push(location, comparison);
+        }
+        self.warn(reported);
+        Ok(())
+    }
+
+    fn is_given(&self, location: &ArchiveLocation) -> bool {
+        self.access.given.iter().any(|url| normal(url) == normal(&location.url))
+    }
+
+    fn push(&mut self, location: ArchiveLocation, comparison: Result<Comparison, ReadFailure>) {
+        // A snapshot file may have been chosen in order to go back in time.
+        let keeps_file = self.survivor.identity().is_none() && !self.is_given(&location);
+        let is_ignored = keeps_file || self.access.ignored.contains(&location.name);
+        if let Err(ReadFailure { reason, .. }) = &comparison {
+            let name = &location.name;
+            self.observer.warn(&format!("archive {name} was not compared, and may have newer writes: {reason}"));
+        }
+        self.all.push(Archive { location, is_ignored, comparison, data_error: None });
+    }
+
+    async fn read(&self, location: &ArchiveLocation) -> Result<Comparison, ReadFailure> {
+        let survey = self.survivor.survey();
+        let (repository, clusters) =
+            connect(location, &self.access.options, async |store| Ok(marker::clusters(store).await?)).await?;
+        let catalogue = read_catalogue(&repository, survey.cluster).await?;
+        let others = clusters.into_iter().filter(|cluster| *cluster != survey.cluster);
+        let inspect = async |cluster| (inspect_other(&repository, cluster, &catalogue, self.observer).await, cluster);
+        let highest_other = join_all(others.map(inspect)).await.into_iter().max();
+        let revision_max = revision_max_of(&catalogue);
+        let own_revision_max = revision_max.max(survey.revision_max());
+        let committed = survey.snapshot.iter().map(|file| file.position).chain(survey.committed);
+        Ok(Comparison {
+            repository,
+            identities: self.access.identities_for(location),
+            last: catalogue.objects().map(|object| object.last.into()).max(),
+            plan: CatchUpPlan::new(&catalogue, committed, |entry| self.outline.contains(entry)),
+            revision_max,
+            others_revision_max: highest_other.map(|(revision, _)| revision).unwrap_or_default(),
+            successor: highest_other.filter(|(revision, _)| *revision > own_revision_max).map(|(_, cluster)| cluster),
+        })
+    }
+
+    /// An archived cluster that may have replaced the survivor's. Revisions never go back across a recovery.
+    pub(in crate::recovery) fn successor(&self) -> Option<ClusterId> {
+        let considered = self.all.iter().filter(|archive| !archive.is_ignored);
+        considered.flat_map(|archive| &archive.comparison).find_map(|comparison| comparison.successor)
+    }
+
+    /// The archives that can add to the surviving data.
+    fn usable(&self) -> impl Iterator<Item = NewestArchive<'_>> {
+        self.all.iter().filter(|archive| !archive.is_ignored && archive.data_error.is_none()).filter_map(|archive| {
+            let comparison = archive.comparison.as_ref().ok()?;
+            Some(NewestArchive { location: &archive.location, plan: comparison.plan.as_ref()?, comparison })
+        })
+    }
+
+    /// The archive to continue from; `None` if the survivor has the newest data.
+    pub(crate) fn newest(&self) -> Option<NewestArchive<'_>> {
+        self.usable().max_by_key(|archive| (archive.plan.end, !archive.plan.is_encrypted(), !archive.lacks_key()))
+    }
+
+    /// Replaces the newest archive, which has failed, by an equally new one. Returns the failure if there is none.
+    pub(in crate::recovery) fn fall_back(&mut self, failure: Error) -> Result<(), Error> {
+        let Some(failed) = self.newest() else { return Err(failure) };
+        let url = failed.location.url.clone();
+        let name = &failed.location.name;
+        let end = failed.plan.end;
+        if !self.usable().any(|other| other.location.url != url && other.plan.end == end && !other.lacks_key()) {
+            return Err(failed.with_override(failure));
+        }
+        self.observer.warn(&format!("archive {name} can't be used, so an equally new one is tried: {failure}"));
+        if let Some(archive) = self.all.iter_mut().find(|archive| archive.location.url == url) {
+            archive.data_error = Some(failure);
+        }
+        Ok(())
+    }
+
+    /// The last entry that the recovery keeps.
+    pub(crate) fn end(&self) -> LogPosition {
+        self.newest().map_or(self.survivor.survey().last, |archive| archive.plan.end)
+    }
+
+    /// The last entry of an archive, if the recovery does not reach it.
+    pub(crate) fn unreached(&self, comparison: &Comparison) -> Option<LogPosition> {
+        let archived = self.newest().map(|archive| archive.plan.end);
+        comparison.last.filter(|last| Some(*last) > archived && !self.outline.contains(*last))
+    }
+
+    /// An upper bound on the archived revisions that the recovered data does not include. Other clusters in a
+    /// repository count, because they usually served the same clients.
+    pub(crate) fn revision_floor(&self) -> Revision {
+        let highest = |comparison: &Comparison| {
+            let own = self.unreached(comparison).map(|_| comparison.revision_max);
+            comparison.others_revision_max.max(own.unwrap_or_default())
+        };
+        self.all.iter().flat_map(|archive| &archive.comparison).map(highest).max().unwrap_or_default()
+    }
+
+    /// Warns of archived entries that the recovery does not keep. Skips the first `reported` archives.
+    fn warn(&self, reported: usize) {
+        for archive in &self.all[reported..] {
+            let Some(last) = archive.comparison.as_ref().ok().and_then(|found| self.unreached(found)) else { continue };
+            let ArchiveLocation { name, url, .. } = &archive.location;
+            let advice = match archive.is_ignored {
+                true if self.access.ignored.contains(name) => "omit --ignore-archive to keep them".to_owned(),
+                true => format!("give --archive {} to keep them", redacted(url)),
+                false => "they follow a gap, which 'quorate backup show' lists".to_owned(),
+            };
+            self.observer.warn(&format!("archive {name} has entries up to {last} that are not recovered; {advice}"));
+        }
+    }
+
+    /// Fails if the recovery would lose writes that the operator may be able to get.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let blocks = |archive: &&Archive| {
+            !archive.is_ignored && archive.comparison.as_ref().is_err_and(|error| error.is_reachable)
+        };
+        if let Some(Archive { location: ArchiveLocation { name, .. }, .. }) = self.all.iter().find(blocks) {
+            return Err(Error::usage(format!(
+                "archive {name} is reachable, but can't be read; nothing was changed. If access is denied, give --config \
+                 or --credentials-file. If it is corrupt, see 'quorate backup verify'. To continue without it, give \
+                 --ignore-archive {name}"
+            )));
+        }
+        self.newest().map_or(Ok(()), |archive| archive.check_key())
+    }
+}
+
+impl NewestArchive<'_> {
+    pub(crate) fn lacks_key(&self) -> bool {
+        self.plan.is_encrypted() && self.comparison.identities.is_empty()
+    }
+
+    fn check_key(&self) -> Result<(), Error> {
+        if !self.lacks_key() {
+            return Ok(());
+        }
+        Err(self.with_override(Error::usage(format!(
+            "archive {} has newer data, up to {}, but is encrypted; give its private key with --identity",
+            self.location.name, self.plan.end
+        ))))
+    }
+
+    /// Adds the way to recover without this archive to an error.
+    fn with_override(&self, failure: Error) -> Error {
+        let name = &self.location.name;
+        failure.with(&format!(
+            "nothing was changed. To continue without this archive, and lose the writes that only it has, give \
+             --ignore-archive {name}"
+        ))
+    }
+
+    pub(in crate::recovery) async fn download(
+        &self,
+        recovery: &PendingRecovery<'_>,
+        observer: &dyn Observer,
+    ) -> Result<StagedCatchUp, Error> {
+        let Comparison { repository, identities, .. } = self.comparison;
+        let failed = |error| stage_failure(repository, &error);
+        let stage = Stage::open(&recovery.stage()).map_err(failed)?;
+        let counter = observer.progress("fetching", self.plan.bytes());
+        let count = |progress: Progress| counter(progress.bytes());
+        stage.fill_catch_up(repository, self.plan, identities, count).await.map_err(failed)
+    }
+}
+
+/// The highest revision of another cluster in the repository. Warns if that cluster may have replaced `own`.
+async fn inspect_other(
+    repository: &Repository,
+    cluster: ClusterId,
+    own: &Catalogue,
+    observer: &dyn Observer,
+) -> Revision {
+    let name = cluster_name(cluster);
+    let catalogue = match read_catalogue(repository, cluster).await {
+        Ok(catalogue) => catalogue,
+        Err(error) => {
+            observer.note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
+            return Revision::ZERO;
+        }
+    };
+    let last_write = |of: &Catalogue| plan(of, RestorePoint::Latest).ok().map(|plan| plan.archived_until);
+    if let Some((at, own)) = last_write(&catalogue).zip(last_write(own))
+        && at > own
+    {
+        observer.warn(&format!(
+            "{} also holds cluster {name}, which was written later, at {}. If that cluster has replaced this \
+             one, this data is outdated: join that cluster, or run 'quorate restore --cluster {name}'",
+            repository.url(),
+            rfc3339(at)
+        ));
+    }
+    revision_max_of(&catalogue)
+}

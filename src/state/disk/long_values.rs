@@ -488,8 +488,7 @@ mod tests {
             let usage = |live: u64, bytes: u64| FileUsage { live: live << 20, bytes: bytes << 20 };
             let files = (0..20).map(|file| (file, usage(0, freed))).chain([(20, usage(10, 200))]);
             let mut old = files.collect::<BTreeMap<_, _>>();
-            let mut table = FileTable::default();
-            table.files = old.split_off(&20);
+            let mut table = FileTable { files: old.split_off(&20), ..FileTable::default() };
             table.limits.percent = Some(25);
             for (file, emptied) in old {
                 table.note_written(UpdatedUsage([(21 + file, usage(2, 2))].into()), 2 << 20);

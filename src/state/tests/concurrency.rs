@@ -317,7 +317,7 @@ fn long_values_stay_intact(engine: Arc<dyn Engine>, rounds: u64) {
                 while !done.load(Ordering::Relaxed) {
                     let view = reader.view();
                     // Only occasionally, because a pinned state holds compaction back.
-                    if view.revision().get() % 8 == 0 {
+                    if view.revision().get().is_multiple_of(8) {
                         assert!(reader.pin().records().all(|record| record.is_ok()));
                     }
                     for number in 0..KEYS {

@@ -170,7 +170,11 @@ impl Condition {
                 });
             }
             Event::Replaced => self.forget_state(),
-            Event::ReplacementRejected => self.require_refill(),
+            Event::ReplacementRejected => {
+                // The state that the startup built is gone, so it can't count as the repair.
+                self.is_rebuilt = false;
+                self.require_refill();
+            }
             Event::RebuildRejected => self.is_rebuilt = false,
             Event::Repaired => {
                 self.quarantine = Quarantine::None;

@@ -123,6 +123,7 @@ fn a_rebuild_at_startup_repairs_only_a_quarantine_from_before_the_start() {
         (&[RebuiltAtStartup, LoadPostponed, MarkerFound, Replaced, Loaded], true),
         (&[RebuiltAtStartup, MarkerFound, read_failed(0)], false),
         (&[RebuiltAtStartup, MarkerFound, RebuildRejected], false),
+        (&[RebuiltAtStartup, MarkerFound, Replaced, ReplacementRejected], false),
         (&[RebuiltAtStartup, Outvoted], false),
         (&[RebuiltAtStartup, corrupt()], false),
     ];

@@ -148,7 +148,7 @@ impl Verifier {
             Some(majority) if self.config.repairs && shares_log() => {
                 let majority = self.set_majority(&majority);
                 tracing::error!(
-                    majority,
+                    witnesses = majority,
                     "this replica differs from the majority; it is quarantined and will be repaired"
                 );
                 self.step(&mut self.state(), Event::Outvoted);

@@ -283,7 +283,7 @@ impl Inspection<'_> {
         }
     }
 
-    /// Fails if the survivor or an archive forbids the recovery. Call it before [`Self::recover`].
+    /// Fails if the survivor or an archive forbids the recovery. [`Self::recover`] checks that too.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.permits()?;
         self.archives.check()
@@ -291,6 +291,7 @@ impl Inspection<'_> {
 
     /// Builds the new cluster's data, fences the witness if that was requested, and moves the old data aside.
     pub(crate) async fn recover(&mut self) -> Result<Outcome, Error> {
+        self.check()?;
         let source = self.source;
         let Source { request, survivor, .. } = source;
         let observer = source.observer;

@@ -1,7 +1,7 @@
 //! Turns every active alarm into a warning, also one that this version does not know.
 //!
-//! A check that finds the same problem as an alarm keeps its code and its text, and adds the alarm's details. The
-//! alarm then gets no warning of its own. Members that raise an alarm with the same subject and details share one.
+//! A check that finds the same problem as an alarm keeps its code and its text, and names the alarm. The alarm then
+//! gets no warning of its own. Members that raise the same alarm with the same details share one warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +25,7 @@ impl<'a> UnreportedAlarms<'a> {
         if same.is_empty() {
             return warning;
         }
-        let details = distinct(same.iter().map(|alarm| &alarm.detail), "; ");
-        let actions = distinct(same.iter().map(|alarm| &alarm.action), "; ");
-        let label = label(name.as_str());
-        let text = format!("{} ({label}, reported by {}): {details}; {actions}", warning.text, reporters(&same));
+        let text = format!("{} ({}, reported by {})", warning.text, label(name.as_str()), reporters(&same));
         Warning { code: warning.code, text: with_runbook(text, name), alarm: Some(name.to_string()) }
     }
 
@@ -63,12 +60,8 @@ fn label(name: &str) -> String {
 }
 
 fn reporters(alarms: &[&AlarmInfo]) -> String {
-    distinct(alarms.iter().map(|alarm| &alarm.node), ", ")
-}
-
-fn distinct<'a>(texts: impl Iterator<Item = &'a String>, separator: &str) -> String {
-    let texts: BTreeSet<&str> = texts.map(String::as_str).collect();
-    Vec::from_iter(texts).join(separator)
+    let names: BTreeSet<&str> = alarms.iter().map(|alarm| alarm.node.as_str()).collect();
+    Vec::from_iter(names).join(", ")
 }
 
 /// Some actions already name the runbook.

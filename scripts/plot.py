@@ -4,7 +4,7 @@ Where it is not, it goes into an environment of its own below target/, fetched w
 with the figures as JSON on its standard input. Without either there are no plots, which is said and fails nothing.
 
 A figure is {"file", "title", "columns", "panels": [panel]}; a panel {"title", "x_label", "y_label", "x_log", "y_log", "x_ticks",
-"series": [series]}; a series {"label", "x", "y", "low", "high", "color"}.
+"series": [series]}; a series {"label", "x", "y", "low", "high", "color", "marker"}.
 """
 
 import json
@@ -16,7 +16,7 @@ MATPLOTLIB = "matplotlib==3.11.2"
 INSTALL_SECONDS_MAX = 300
 DRAW_SECONDS_MAX = 120
 # Okabe and Ito's: told apart with every kind of colour vision.
-BLUE, ORANGE = "#0072B2", "#E69F00"
+BLUE, ORANGE, GREEN = "#0072B2", "#E69F00", "#009E73"
 PANEL_INCHES = (4.4, 3.2)
 # With longer ones fewer labels stand side by side.
 LABEL_CHARACTERS_SHORT = 14
@@ -60,7 +60,7 @@ def paint_panel(axes, panel):
     from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter, NullLocator
 
     for series in panel["series"]:
-        style = {"color": series["color"], "linewidth": 1.6, "marker": "o", "markersize": 3.5}
+        style = {"color": series["color"], "linewidth": 1.6, "marker": series.get("marker", "o"), "markersize": 3.5}
         axes.plot(series["x"], series["y"], label=series["label"], **style)
         if "low" in series:
             axes.fill_between(series["x"], series["low"], series["high"], color=series["color"], alpha=0.15, linewidth=0)

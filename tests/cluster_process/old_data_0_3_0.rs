@@ -19,15 +19,17 @@ async fn unpack_single() -> (Fixture, Value) {
     (fixture, answers)
 }
 
-/// The role `root` is recorded, and the bcrypt password is valid.
-async fn check_etcd_users(fixture: &Fixture) {
+/// The role `root` is recorded. The bcrypt hash of `etcd` and the Argon2 hash of `ada` accept only their password.
+async fn check_users(fixture: &Fixture) {
     let node = &fixture.cluster.nodes[0];
     let (_, added) = call(node, Method::POST, "/v3/auth/role/add", &fixture.root_token, r#"{"name":"root"}"#).await;
     assert_eq!(added["message"], "etcdserver: role name already exists", "{added}");
     for (password, expected) in [("correct horse", 201), ("wrong password", 401)] {
-        let body = json!({ "user": "etcd", "password": password }).to_string();
-        let (status, response) = call(node, Method::POST, "/v1/auth/sign-in", "", &body).await;
-        assert_eq!(status, expected, "{response}");
+        for user in ["etcd", "ada"] {
+            let body = json!({ "user": user, "password": password }).to_string();
+            let (status, response) = call(node, Method::POST, "/v1/auth/sign-in", "", &body).await;
+            assert_eq!(status, expected, "{user}: {response}");
+        }
     }
 }
 
@@ -36,7 +38,7 @@ async fn a_restored_data_directory_of_format_level_11_opens_intact() {
     let (mut fixture, answers) = unpack_single().await;
     check_state_opens(&mut fixture).await;
     fixture.check_upgrade(answers).await;
-    check_etcd_users(&fixture).await;
+    check_users(&fixture).await;
 }
 
 /// The state hash covers the order of a transaction's changes.
@@ -46,7 +48,7 @@ async fn a_log_with_an_ordered_transaction_and_the_role_root_replays_to_the_same
     fs::remove_dir_all(fixture.cluster.nodes[0].dir.join("state")).unwrap();
     fixture.cluster.start_all().await;
     fixture.check(&answers).await;
-    check_etcd_users(&fixture).await;
+    check_users(&fixture).await;
 }
 
 #[apply(long_tier!)]
@@ -56,7 +58,7 @@ async fn an_encrypted_cluster_of_format_level_11_opens_intact() {
 }
 
 #[apply(concurrent_test!)]
-async fn an_archive_of_format_level_11_is_restored() {
+async fn an_encrypted_archive_of_format_level_11_is_restored() {
     check_restored(CLUSTER, archive_flags).await;
 }
 

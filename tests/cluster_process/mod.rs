@@ -51,6 +51,7 @@ mod moving;
 mod newest_data;
 mod old_data;
 mod old_data_0_3_0;
+mod old_data_0_4_0;
 mod old_data_11088eb;
 mod old_data_49956c25;
 mod old_data_5ba923f3;

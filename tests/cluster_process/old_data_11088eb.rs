@@ -24,10 +24,8 @@ pub(crate) struct Fixture {
 impl Fixture {
     async fn unpack(name: &str, parts: &[&str]) -> Self {
         let cluster = Cluster::prepare(&Settings::default()).await;
-        let file = format!("{}/tests/fixtures/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let dir = cluster.dir.path().to_owned();
-        let done = Command::new("tar").args(["-xzf", &file, "-C"]).arg(&dir).args(parts).status().unwrap();
-        assert!(done.success(), "tar can't unpack {file}");
+        unpack_into(&dir, name, parts);
         Self { root_token: fs::read_to_string(dir.join("root.token")).unwrap(), cluster, dir }
     }
 
@@ -64,7 +62,7 @@ impl Fixture {
         fs::read_to_string(self.dir.join(file)).unwrap()
     }
 
-    fn answers(&self, file: &str) -> Value {
+    pub(crate) fn answers(&self, file: &str) -> Value {
         // The path of a webhook may be a secret, and is no longer shown.
         serde_json::from_str(&self.read(file).replace(":17482/quorate", ":17482/***")).unwrap()
     }
@@ -122,6 +120,13 @@ impl Fixture {
         let again: Value = again.body("once").timeout(PATIENCE).send().await.unwrap().json().await.unwrap();
         assert_eq!(again["version"], 1, "the repeated write is not applied again: {again}");
     }
+}
+
+/// Unpacks these `parts` of a fixture, or all of it if there are none.
+pub(crate) fn unpack_into(dir: &Path, name: &str, parts: &[&str]) {
+    let file = format!("{}/tests/fixtures/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let done = Command::new("tar").args(["-xzf", &file, "-C"]).arg(dir).args(parts).status().unwrap();
+    assert!(done.success(), "tar can't unpack {file}");
 }
 
 /// The status, and the body if it is JSON.
@@ -186,7 +191,7 @@ pub(crate) fn snapshot_flags(dir: &Path) -> Vec<String> {
 }
 
 /// Restores from a part of a `cluster-*` fixture.
-pub(crate) async fn check_restored(file: &str, from: impl Fn(&Path) -> Vec<String>) {
+pub(crate) async fn check_restored(file: &str, from: impl Fn(&Path) -> Vec<String>) -> Fixture {
     let mut fixture = Fixture::unpack(file, &[]).await;
     fixture.keep_first_node();
     let node = &fixture.cluster.nodes[0];
@@ -204,6 +209,7 @@ pub(crate) async fn check_restored(file: &str, from: impl Fn(&Path) -> Vec<Strin
     answers["/v1/syncs"]["syncs"].as_array_mut().unwrap().iter_mut().for_each(|sync| sync["state"] = json!("paused"));
     fixture.check_upgrade(answers).await;
     fixture.check_rules().await;
+    fixture
 }
 
 #[apply(concurrent_test!)]

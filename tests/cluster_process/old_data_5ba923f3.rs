@@ -42,7 +42,7 @@ async fn a_sole_voters_shared_snapshot_rebuilds_the_same_state() {
 }
 
 /// Opens and upgrades a `cluster-*` fixture with pages and shared snapshots.
-pub(crate) async fn check_encrypted_cluster(file: &str) {
+pub(crate) async fn check_encrypted_cluster(file: &str) -> Fixture {
     let (mut fixture, answers) = Fixture::encrypted(file).await;
     assert!(fixture.cluster.nodes.iter().all(has_shared_snapshot));
     check_state_opens(&mut fixture).await;
@@ -52,6 +52,7 @@ pub(crate) async fn check_encrypted_cluster(file: &str) {
         let logs = node.logs();
         assert!(!logs.contains("corrupt") && !logs.contains("skipping a snapshot"), "{logs}");
     }
+    fixture
 }
 
 #[apply(long_tier!)]

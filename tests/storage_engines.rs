@@ -457,9 +457,11 @@ fn a_closed_store_opens_after_a_copy_that_rounds_or_drops_modification_times() {
 }
 
 /// Set in the child process whose read is to hang.
+#[cfg(target_os = "linux")]
 const ENDLESS_VARIABLE: &str = "QUORATE_STORAGE_ENDLESS";
 
 /// Puts outdated leaves into a store that has no `stamps` file, and reads it, which makes sled loop forever.
+#[cfg(target_os = "linux")]
 #[expect(clippy::exit, reason = "the thread that reads never ends")]
 fn read_until_stuck() {
     let (earlier, now) = earlier_and_now();

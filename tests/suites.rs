@@ -21,6 +21,7 @@ mod support;
 
 mod backup_stores;
 mod clients;
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux tests call some helpers"))]
 mod cluster_process;
 mod coordination;
 mod etcd_api;

@@ -5,6 +5,7 @@ use std::process::{Command, Output};
 use quorate::api::model::AlarmsReply;
 use tokio::time::{Instant, sleep};
 
+#[cfg(target_os = "linux")]
 use crate::cluster_process::disk::{Disk, Fault};
 use crate::cluster_process::operator::quorate;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};

@@ -5,7 +5,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::links::Links;
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http, without_elections};
+#[cfg(target_os = "linux")]
+use crate::cluster_process::process::without_elections;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
 
 /// The bandwidth limit makes a snapshot transfer last long enough to be interrupted several times.
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--catchup-limit", "1MiB/s"];

@@ -5,7 +5,9 @@ use quorate::api::model::{CompactReply, Listing, Problem};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, address, http};
+#[cfg(target_os = "linux")]
+use crate::cluster_process::process::address;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http};
 
 /// Revisions of one key.
 const VERSIONS: u64 = 60;

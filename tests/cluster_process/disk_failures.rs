@@ -2,12 +2,18 @@
 
 use std::collections::BTreeSet;
 
+#[cfg(target_os = "linux")]
 use tokio::time::{Instant, sleep};
 
+#[cfg(target_os = "linux")]
 use crate::cluster_process::crashes::WRITERS;
+#[cfg(target_os = "linux")]
 use crate::cluster_process::disk::{Disk, Fault};
+#[cfg(target_os = "linux")]
 use crate::cluster_process::load::Load;
-use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+#[cfg(target_os = "linux")]
+use crate::cluster_process::process::POLL;
+use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http};
 
 /// Checks that the process exits because of a log I/O failure.
 async fn assert_exits_on_log_failure(node: &mut Member) {

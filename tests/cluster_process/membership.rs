@@ -2,10 +2,12 @@
 //! converge.
 
 use quorate::api::model::{ClusterReply, MemberInfo, MemberRole, NodeRole};
+#[cfg(target_os = "linux")]
 use quorate::workload::history::ViolationKind;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::crashes::WRITERS;
+#[cfg(target_os = "linux")]
 use crate::cluster_process::links::Links;
 use crate::cluster_process::load::Load;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http, without_elections};

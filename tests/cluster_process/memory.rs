@@ -1,10 +1,12 @@
 //! `--memory` bounds the memory of a running node, and its minimum has capacity for the largest request.
 
+#[cfg(target_os = "linux")]
 use std::cell::Cell;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
+#[cfg(target_os = "linux")]
 use crate::cluster_process::compaction::resident_mib;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, address, http};
 

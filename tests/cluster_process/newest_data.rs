@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::archive::Archived;
 use crate::cluster_process::encryption::source;
+#[cfg(target_os = "linux")]
 use crate::cluster_process::links::Links;
 use crate::cluster_process::membership::{await_members, votes};
 use crate::cluster_process::operator::quorate;

@@ -4,9 +4,11 @@
 //! The `disk` shim counts the file operations of one complete run, and then kills further runs at chosen counts. Which
 //! step a count hits depends on thread scheduling.
 
+#[cfg(target_os = "linux")]
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write as _;
+#[cfg(target_os = "linux")]
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -15,9 +17,12 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::disk::Disk;
+#[cfg(target_os = "linux")]
+use crate::cluster_process::disk::Fault;
 use crate::cluster_process::process::{Member, PATIENCE, POLL};
 use crate::cluster_process::restore::{ENTRIES, LostCluster, lost, value};
+#[cfg(target_os = "linux")]
 use crate::cluster_process::trace::Done;
 
 /// SIGKILL's number.

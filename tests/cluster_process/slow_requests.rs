@@ -1,5 +1,6 @@
 //! The slow-request log on real processes with slow disks: it names the stage that took the time, and quotes no data.
 
+#[cfg(target_os = "linux")]
 use std::time::Duration;
 
 use quorate::etcd_proto::Client;
@@ -8,7 +9,9 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 
-use crate::cluster_process::disk::{Disk, Fault};
+use crate::cluster_process::disk::Disk;
+#[cfg(target_os = "linux")]
+use crate::cluster_process::disk::Fault;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 
 /// How much longer an fsync takes, in milliseconds.

@@ -8,13 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quorate::api::model::{Record, SyncDeclaration, SyncPart, WatchEvent, WatchMessage};
+use quorate::api::model::{Record, WatchEvent, WatchMessage};
+#[cfg(target_os = "linux")]
+use quorate::api::model::{SyncDeclaration, SyncPart};
 use quorate::backup::seal::{Identities, Recipients};
 use quorate::client::{Client, Expiry, ListOptions, ReadOptions, WatchOptions, WriteOptions};
 use quorate::types::{Key, KeyRange, LeaseId, Selector};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+#[cfg(target_os = "linux")]
 use crate::cluster_process::links::Links;
 use crate::cluster_process::process::{Cluster, PATIENCE, POLL, Settings, http};
 use crate::cluster_process::verification::until;

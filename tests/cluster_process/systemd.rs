@@ -9,6 +9,7 @@ use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+#[cfg(target_os = "linux")]
 use crate::cluster_process::disk::{Disk, Fault};
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 use crate::cluster_process::setup::alone;

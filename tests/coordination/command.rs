@@ -4,7 +4,9 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
+#[cfg(target_os = "linux")]
+use rustix::process::test_kill_process;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::json;
 
 use crate::http::{Http, refused};
@@ -78,6 +80,7 @@ async fn a_command_is_terminated_when_another_client_releases_its_lock() {
 }
 
 /// A shell script whose subprocess ignores SIGTERM and prints its process id.
+#[cfg(target_os = "linux")]
 const STUBBORN_STEP: &str = "sh -c 'trap \"\" TERM; echo $$; exec sleep 300'; echo next step";
 
 fn next_line(out: &mut BufReader<ChildStdout>) -> String {

@@ -8,6 +8,7 @@
 
 mod links;
 mod pages;
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "scenes run only on Linux"))]
 mod site;
 
 use std::path::Path;

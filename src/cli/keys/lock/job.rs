@@ -18,6 +18,7 @@ use super::lease::Deadlines;
 use super::processes::{Process, descendants};
 use super::signals::{self, GroupProbe, Signals, WakeUpTimer};
 use crate::cli::Failure;
+#[cfg(target_os = "linux")]
 use crate::cli::failure::note;
 use crate::clock::{self, Instant};
 use crate::latest_value::Receiver;

@@ -1,5 +1,6 @@
 # The container image, built from source, as docker-compose.yml does: one program on a slim base, run without privileges.
 # scripts/release uses the first stage only, and adds the program that it has built.
+# packaging/foreign.Dockerfile repeats the settings of that stage.
 #
 # The base needs a C library, and bash for health checks.
 ARG BASE=debian:bookworm-slim

@@ -55,8 +55,9 @@ def required(tool: str) -> str:
     return tool
 
 
-def download_etcd_3_5(folder: Path) -> None:
-    architecture = subprocess.check_output([required("dpkg"), "--print-architecture"], text=True).strip()
+def download_etcd_3_5(folder: Path, architecture: str | None = None) -> None:
+    """Unpacks etcd's packages for an architecture of Debian, by default this machine's."""
+    architecture = architecture or subprocess.check_output([required("dpkg"), "--print-architecture"], text=True).strip()
     if architecture not in ETCD_3_5_SHA256:
         raise Failure(f"etcd's packages have no checksums for {architecture}; add them to ETCD_3_5_SHA256 in {__file__}")
     folder.mkdir(parents=True)

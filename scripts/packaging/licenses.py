@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints the licence and notice files of every crate that is linked into the program.
+"""Prints the licence and notice files of every crate that is linked into the program, on any of the targets.
 
 Run it in the repository. It reads the crates' own files, so it needs no network beyond the crate registry. It also
 finds the licences of bundled C code. It fails if it has no text for a crate.
@@ -25,6 +25,8 @@ The program contains the crates below. Each licence text is printed once, after 
 It also contains:
 
 - the Rust standard library, under MIT OR Apache-2.0; see RUST-COPYRIGHT.html;
+- LLVM's libunwind, under Apache-2.0 WITH LLVM-exception; see LICENSE-APACHE;
+- Zig's compiler runtime, Copyright (c) Zig contributors, under MIT; see the terms in LICENSE-MIT;
 - the protocol definitions of etcd, Copyright The etcd Authors, under Apache-2.0; see LICENSE-APACHE.
 """
 
@@ -33,11 +35,12 @@ def cargo(*arguments: str) -> str:
     return subprocess.run(["cargo", *arguments, "--locked"], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def linked_packages() -> list[Package]:
+def linked_packages(targets: list[str]) -> list[Package]:
     """Uses `cargo tree`, because `cargo metadata` also turns on the features that only tests need."""
-    tree = cargo("tree", "--edges", "normal,no-proc-macro", "--prefix", "none", "--format", "{p}")
+    options = ("--edges", "normal,no-proc-macro", "--prefix", "none", "--format", "{p}")
+    tree = "".join(cargo("tree", "--target", target, *options) for target in targets)
     linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
-    packages = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", "host-tuple"))["packages"]
+    packages = json.loads(cargo("metadata", "--format-version", "1", *(f"--filter-platform={target}" for target in targets)))["packages"]
     found = [package for package in packages if (package["name"], f"v{package['version']}") in linked]
     if len(found) != len(linked):
         sys.exit(f"licenses.py: cargo tree lists {len(linked)} crates, but cargo metadata describes {len(found)} of them")
@@ -74,10 +77,12 @@ def texts(package: Package) -> list[tuple[str, str]]:
 
 
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("targets", nargs="*", default=["host-tuple"], metavar="TARGET", help="Rust's targets (default: this machine's)")
+    targets = parser.parse_args().targets
     # Keyed by their words, because copies of one licence differ in white space.
     groups: dict[str, tuple[str, list[str]]] = {}
-    for package in linked_packages():
+    for package in linked_packages(targets):
         for name, text in texts(package):
             _, users = groups.setdefault(" ".join(text.split()), (text.strip("\n"), []))
             users.append(f"{package['name']} {package['version']} ({package['license'] or 'see the text'}): {name}")

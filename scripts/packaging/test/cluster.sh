@@ -25,13 +25,13 @@ write() {
 # The package to upgrade from. It has another version, and so has its unit.
 make_earlier_package() {
     if [ -n "$earlier" ]; then
-        cp "$earlier" "$work/quorate_earlier.deb"
+        cp "$earlier" "$work/quorate_earlier_$native.deb"
         return
     fi
     dpkg-deb --raw-extract "$package" "$work/earlier"
     sed -i 's/^Version: .*/&~earlier/' "$work/earlier/DEBIAN/control"
     sed -i 's/^Description=.*/& (earlier)/' "$work/earlier/usr/lib/systemd/system/quorate.service"
-    dpkg-deb --root-owner-group -Znone --build "$work/earlier" "$work/quorate_earlier.deb" >/dev/null 2>&1
+    dpkg-deb --root-owner-group -Znone --build "$work/earlier" "$work/quorate_earlier_$native.deb" >/dev/null 2>&1
     rm -rf "$work/earlier"
 }
 
@@ -43,9 +43,9 @@ install_package() {
     for node in "${NODES[@]}"; do boot "$node" --volume "$RUN-backup:/srv/backup"; done
     say "installing creates the user and the directories, and starts nothing"
     for node in "${NODES[@]}"; do
-        copy "$node" "$work/quorate_earlier.deb"
+        copy "$node" "$work/quorate_earlier_$native.deb"
         prints "$node" "$(manual 'apt-get install')" 'systemctl enable --now quorate'
-        on "$node" 'rm quorate_earlier.deb'
+        on "$node" 'rm quorate_earlier_*.deb'
     done
     has n1 ActiveState inactive
     has n1 UnitFileState disabled
@@ -202,7 +202,7 @@ upgrade() {
     on n3 'systemctl disable quorate'
     for node in "${NODES[@]}"; do
         pid=$(property "$node" MainPID)
-        copy "$node" "$package"
+        copy_released "$node" '\.deb$'
         on "$node" 'sha256sum /etc/quorate.toml >configuration.sum'
         prints "$node" "$(manual 'apt-get install')" 'systemctl restart quorate'
         on "$node" 'sha256sum --check configuration.sum'
@@ -245,7 +245,7 @@ remove_and_purge() {
 }
 
 test_cluster() {
-    package=$(released '\.deb$')
+    package=$(released "_$native\\.deb\$")
     install_package
     bootstrap
     sandbox

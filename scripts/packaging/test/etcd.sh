@@ -2,11 +2,10 @@
 # shellcheck shell=bash disable=SC2154,SC2016,SC2034
 
 test_etcd() {
-    local tarball machine_image=$RUN:etcd variables=(ETCDCTL_ENDPOINTS=http://debian.example:12379)
+    local machine_image=$RUN:etcd variables=(ETCDCTL_ENDPOINTS=http://debian.example:12379)
     local record='etcdctl --user root:pw get greeting --write-out fields | grep -E "Key|Value|(Create|Mod)Revision|Version"'
     local checksums='find /var/lib/etcd/default/member /etc/default/etcd -type f -exec sha256sum {} + | sort'
     local retire='quorate migrate --from /var/lib/etcd/default --retire-etcd'
-    tarball=$(released '-linux-')
     say "making a Debian image with etcd"
     resources+=("image $machine_image")
     scripts/packaging/debian-image "$machine_image" systemd curl etcd-server etcd-client
@@ -21,7 +20,7 @@ test_etcd() {
     on debian "$record >record; systemctl stop etcd; $checksums >checksums"
 
     say "the same unit starts Quorate, which refuses etcd's data until it is migrated"
-    copy debian "$tarball"
+    copy_released debian -linux-
     on debian "$(manual 'tar -xzf')"
     on debian "$(manual 'etcd.service.d')"
     refused debian 'systemctl start etcd' 'failed'

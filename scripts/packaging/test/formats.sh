@@ -49,42 +49,113 @@ runs_without_sources() {
     serves_console_and_grpc "$1" http://127.0.0.1:7480
 }
 
-test_files() {
-    local file package tarball crate licenses=$files/THIRD-PARTY-LICENSES
-    say "checksums and contents"
-    (cd "$files" && sha256sum --check --quiet SHA256SUMS)
-    package=$(released '\.deb$')
-    tarball=$(released '-linux-')
-    mkdir "$work/tarball"
-    tar -xzf "$tarball" -C "$work/tarball" --strip-components=1
-    dpkg-deb --raw-extract "$package" "$work/package"
-    cmp "$work/tarball/bin/quorate" "$work/package/usr/bin/quorate"
-    for file in "$work/tarball/share" "$work/package/usr/share"; do
+# equal WHAT ACTUAL EXPECTED
+equal() { [ "$2" = "$3" ] || fail "$1 is \"$2\", but must be \"$3\""; }
+
+# unpack_program ARCHITECTURE: prints the path of the tarball's program.
+unpack_program() {
+    local tarball
+    tarball=$(released "-linux-$1")
+    mkdir -p "$work/$1"
+    tar -xzf "$tarball" -C "$work/$1" --strip-components=2 --wildcards '*/bin/quorate'
+    echo "$work/$1/quorate"
+}
+
+# check_debian_fields PACKAGE ARCHITECTURE GLIBC
+check_debian_fields() {
+    equal "the architecture of $1" "$(dpkg-deb --field "$1" Architecture)" "$2"
+    equal "Depends of $1" "$(dpkg-deb --field "$1" Depends | sed 's/ libgcc-s1,//')" "libc6 (>= $3), ca-certificates, passwd"
+    equal "the archive $1" "$(ar t "$1" | xargs)" 'debian-binary control.tar.xz data.tar.xz'
+}
+
+# check_rpm_fields PACKAGE ARCHITECTURE GLIBC
+check_rpm_fields() {
+    # The features of rpm 4.14, in RHEL 8, that the package may need. Digest 8 is SHA-256.
+    local known='rpmlib\((CompressedFileNames|FileDigests|PayloadFilesHavePrefix|PayloadIsXz|TildeInVersions)\)'
+    known+='|(lib(c|m|dl|pthread|rt|util|gcc_s)|ld-linux[-a-z0-9]*)\.so\.[0-9]\(.*\)\(64bit\)|rtld\(GNU_HASH\)'
+    known+='|/bin/sh|ca-certificates|coreutils|shadow-utils|glibc|config\(quorate\)|(user|group)\(quorate\)'
+    equal "the format of $1" "$(query_rpm "$1" --queryformat '%{ARCH} %{PAYLOADCOMPRESSOR} %{FILEDIGESTALGO} %{PAYLOADDIGESTALGO}')" \
+        "${CPU[$2]} xz 8 8"
+    equal "the glibc of $1" "$(query_rpm "$1" --requires | grep '^glibc ')" "glibc >= $3"
+    ! query_rpm "$1" --requires | cut -d ' ' -f 1 | grep -vxE "$known" || fail "$1 has these dependencies, which RHEL 8 may lack"
+    ! query_rpm "$1" --scripts | grep % || fail "the scripts of $1 have a macro that was not expanded"
+    ! query_rpm "$1" --xml | grep -F -e "$PWD" -e "${TMPDIR:-/tmp}/" || fail "the header of $1 has a path of this machine"
+}
+
+# check_image_fields ARCHIVE ARCHITECTURE
+check_image_fields() {
+    local config configs
+    configs=$(tar -xzOf "$1" manifest.json | grep -oP '"Config":"\K[^"]+')
+    equal "the number of images in $1" "$(wc -l <<<"$configs")" 2
+    for config in $configs; do
+        equal "the platform of an image in $1" \
+            "$(tar -xzOf "$1" "$config" | python3 -c 'import json, sys; print("{os}/{architecture}".format(**json.load(sys.stdin)))')" "linux/$2"
+    done
+}
+
+# check_files ARCHITECTURE
+check_files() {
+    local file tarball package rpm glibc root=$work/unpacked program=$work/unpacked/tarball/bin/quorate
+    tarball=$(released "-linux-$1")
+    package=$(released "_$1\\.deb\$")
+    rpm=$(released "\\.${CPU[$1]}\\.rpm\$")
+    mkdir -p "$root"/{tarball,rpm}
+    tar -xzf "$tarball" -C "$root/tarball" --strip-components=1
+    dpkg-deb --raw-extract "$package" "$root/package"
+    rpm2archive - <"$rpm" | tar -xz -C "$root/rpm"
+
+    equal "the architecture of the program in $tarball" "$(architecture_of "$program")" "$1"
+    glibc=$(glibc_of "$program")
+    [ "$glibc" = "$GLIBC_FLOOR" ] || echo "package-test: warning: the program for $1 needs glibc $glibc; do not publish these files"
+    check_debian_fields "$package" "$1" "$glibc"
+    check_rpm_fields "$rpm" "$1" "$glibc"
+    if grep -q -- -image- "$files/SHA256SUMS"; then
+        file=$(released "-image-$1")
+        check_image_fields "$file" "$1"
+    fi
+
+    for file in "$root"/{package,rpm}; do
+        cmp "$program" "$file/usr/bin/quorate"
+        cmp scripts/packaging/quorate.service "$file/usr/lib/systemd/system/quorate.service"
+        cmp scripts/packaging/quorate.toml "$file/etc/quorate.toml"
+    done
+    (cd "$root/package" && md5sum --check --quiet DEBIAN/md5sums)
+    diff --recursive "$root/tarball/share" "$root/rpm/usr/share"
+    for file in "$root/tarball/share" "$root/package/usr/share"; do
         cmp docs/monitoring/alerts.yml "$file/quorate/alerts.yml"
         cmp docs/monitoring/dashboard.json "$file/quorate/dashboard.json"
-        cmp "$licenses" "$file/doc/quorate/THIRD-PARTY-LICENSES"
+        cmp "$files/THIRD-PARTY-LICENSES" "$file/doc/quorate/THIRD-PARTY-LICENSES"
         grep -q snapshot_log_bytes "$file/quorate/all-settings.toml"
+        zgrep -q 'initial\\-cluster' "$file/man/man1/quorate-serve.1.gz"
         grep -q 'complete .*quorate' "$file/bash-completion/completions/quorate"
         grep -q 'complete .*quorate' "$file/fish/vendor_completions.d/quorate.fish"
         grep -q '#compdef quorate' "$file"/zsh/*/_quorate
     done
+    # scripts/release checks the program itself.
+    ! grep -rlF -e "$PWD/" -e "${CARGO_HOME:-$HOME/.cargo}/" "$root"/tarball/{lib,share} "$root"/package/{DEBIAN,etc,usr/lib,usr/share} ||
+        fail "these files contain a path of this machine"
+    rm -rf "$root"
+}
+
+test_files() {
+    local architecture crate licenses=$files/THIRD-PARTY-LICENSES
+    say "checksums and licences"
+    (cd "$files" && sha256sum --check --quiet SHA256SUMS)
     # A crate with a licence file, one without, and bundled C code; and no crate that only tests use.
     for crate in '^tokio .*: LICENSE' '^openraft .*: standard text' '^zstd-sys .*: zstd/LICENSE'; do
         grep -q "$crate" "$licenses" || fail "$licenses has no line like /$crate/"
     done
     ! grep '^proptest ' "$licenses" || fail "$licenses lists a crate that is not in the program"
-    # scripts/release checks the program itself.
-    ! grep -rlF -e "$PWD/" -e "${CARGO_HOME:-$HOME/.cargo}/" "$work"/tarball/{lib,share} "$work"/package/{DEBIAN,etc,usr/lib,usr/share} ||
-        fail "these files contain a path of this machine"
-    rm -rf "$work/tarball" "$work/package"
+    for architecture in "${architectures[@]}"; do
+        say "the contents and the fields of the files for $architecture"
+        check_files "$architecture"
+    done
 }
 
 test_tarball() {
-    local tarball
-    tarball=$(released '-linux-')
     boot single
     say "a single node from the tarball"
-    copy single "$tarball"
+    copy_released single -linux-
     on single "$(manual 'tar -xzf')"
     prints single 'man --where quorate-serve' '^/usr/local/'
     on single "$(manual 'put greeting')"
@@ -100,18 +171,26 @@ test_tarball() {
         quorate config check suggested.toml"
 }
 
-# Loads the release's images as $RUN:image and $RUN:image-etcd.
+# load_images ARCHITECTURE: loads the release's images as $RUN:ARCHITECTURE and $RUN:ARCHITECTURE-etcd.
 load_images() {
     local archive name tag
     local -A previous
-    archive=$(released '-image-')
+    [[ ${resources[*]} != *"image $RUN:$1-etcd"* ]] || return 0
+    archive=$(released "-image-$1")
     # Loading sets the release's tags, so put back what those tags named before.
     for tag in $(tar -xzOf "$archive" manifest.json | grep -oP '"RepoTags":\["\K[^"]+'); do
         previous[$tag]=$(docker image ls --quiet "$tag")
     done
-    docker load --quiet --input "$archive" >/dev/null
+    if [ "$1" = "$native" ]; then
+        # Only this release's archives, because DIR can have older ones too.
+        mkdir "$work/archives"
+        awk '/-image-/ { print $2 }' "$files/SHA256SUMS" | while read -r name; do ln -s "$files/$name" "$work/archives"; done
+        env --chdir "$work/archives" bash -ec "$(manual 'docker load')" >/dev/null
+    else
+        docker load --quiet --input "$archive" >/dev/null
+    fi
     for tag in "${!previous[@]}"; do
-        name=$RUN:image
+        name=$RUN:$1
         [[ $tag != *-etcd?(:latest) ]] || name+=-etcd
         resources+=("image $name")
         docker tag "$tag" "$name"
@@ -137,9 +216,9 @@ stops() {
 
 # shellcheck disable=SC2016
 test_image() {
-    local name=$RUN:image container=$RUN-image
+    local name=$RUN:$native container=$RUN-image
     say "a node in the container image"
-    load_images
+    load_images "$native"
     resources+=("container $container")
     docker run --detach --name "$container" --network none --read-only --cap-drop ALL "$name" \
         serve --name n1 --data-dir /var/lib/quorate --initial-cluster n1=127.0.0.1:7481 >/dev/null

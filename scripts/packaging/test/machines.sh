@@ -94,6 +94,14 @@ released() {
 
 copy() { docker cp --quiet "$2" "$RUN-$1:${3:-/opt/}"; }
 
+# copy_released MACHINE PATTERN: copies the files of all architectures, so that the manual's commands must choose.
+copy_released() {
+    local name names
+    names=$(awk '{ print $2 }' "$files/SHA256SUMS" | grep -E -- "$2") ||
+        fail "$files/SHA256SUMS lists no file like /$2/; choose parts with --only"
+    for name in $names; do copy "$1" "$files/$name"; done
+}
+
 prepare_machines() {
     if [ -z "$machine_image" ]; then
         say "making a Debian image with systemd"

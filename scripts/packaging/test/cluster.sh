@@ -57,7 +57,8 @@ install_package() {
     say "systemd-analyze has no complaint"
     # It exits with 0 after some warnings, such as an unknown setting.
     on n1 'systemd-analyze verify quorate.service 2>&1 | tee complaints; [ ! -s complaints ]'
-    on n1 'systemd-analyze security --offline=yes --threshold=20 quorate.service'
+    # The systemd of Debian 11 lacks these options.
+    [ "${DEBIAN_SUITE:-}" = bullseye ] || on n1 'systemd-analyze security --offline=yes --threshold=20 quorate.service'
 
     say "a start without a configuration fails, says why, and writes nothing"
     refused n1 'systemctl start quorate' 'quorate.service failed'

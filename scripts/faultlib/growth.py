@@ -1,4 +1,4 @@
-"""Samples the memory, disk space and open files of each node during a soak, and plots them."""
+"""Samples the memory, disk space, open files and threads of each node during a soak, and plots them."""
 
 import contextlib
 import dataclasses
@@ -26,6 +26,7 @@ class Sample:
     memory_mib: float
     disk_mib: float
     open_files: int
+    threads: int
 
 
 def resident_bytes(pid: int) -> int:
@@ -61,7 +62,9 @@ class Sampler(threading.Thread):
                 with contextlib.suppress(OSError):
                     if (pid := node.pid) and (memory := resident_bytes(pid)):
                         open_files = len(os.listdir(f"/proc/{pid}/fd"))
-                        self.samples.append(Sample(time.monotonic() - started, name, memory / MIB, disk_bytes(node.data) / MIB, open_files))
+                        threads = len(os.listdir(f"/proc/{pid}/task"))
+                        disk_mib = disk_bytes(node.data) / MIB
+                        self.samples.append(Sample(time.monotonic() - started, name, memory / MIB, disk_mib, open_files, threads))
 
 
 def growth(samples: list[Sample], field: str) -> dict[str, float] | None:
@@ -98,5 +101,6 @@ def figure(samples: list[Sample], file: str, title: str) -> dict[str, Any]:
         panel(samples, "memory_mib", "Resident memory", "MiB"),
         panel(samples, "disk_mib", "Data directory", "MiB"),
         panel(samples, "open_files", "Open files", "file descriptors"),
+        panel(samples, "threads", "Threads", "threads"),
     ]
-    return {"file": file, "title": title, "panels": panels}
+    return {"file": file, "title": title, "columns": 2, "panels": panels}

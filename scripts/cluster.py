@@ -76,7 +76,7 @@ def run(command, **options):
 
 
 def build_quorate(binary):
-    """The binary that is named, or that of the tree, built as it is shipped."""
+    """The binary that is named, or that of the tree, built with the profile of releases."""
     if binary:
         return Path(binary)
     run(["cargo", "build", "--profile", "dist", "--locked", "--bin", "quorate"])

@@ -67,7 +67,7 @@ class Sampler(threading.Thread):
                         self.samples.append(Sample(time.monotonic() - started, name, memory / MIB, disk_mib, open_files, threads))
 
 
-def growth(samples: list[Sample], field: str) -> dict[str, float] | None:
+def growth_of_node(samples: list[Sample], field: str) -> dict[str, float] | None:
     """The growth of a field per hour by least squares, and its medians at both ends. The first tenth is the warm-up."""
     samples = [sample for sample in samples if sample.seconds > samples[-1].seconds / 10]
     if len(samples) < SAMPLES_MIN:
@@ -81,6 +81,13 @@ def growth(samples: list[Sample], field: str) -> dict[str, float] | None:
         "last_quarter_mib": round(statistics.median(values[-quarter:]), 1),
         "most_mib": round(max(values), 1),
     }
+
+
+def growth(samples: list[Sample], field: str) -> dict[str, float] | None:
+    """That of the node that grows fastest. A mean would hide a leak in the leader or the archiving member."""
+    names = {sample.node for sample in samples}
+    found = (growth_of_node([sample for sample in samples if sample.node == name], field) for name in names)
+    return max(filter(None, found), key=lambda figures: figures["mib_per_hour"], default=None)
 
 
 def panel(samples: list[Sample], field: str, title: str, unit: str) -> dict[str, Any]:

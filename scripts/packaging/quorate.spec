@@ -69,7 +69,7 @@ if [ "$1" -eq 0 ]; then
         systemctl --system daemon-reload >/dev/null || true
     fi
     for directory in /var/lib/quorate /etc/quorate; do
-        if [ -d "$directory" ] && ! rmdir "$directory" 2>/dev/null; then
+        if [ -d "$directory" ]; then
             echo "$directory was kept. Remove it yourself if you no longer need it."
         fi
     done

@@ -61,7 +61,7 @@ test_rpm() {
     prints rpm 'getent passwd quorate' ':/var/lib/quorate:/usr/sbin/nologin$'
     prints rpm "$modes" '^quorate:quorate 700 root:quorate 750 root:quorate 640$'
     on rpm 'rpm --verify quorate'
-    on rpm 'rpm --erase quorate; [ ! -e /var/lib/quorate ]; [ ! -e /etc/quorate ]; [ ! -e /usr/share/doc/quorate ]'
+    on rpm 'rpm --erase quorate; [ -d /var/lib/quorate ]; [ -d /etc/quorate ]; [ ! -e /usr/share/doc/quorate ]'
 
     say "an upgrade of the RPM keeps the configuration, and leaves the restart to the operator"
     on rpm 'rpm --install earlier.rpm'

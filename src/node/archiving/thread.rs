@@ -31,6 +31,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a store that can't be set up is tried again.
 const SETUP_PAUSE: Duration = Duration::from_secs(2);
 
+/// How long an idle blocking thread stays. Tokio wakes idle threads in turn, so with its default of 10 s, the steady
+/// uploads keep every thread of a burst alive, and each thread keeps its own heap. A limit on the threads could
+/// deadlock instead, because merges and uploads block on other blocking tasks.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
+
 /// The current list of backup targets.
 pub(super) type TargetList = latest_value::Receiver<Arc<Vec<Arc<BackupTarget>>>>;
 
@@ -124,7 +129,7 @@ impl TargetThread {
     }
 
     fn on_thread(&self, source: &Arc<RaftSource>, stop: &CancellationToken) {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        let runtime = match new_runtime() {
             Ok(runtime) => runtime,
             Err(error) => {
                 return tracing::error!(%error, "cannot start the archiver runtime; nothing is archived to its target");
@@ -142,6 +147,10 @@ impl TargetThread {
         // An upload that is not aborted in time stays in the store, as after a crash.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, aborts.wait()).await;
     }
+}
+
+fn new_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().thread_keep_alive(IDLE_THREAD_LIFETIME).build()
 }
 
 /// Archives to one target.
@@ -218,4 +227,38 @@ async fn set_up(target: &BackupTarget, context: &ArchiverContext) -> Result<(Rep
         tracing::warn!(backup = target.settings.name, "{warning}");
     }
     Ok((repository, access))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn the_threads_of_a_burst_exit_while_uploads_continue() {
+        const BURST: usize = 32;
+        thread_local! {
+            static UNTIL_EXIT: Cell<Option<Arc<Barrier>>> = const { Cell::new(None) };
+        }
+        let all_running = Arc::new(Barrier::new(BURST));
+        new_runtime().unwrap().block_on(async {
+            let burst = (0..BURST).map(|_| {
+                let all_running = Arc::clone(&all_running);
+                tokio::task::spawn_blocking(move || {
+                    all_running.wait();
+                    UNTIL_EXIT.set(Some(all_running));
+                })
+            });
+            futures::future::try_join_all(burst).await.unwrap();
+            let uploads = async {
+                while Arc::strong_count(&all_running) > BURST / 2 {
+                    tokio::task::spawn_blocking(|| ()).await.unwrap();
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_mins(1), uploads).await.expect("the idle threads do not exit");
+        });
+    }
 }

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import plot
+from lib.processes import proc_field
 
 from faultlib.lab import Lab
 
@@ -27,10 +28,6 @@ class Sample:
     disk_mib: float
     open_files: int
     threads: int
-
-
-def resident_bytes(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def disk_bytes(folder: Path) -> int:
@@ -60,11 +57,11 @@ class Sampler(threading.Thread):
             for name, node in self.lab.nodes.items():
                 # A fault can end the process at any moment.
                 with contextlib.suppress(OSError):
-                    if (pid := node.pid) and (memory := resident_bytes(pid)):
+                    if (pid := node.pid) and (memory_kib := proc_field(pid, "status", "VmRSS")):
                         open_files = len(os.listdir(f"/proc/{pid}/fd"))
-                        threads = len(os.listdir(f"/proc/{pid}/task"))
+                        threads = proc_field(pid, "status", "Threads")
                         disk_mib = disk_bytes(node.data) / MIB
-                        self.samples.append(Sample(time.monotonic() - started, name, memory / MIB, disk_mib, open_files, threads))
+                        self.samples.append(Sample(time.monotonic() - started, name, memory_kib / 1024, disk_mib, open_files, threads))
 
 
 def growth_of_node(samples: list[Sample], field: str) -> dict[str, float] | None:

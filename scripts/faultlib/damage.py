@@ -27,6 +27,7 @@ LEADER_SHARE = 0.15
 COMMAND_SECONDS_MAX = 60
 JOIN_SECONDS_MAX = 60
 SECOND_STEP_SECONDS = 0.5
+REFILLED = "this replica was refilled"
 
 
 def files_of(data, kind):
@@ -261,7 +262,7 @@ def refused_twice(bench, lab, name, other, done):
 def reads_all(bench, lab, name, other, done):
     """Reads all that a node holds, and compares it. True, or the reason for which the node ended meanwhile."""
     try:
-        same_as(lab, name, other, done)
+        again_after_refill(bench, lab, name, lambda: same_as(lab, name, other, done))
     except Unreadable as error:
         if not waits_for_end(lab, name):
             raise Violation(f"{name}, {done}: {error}, and it goes on: {lab.nodes[name].said(1500)}")
@@ -270,6 +271,22 @@ def reads_all(bench, lab, name, other, done):
     # its snapshots gone as well, the next damaged state could not be rebuilt.
     code, _ = lab.asked(name, "GET", "/v1/snapshot", timeout=START_SECONDS_MAX)
     return halted(lab, name, done) if code != 200 and waits_for_end(lab, name) else True
+
+
+def again_after_refill(bench, lab, name, read):
+    """The result of `read`. If a snapshot or a scrub finds the corruption first, the node does not exit, but refuses reads until
+    another member has refilled it. The read is then repeated once."""
+    try:
+        return read()
+    except Unreadable:
+        node, deadline = lab.nodes[name], time.monotonic() + START_SECONDS_MAX
+        while REFILLED not in node.said_since_start():
+            if not node.running() or time.monotonic() > deadline:
+                raise
+            time.sleep(POLL_SECONDS)
+    lab.ready(name)
+    bench.count(refilled=1)
+    return read()
 
 
 def waits_for_end(lab, name):
@@ -341,7 +358,7 @@ def damage_all(bench, lab, expected):
         try:
             if (status := lab.told(name))["revision"] < revision:
                 raise Violation(f"{text}: {name} serves at revision {status['revision']}, {revision} was acknowledged")
-            found = lab.scan(name, revision)
+            found = again_after_refill(bench, lab, name, lambda: lab.scan(name, revision))
         except Unreadable as error:
             # Damage that shows only in use ends the node.
             if not waits_for_end(lab, name):

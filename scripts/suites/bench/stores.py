@@ -55,10 +55,10 @@ def replace_and_restore(lab: Lab, cluster: Cluster, generator: Generator) -> Fig
     launcher, archive = cluster.launcher, cluster.processes.folder / "archive"
     first, last = launcher.nodes["n1"], launcher.nodes["n3"]
     admin = Admin(lab.quorate, first.url)
+    waiter = Waiter(STEP_SECONDS_MAX, check=cluster.require_running, logs=cluster.processes.folder)
 
     def wait_for_all_objects(url: str) -> None:
         member = Admin(lab.quorate, url)
-        waiter = Waiter(STEP_SECONDS_MAX, check=cluster.require_running, logs=cluster.processes.folder)
         waiter.until(f"{url} has all objects", lambda: member.local_count(generator.prefix) == generator.keys)
 
     cluster.settle(cluster.members[0])
@@ -66,6 +66,8 @@ def replace_and_restore(lab: Lab, cluster: Cluster, generator: Generator) -> Fig
     shutil.rmtree(last.data)
     figures = {"rejoin_seconds": seconds_of(lambda: launcher.start(last.name), lambda: wait_for_all_objects(last.url))}
 
+    # Until its successor votes, the replaced member stays, and `backup add` is refused because it does not respond.
+    waiter.until("the replaced member is removed", lambda: len(admin.request("GET", "/v1/cluster")["members"]) == len(launcher.nodes))
     archive.mkdir()
     admin.run("backup", "add", "main", archive.as_uri())
     admin.run("backup", "run", "main", "--wait")

@@ -236,6 +236,8 @@ async fn a_learner_waits_for_a_former_leader_only_while_that_one_responds() {
     let old = cluster.leader().await;
     let new = old % 3 + 1;
     let learner = cluster.node(new % 3 + 1);
+    // A leader refuses a membership change until it has committed an entry.
+    cluster.write(old, "first").await;
     let Roster { position, members, .. } = cluster.node(old).roster();
     cluster
         .node(old)

@@ -292,7 +292,7 @@ async fn metrics_come_in_the_format_that_is_asked_for() {
 
 #[apply(current_thread_test!)]
 async fn http_2_works_with_prior_knowledge() {
-    let node = support::single_node_with(|api| api.local_hosts_only = true).await;
+    let node = support::single_node().await;
     let http = Http::new(&node.url);
     let client = reqwest::Client::builder().http2_prior_knowledge().no_proxy().tls_certs_only([]).build().unwrap();
     let http = Http { client, ..http };
@@ -929,7 +929,7 @@ async fn a_leader_without_a_quorum_steps_down() {
 
 #[apply(current_thread_test!)]
 async fn requests_from_foreign_web_pages_are_refused() {
-    let node = support::single_node_with(|api| api.local_hosts_only = true).await;
+    let node = support::single_node().await;
     let http = Http::new(&node.url);
     let page = &[("origin", "http://evil.example"), ("content-type", "text/plain")];
     let body = json!({"success": [{"put": {"key": "k", "value": "planted"}}]}).to_string();
@@ -939,7 +939,14 @@ async fn requests_from_foreign_web_pages_are_refused() {
     http.refused(&refused("OPTIONS", "/v1/kv/k", 405, "method_not_allowed")).await;
     let rebound = &[("host", "evil.example:7480")];
     http.refused(&Refused { headers: rebound, ..refused("GET", "/v1/kv/k", 403, "permission_denied") }).await;
+    http.refused(&Refused { headers: rebound, ..refused("GET", "/v1/snapshot", 403, "permission_denied") }).await;
+    assert_eq!(http.send("GET", "/healthz", rebound, "").await.status(), 200);
     assert_eq!(http.revision().await, 0, "nothing was written");
+
+    http.put("script", "alert(1)").await;
+    let embedded = &[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "no-cors"), ("sec-fetch-dest", "script")];
+    http.refused(&Refused { headers: embedded, ..refused("GET", "/v1/kv/script", 403, "permission_denied") }).await;
+    assert_eq!(header(http.get("/v1/kv/script").await.headers(), "x-content-type-options"), "nosniff");
 }
 
 #[apply(current_thread_test!)]

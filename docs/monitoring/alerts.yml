@@ -786,7 +786,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Authentication is disabled.
-          description: Any client that reaches {{ $labels.cluster }} can read and change everything.
+          description: Any client that {{ $labels.cluster }} serves can read and change everything.
           runbook_url: docs/runbooks.md#authentication-is-disabled
 
       - alert: QuorateAuditFailing

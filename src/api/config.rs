@@ -61,9 +61,6 @@ pub struct ApiConfig {
     pub default_timeout: Duration,
     /// How long requests in flight may continue after shutdown begins.
     pub drain_timeout: Duration,
-    /// Refuse requests whose `Host` is a name with a dot. An attacker's DNS server could point such a name here, and so
-    /// let a web page read data (DNS rebinding).
-    pub local_hosts_only: bool,
 }
 
 impl Default for ApiConfig {
@@ -84,7 +81,6 @@ impl Default for ApiConfig {
             body_timeout: Duration::from_secs(30),
             default_timeout: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(10),
-            local_hosts_only: false,
         }
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Every request gets a response and is counted, even if its handler panics.
 
-use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 
 use axum::Router;
@@ -26,7 +25,7 @@ use super::response::problem::{Failure, HttpError};
 use super::routes::Route;
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
-use crate::service::{Credentials, LockError, OverloadReason, ServiceError};
+use crate::service::{ClientConnection, Credentials, LockError, OverloadReason, Sender, ServiceError, Trust};
 use crate::telemetry::stages::{self, Stage};
 
 /// The HTTP front end as the listener sees it.
@@ -49,7 +48,7 @@ impl FrontEnd {
     /// The request, and whether its head passes the checks that apply to every HTTP request.
     pub(crate) fn check_head(&self, request: Request) -> (Request, bool) {
         let (head, body) = request.into_parts();
-        let passes = guard::check(&head, self.api.config(), self.api.origins()).is_ok();
+        let passes = guard::check(&head, self.api.origins()).is_ok();
         (Request::from_parts(head, body), passes)
     }
 
@@ -58,13 +57,13 @@ impl FrontEnd {
         credentials::of(head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail))
     }
 
-    /// Serves a request from `ip`.
-    pub(crate) async fn serve(self, mut request: Request, ip: IpAddr) -> Response {
+    /// Serves a request from `client`.
+    pub(crate) async fn serve(self, mut request: Request, client: ClientConnection) -> Response {
         // Most requests are for single keys, and need no routing beyond this comparison.
         if request.uri().path().starts_with(KEY_PREFIX) {
-            return self.api.answer(Some(Route::Key), request, Some(ip)).await;
+            return self.api.answer(Some(Route::Key), request, Some(client)).await;
         }
-        request.extensions_mut().insert(ClientIp(ip));
+        request.extensions_mut().insert(client);
         match Box::pin(self.router.oneshot(request)).await {
             Ok(response) => response,
             Err(never) => match never {},
@@ -82,16 +81,12 @@ impl FrontEnd {
     }
 }
 
-/// The client's address, carried through the router as a request extension.
-#[derive(Clone, Copy)]
-struct ClientIp(IpAddr);
-
 /// The endpoints as a service of axum.
 pub fn router(api: Api) -> Router {
     let to = |route: Option<Route>| {
         let api = api.clone();
         any(move |request: Request| async move {
-            let client = request.extensions().get().map(|ClientIp(address)| *address);
+            let client = request.extensions().get().copied();
             api.answer(route, request, client).await
         })
     };
@@ -110,8 +105,13 @@ pub fn router(api: Api) -> Router {
 }
 
 impl Api {
-    /// Serves a request from `client`. `route` is `None` for an unknown path.
-    fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> impl Future<Output = Response> {
+    /// Serves a request from `client`. That is `None` within this process, and `route` is for an unknown path.
+    fn answer(
+        &self,
+        route: Option<Route>,
+        request: Request,
+        client: Option<ClientConnection>,
+    ) -> impl Future<Output = Response> {
         let started = clock::now();
         stages::scope(Stage::Admission, started, self.answer_timed(route, request, client, started))
     }
@@ -120,9 +120,11 @@ impl Api {
         &self,
         route: Option<Route>,
         request: Request,
-        client: Option<IpAddr>,
+        client: Option<ClientConnection>,
         started: Instant,
     ) -> Response {
+        let trust = client.map_or(Trust::Proven, |client| client.trust);
+        let client = client.map(|client| client.ip);
         let metrics = self.metrics();
         let _in_flight = GaugeGuard::new(metrics.in_flight.clone());
         let (head, body) = request.into_parts();
@@ -133,7 +135,7 @@ impl Api {
         let (caller, audit_event) = self.service().audit.begin(kind, client, || audit::request(&call, client));
         call.caller = caller;
         // A panic in a handler fails only its own request. The node keeps running.
-        let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
+        let result = AssertUnwindSafe(self.handle(route, trust, &mut call, body)).catch_unwind().await;
         let result = result.unwrap_or_else(|_| {
             let what = "the request handler panicked; see the log of this node".to_owned();
             Err(if is_write { HttpError::InternalInWrite(what) } else { HttpError::Internal(what) }.into())
@@ -168,14 +170,21 @@ impl Api {
         request_log::log(self.log_throttle(), None, finished, took)
     }
 
-    async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
-        guard::check(&call.head, self.config(), self.origins())?;
+    async fn handle(
+        &self,
+        route: Option<Route>,
+        trust: Trust,
+        call: &mut Call,
+        body: Body,
+    ) -> Result<Response, Failure> {
+        guard::check(&call.head, self.origins())?;
         let route = route.ok_or(HttpError::UnknownEndpoint)?;
         let credentials = FrontEnd::credentials(&call.head);
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
         let kind = route.kind(&call.head.method);
-        let admitted = self.service().admitter.admit(kind, &mut call.caller, credentials, deadline).await;
+        let sender = Sender::of_http(trust, &call.head);
+        let admitted = self.service().admitter.admit(kind, &mut call.caller, credentials, sender, deadline).await;
         if route == Route::Metrics && ops::is_open_scrape(self, call) {
             let authorized = admitted.map_err(Failure::from).and_then(|_| ops::get_metrics(self, call));
             return authorized.or_else(|_| ops::get_public_metrics(self, call));

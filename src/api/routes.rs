@@ -314,7 +314,8 @@ impl Route {
             | Self::Alarms
             | Self::Metrics => RequestKind::Monitoring,
             Self::Tokens | Self::Token if changes => RequestKind::TokenChange,
-            Self::Auth | Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
+            Self::Auth => RequestKind::AuthStatus,
+            Self::Permissions | Self::Tokens | Self::Token => RequestKind::AccountRead,
             Self::Key
             | Self::Keys
             | Self::History

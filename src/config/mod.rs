@@ -232,6 +232,8 @@ pub(crate) struct ResolvedConfig {
     pub setup_secret_file: Option<PathBuf>,
     /// Whether keys are served only while authentication is enabled.
     pub require_auth: bool,
+    /// Whether anonymous clients on other machines are served; `None` if the operator has not chosen.
+    pub allow_anonymous: Option<bool>,
     /// The source of the encryption key, if the data directory is encrypted.
     pub encryption_key: Option<KeySource>,
     /// The origins of the console, other than the node's own.
@@ -308,6 +310,7 @@ impl ResolvedConfig {
             jwt: jwt(&settings)?,
             setup_secret_file: settings.setup_secret_file.clone(),
             require_auth: requires_auth(&settings)?,
+            allow_anonymous: settings.allow_anonymous,
             encryption_key: settings.encryption_key_from.clone().map(|from| from.0),
             console_origins: settings.console_origin.clone().unwrap_or_default().0,
             etcd_cors_origins: settings.etcd_cors_origin.clone().unwrap_or_default().0,
@@ -538,6 +541,7 @@ fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
         ordering: settings.etcd_ordering.unwrap_or(false),
         member_updates: settings.etcd_member_updates.unwrap_or(false),
         strict_reconfig_check: settings.etcd_strict_reconfig_check.unwrap_or(false),
+        member_add: settings.etcd_member_add.unwrap_or(false),
         root_role: settings.etcd_root_role.unwrap_or(false),
         stale_permissions: settings.etcd_stale_permissions.unwrap_or(false),
         health_checks: settings.etcd_health_checks.unwrap_or(false),

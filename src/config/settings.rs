@@ -321,6 +321,14 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_JWT_CLAIM", hide_env_values = true, value_name = "NAME")]
     #[arg(help_heading = "Security")]
     pub jwt_claim: Option<String>,
+    /// Serve anonymous clients on other machines while authentication is disabled. Anyone who reaches this node can
+    /// then read and change everything, and add members [default: false]
+    ///
+    /// Without it, such a node serves keys and admin requests only on its own machine, and to clients with a certificate
+    /// (protected mode). Use the same value on every node
+    #[arg(long, env = "QUORATE_ALLOW_ANONYMOUS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
+    pub allow_anonymous: Option<bool>,
     /// File with a secret that admin requests must send as their token while authentication is disabled
     ///
     /// It keeps strangers from creating the first administrator. Use the same secret on every node; 'openssl rand -hex
@@ -339,7 +347,7 @@ pub(crate) struct NodeSettings {
     /// Other URLs at which browsers open the console, such as a load balancer's, separated by commas
     ///
     /// Not needed for the advertised client URL, an IP address, localhost, or a name in this node's TLS certificate.
-    /// Pages at these origins can call the API, so serve nothing else there
+    /// Pages at these origins can call the API, so serve nothing else there. Protected mode accepts their host names
     #[arg(long, env = "QUORATE_CONSOLE_ORIGIN", hide_env_values = true, value_name = "URL,...")]
     #[arg(help_heading = "Security")]
     pub console_origin: Option<ConsoleOrigins>,
@@ -593,6 +601,10 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_ETCD_STRICT_RECONFIG_CHECK", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]
     pub etcd_strict_reconfig_check: Option<bool>,
+    /// Admit a node with a new name only after 'member add', even if it has a certificate [default: false]
+    #[arg(long, env = "QUORATE_ETCD_MEMBER_ADD", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_member_add: Option<bool>,
     /// Let etcd's clients add the role root only once, and delete it while authentication is disabled [default: false]
     #[arg(long, env = "QUORATE_ETCD_ROOT_ROLE", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Compatibility with etcd")]

@@ -31,7 +31,10 @@ use super::{json, metadata};
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::node;
-use crate::service::{Caller, Credentials, Permit, RequestKind, RequestTimer, Service, TIMEOUT_MAX, TimedRequest};
+use crate::service::{
+    Caller, ClientConnection, Credentials, Permit, RequestKind, RequestTimer, Sender, Service, TIMEOUT_MAX,
+    TimedRequest, Trust,
+};
 use crate::telemetry::stages::{self, Stage};
 
 /// A response's records and their encoded form together take at most this multiple of the records' size.
@@ -66,6 +69,7 @@ enum HandlerReply {
 #[derive(Clone, Copy)]
 struct CallOptions {
     protocol: Protocol,
+    trust: Trust,
     /// The client's own deadline.
     deadline: Option<Instant>,
     requires_leader: bool,
@@ -98,12 +102,12 @@ impl Dispatcher {
         method: &'static Method,
         protocol: Protocol,
         request: CallRequest,
-        ip: IpAddr,
+        client: ClientConnection,
     ) -> impl Future<Output = Result<Reply, Error>> {
         let started = clock::now();
         stages::scope(Stage::Admission, started, async move {
-            let timer = self.start_timer(method, &request.head, ip, started);
-            let result = self.run(method, protocol, request, ip, started).await;
+            let timer = self.start_timer(method, &request.head, client.ip, started);
+            let result = self.run(method, protocol, request, client, started).await;
             if let Some(timer) = timer {
                 let (code, http_status) = result
                     .as_ref()
@@ -133,13 +137,14 @@ impl Dispatcher {
         method: &'static Method,
         protocol: Protocol,
         request: CallRequest,
-        ip: IpAddr,
+        client: ClientConnection,
         started: Instant,
     ) -> Result<Reply, Error> {
-        let (head, options, reader) =
-            self.open(method, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
+        let (head, options, reader) = self
+            .open(method, protocol, client.trust, request, started)
+            .map_err(|error| self.reject(Some(method), error))?;
         let credentials = self.credentials(&head, protocol);
-        let (mut record, mut caller) = CallRecord::begin(&self.0, method, ip, &credentials, started);
+        let (mut record, mut caller) = CallRecord::begin(&self.0, method, client.ip, &credentials, started);
         let deadline = options.deadline;
         let result = {
             // Pinned first, so that the wrappers do not copy the future.
@@ -175,6 +180,7 @@ impl Dispatcher {
         &self,
         method: &Method,
         protocol: Protocol,
+        trust: Trust,
         CallRequest { head, body }: CallRequest,
         now: Instant,
     ) -> Result<(Box<Parts>, CallOptions, MessageReader), Error> {
@@ -190,7 +196,7 @@ impl Dispatcher {
             false => LeaderWait::none(now),
         };
         let reader = MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body, settings.body_timeout);
-        Ok((head, CallOptions { protocol, deadline, requires_leader, leader_wait }, reader))
+        Ok((head, CallOptions { protocol, trust, deadline, requires_leader, leader_wait }, reader))
     }
 
     fn credentials(&self, head: &Parts, protocol: Protocol) -> Credentials {
@@ -218,9 +224,13 @@ impl Dispatcher {
         options: &CallOptions,
     ) -> Result<Option<Permit>, Error> {
         let service = self.service();
-        let kind = method.kind;
+        let sender = match options.protocol {
+            Protocol::Grpc => Sender::of_grpc(options.trust),
+            Protocol::Gateway => Sender::of_http(options.trust, &head),
+        };
         loop {
-            let error = match service.admitter.admit_etcd(kind, caller, credentials, self.deadline(options)).await {
+            let deadline = self.deadline(options);
+            let error = match service.admitter.admit_etcd(method.kind, caller, credentials, sender, deadline).await {
                 Ok(_) if options.requires_leader && is_leaderless(service, method) => {
                     return Err(Error::NO_LEADER);
                 }

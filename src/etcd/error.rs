@@ -121,9 +121,9 @@ fn of_service(error: &ServiceError) -> Error {
         ServiceError::DeadlinePassed => Error::TIMEOUT,
         ServiceError::Internal(_) => own(Code::Internal, error),
         // Not INVALID_TOKEN: the client would authenticate again, and never show this text.
-        ServiceError::SetupSecretRequired => own(Code::PermissionDenied, error),
+        ServiceError::SetupSecretRequired | ServiceError::Untrusted(_) => own(Code::PermissionDenied, error),
         ServiceError::AuthRequired => own(Code::Unavailable, error),
-        ServiceError::AuthCannotBeDisabled => own(Code::FailedPrecondition, error),
+        ServiceError::AuthCannotBeDisabled | ServiceError::WouldLockOut(_) => own(Code::FailedPrecondition, error),
         ServiceError::Jwt(_) => Error::INVALID_TOKEN,
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),

@@ -1,6 +1,5 @@
 //! [`FrontEnd`]: recognizes the requests of etcd's clients, and passes them to gRPC or the JSON gateway.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::Request;
@@ -15,7 +14,7 @@ use super::error::Error;
 use super::methods::Method;
 use super::metrics::Metrics;
 use super::{gateway, grpc, table};
-use crate::service::{EventThrottle, OverloadReason, RequestKind, Service};
+use crate::service::{ClientConnection, EventThrottle, OverloadReason, RequestKind, Service};
 
 /// etcd's API as the listener sees it. Cloning it is cheap.
 #[derive(Clone)]
@@ -60,14 +59,14 @@ impl FrontEnd {
         method.is_some_and(|method| matches!(method.kind, RequestKind::Probe | RequestKind::SignIn))
     }
 
-    /// Serves a gRPC call from `ip`.
-    pub(crate) fn serve_grpc(self, request: Request, ip: IpAddr) -> impl Future<Output = Response> {
-        grpc::serve(self.0, request.into(), ip)
+    /// Serves a gRPC call from `client`.
+    pub(crate) fn serve_grpc(self, request: Request, client: ClientConnection) -> impl Future<Output = Response> {
+        grpc::serve(self.0, request.into(), client)
     }
 
-    /// Serves a request to the gateway from `ip`.
-    pub(crate) async fn serve_gateway(self, request: Request, ip: IpAddr) -> Response {
-        gateway::serve(&self.0, request, ip).await
+    /// Serves a request to the gateway from `client`.
+    pub(crate) async fn serve_gateway(self, request: Request, client: ClientConnection) -> Response {
+        gateway::serve(&self.0, request, client).await
     }
 
     /// Rejects a plaintext request to a listener that requires TLS.

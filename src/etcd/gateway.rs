@@ -4,8 +4,6 @@
 //! chunk, because some clients parse chunks and not lines. Its memory is reserved first. A unary response is converted
 //! part by part as the client reads it, so it takes no memory beside its message.
 
-use std::net::IpAddr;
-
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
@@ -23,6 +21,7 @@ use super::json_writer::{JsonWriter, load_descriptors};
 use super::methods::{Messages, Method};
 use super::reader::Protocol;
 use super::{VERSION, json, table};
+use crate::service::ClientConnection;
 
 const VERSION_PATH: &str = "/version";
 
@@ -54,7 +53,7 @@ pub(super) fn find_method(path: &str) -> Option<&'static Method> {
     table::find_in_gateway(strip_version(path)?)
 }
 
-pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr) -> Response {
+pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, client: ClientConnection) -> Response {
     let path = request.uri().path();
     if is_probe(path) {
         return match *request.method() {
@@ -75,18 +74,18 @@ pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr)
     if request.method() != http::Method::POST {
         return method_not_allowed(dispatcher, "POST");
     }
-    call(dispatcher, method, request, ip).await.unwrap_or_else(|error| error_response(&error))
+    call(dispatcher, method, request, client).await.unwrap_or_else(|error| error_response(&error))
 }
 
 async fn call(
     dispatcher: &Dispatcher,
     method: &'static Method,
     request: Request,
-    ip: IpAddr,
+    client: ClientConnection,
 ) -> Result<Response, Error> {
     load_descriptors().await;
     let output = json::descriptor(method.path)?.output();
-    let body = match dispatcher.call(method, Protocol::Gateway, request.into(), ip).await? {
+    let body = match dispatcher.call(method, Protocol::Gateway, request.into(), client).await? {
         Reply::Unary(message) => parts(JsonWriter::new(&output, message)?)?,
         Reply::Stream(messages) => lines(dispatcher.clone(), output, messages),
     };

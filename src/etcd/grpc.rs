@@ -3,7 +3,6 @@
 //! Small messages that are ready together share one data frame. Only the start of a large message is copied, so it
 //! stays counted against the memory for responses until the socket has taken it.
 
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -23,7 +22,7 @@ use super::framing::PREFIX_BYTES;
 use super::methods::Messages;
 use super::reader::Protocol;
 use super::table;
-use crate::service::polling_ahead;
+use crate::service::{ClientConnection, polling_ahead};
 
 pub(super) const CONTENT: &str = "application/grpc";
 
@@ -37,11 +36,11 @@ const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encodin
 /// The ASCII characters that `grpc-message` escapes. All non-ASCII bytes are escaped too.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-pub(super) async fn serve(dispatcher: Dispatcher, request: CallRequest, ip: IpAddr) -> Response {
+pub(super) async fn serve(dispatcher: Dispatcher, request: CallRequest, client: ClientConnection) -> Response {
     let Some(method) = table::find(request.head.uri.path()) else {
         return error_response(&dispatcher.reject(None, unknown_method(request.head.uri.path())));
     };
-    let body = match dispatcher.call(method, Protocol::Grpc, request, ip).await {
+    let body = match dispatcher.call(method, Protocol::Grpc, request, client).await {
         Ok(Reply::Unary(message)) => ResponseBody { next: Some(message), ..ResponseBody::default() },
         Ok(Reply::Stream(messages)) => ResponseBody { messages: Some(messages), ..ResponseBody::default() },
         Err(error) => return error_response(&error),

@@ -9,7 +9,6 @@
 
 use std::future::Future;
 use std::io;
-use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +35,7 @@ use crate::net::{
     self, Accepted, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Listeners, Sweeper, TrackedConnection,
     WhenWoken,
 };
+use crate::service::{ClientConnection, Trust};
 use crate::tls::{NodeTls, Stream};
 
 /// The time limit for receiving and answering the one request on a spare slot.
@@ -73,7 +73,7 @@ pub(super) async fn run<H, F>(
     ServiceSettings { removal, message_bytes_max, memory }: ServiceSettings,
     shutdown: CancellationToken,
 ) where
-    H: Fn(Request, SlotKind, IpAddr) -> F + Clone + Send + Sync + 'static,
+    H: Fn(Request, SlotKind, ClientConnection) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
     let slots = SlotPool::new(config, memory);
@@ -231,12 +231,14 @@ async fn connection<H, F>(
     ended: CancellationToken,
 ) -> CloseReason
 where
-    H: Fn(Request, SlotKind, IpAddr) -> F + Send + Sync + 'static,
+    H: Fn(Request, SlotKind, ClientConnection) -> F + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
     let activity = &tracked.activity;
     let from = accepted.from;
     let ip = accepted.from.ip();
+    let is_local = accepted.is_local();
+    let is_unix = accepted.is_unix();
     let removal = &service.removal;
     let was_removed = service.removal.is_cancelled();
     let uses_http2 = AtomicBool::new(false);
@@ -257,9 +259,16 @@ where
             () = service.shutdown_grace_elapsed() => return Ok(()),
         };
         let is_tls = stream.is_encrypted();
+        let trust = match is_local {
+            _ if stream.has_peer_certificate() => Trust::Proven,
+            true if is_tls || is_unix => Trust::Proven,
+            true => Trust::LocalPlaintext,
+            false => Trust::Remote,
+        };
+        let client = ClientConnection { ip, trust };
         let io = MonitoredStream::new(stream, Arc::clone(activity), first, is_http2);
         let handler =
-            |request: Request, slot| (service.handler)(with_tls_facts(request, user.as_ref(), is_tls), slot, ip);
+            |request: Request, slot| (service.handler)(with_tls_facts(request, user.as_ref(), is_tls), slot, client);
         match is_http2 {
             true => {
                 uses_http2.store(true, Ordering::Relaxed);

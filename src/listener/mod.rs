@@ -13,7 +13,6 @@ mod slots;
 mod streams;
 mod unread;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::Request;
@@ -30,6 +29,7 @@ pub(crate) use self::probes::ProbeThread;
 use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
 use crate::net::Listeners;
+use crate::service::ClientConnection;
 use crate::tls::NodeTls;
 use crate::{console, etcd};
 
@@ -73,14 +73,14 @@ pub(crate) async fn serve_front_ends(
     let of_service =
         accept::ServiceSettings { removal, message_bytes_max: service.etcd_config().message_bytes_limit(), memory };
     let health = etcd::HealthChecks { prefers_etcd: service.etcd_config().health_checks, service: Ok(service) };
-    let handler = move |mut request: Request, slot: SlotKind, ip: IpAddr| {
+    let handler = move |mut request: Request, slot: SlotKind, client: ClientConnection| {
         let has_cors = etcd::FrontEnd::is_gateway(&request) || request.uri().path() == "/health";
         let Some(origin) = has_cors.then(|| origins.take_allowed(&mut request)).flatten() else {
-            return dispatch(&http, &etcd, &health, request, slot, ip);
+            return dispatch(&http, &etcd, &health, request, slot, client);
         };
         let response = match *request.method() {
             http::Method::OPTIONS => future::ready(Response::default()).boxed(),
-            _ => dispatch(&http, &etcd, &health, request, slot, ip),
+            _ => dispatch(&http, &etcd, &health, request, slot, client),
         };
         response.map(|response| cors::allow(response, origin)).boxed()
     };
@@ -98,10 +98,10 @@ fn dispatch(
     health: &etcd::HealthChecks,
     request: Request,
     slot: SlotKind,
-    ip: IpAddr,
+    client: ClientConnection,
 ) -> BoxFuture<'static, Response> {
     let is_check = health.accepts(&request);
-    // The HTTP front end answers the console's errors, such as an unknown file or a foreign host name.
+    // The HTTP front end answers the console's errors, such as an unknown file or a foreign origin.
     let (request, is_console) = match slot {
         SlotKind::Regular if !is_check && console::is_console(&request) => http.check_head(request),
         _ => (request, false),
@@ -123,10 +123,10 @@ fn dispatch(
         SlotKind::None | SlotKind::Plaintext => false,
     };
     let rejection = match (is_etcd, slot) {
-        (true, _) if is_served && is_grpc => return etcd.clone().serve_grpc(request, ip).boxed(),
+        (true, _) if is_served && is_grpc => return etcd.clone().serve_grpc(request, client).boxed(),
         (true, _) if is_served && is_check => return health.clone().serve(request.into_parts().0).boxed(),
-        (true, _) if is_served => return etcd.clone().serve_gateway(request, ip).boxed(),
-        (false, _) if is_served => return http.clone().serve(request, ip).boxed(),
+        (true, _) if is_served => return etcd.clone().serve_gateway(request, client).boxed(),
+        (false, _) if is_served => return http.clone().serve(request, client).boxed(),
         (true, SlotKind::Plaintext) => etcd.reject_plaintext(&request),
         (true, _) => etcd.reject_over_limit(&request),
         (false, SlotKind::Plaintext) => http.reject_plaintext(request),

@@ -76,6 +76,11 @@ pub(crate) struct Schemes {
     pub(crate) plaintext: bool,
 }
 
+impl Schemes {
+    /// The schemes of an address that is given without a URL.
+    pub(crate) const DEFAULT: Self = Self { tls: true, plaintext: false };
+}
+
 /// A new connection, with the [`Schemes`] of its socket.
 pub(crate) struct Accepted {
     /// A connection to a Unix socket has no addresses and no TCP options.
@@ -84,6 +89,18 @@ pub(crate) struct Accepted {
     pub(crate) from: SocketAddr,
     pub(crate) uses_tls: bool,
     pub(crate) allows_plaintext: bool,
+}
+
+impl Accepted {
+    /// Whether the caller is on this machine: on a Unix socket, on loopback, or at the address that it has called.
+    pub(crate) fn is_local(&self) -> bool {
+        let from = self.from.ip();
+        from.is_loopback() || self.stream.local_addr().is_ok_and(|own| own.ip().to_canonical() == from)
+    }
+
+    pub(crate) fn is_unix(&self) -> bool {
+        self.from.port() == 0
+    }
 }
 
 enum Socket {
@@ -121,7 +138,7 @@ pub(crate) struct Listeners {
 
 impl From<TcpListener> for Listeners {
     fn from(listener: TcpListener) -> Self {
-        Self { sockets: vec![(Socket::Tcp(listener), Schemes { tls: true, plaintext: false })], last: 0 }
+        Self { sockets: vec![(Socket::Tcp(listener), Schemes::DEFAULT)], last: 0 }
     }
 }
 
@@ -138,6 +155,11 @@ impl Listeners {
 
     pub(crate) fn tcp_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.sockets.iter().filter_map(|(socket, _)| socket.tcp_address())
+    }
+
+    /// The address of each socket, or `None` for a Unix socket, with its schemes.
+    pub(crate) fn sockets(&self) -> impl Iterator<Item = (Option<SocketAddr>, Schemes)> {
+        self.sockets.iter().map(|(socket, schemes)| (socket.tcp_address(), *schemes))
     }
 
     /// Registers the sockets with the runtime that the caller has entered.

@@ -169,6 +169,7 @@ impl Context {
                 Some(lack) => format!("its start waits for disk space: {lack}"),
                 None => "it is starting".into(),
             },
+            None if let Some((why, _)) = self.local.refusal() => why,
             None if self.local.is_rejoining() => {
                 "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
             }

@@ -6,6 +6,7 @@
 //! `Node` only connects the parts: this file creates them, `lifecycle::start` starts their tasks, and `facade` forwards
 //! each call to one of them. The parts share a `context`, and none of them refers to `Node`.
 
+mod access;
 mod alarms;
 mod archiving;
 mod auth;
@@ -40,6 +41,7 @@ use tokio::runtime::Handle;
 #[doc(hidden)]
 pub use crate::compat::names::node::*;
 pub(crate) use crate::raft::WitnessStatus;
+pub(crate) use access::{AccessPolicy, OpenTo};
 pub use alarms::Alarm;
 pub use archiving::{
     ArchiveConfig, ArchivedPosition, ArchivedSnapshot, ArchivingFailure, BackupChange, BackupChangeOptions,
@@ -128,6 +130,7 @@ use self::startup::operator_bootstrap::OperatorBootstrap;
 use self::trends::Trends;
 use self::trends::exchange::SeriesExchange;
 use crate::audit::AuditLog;
+use crate::clock::Instant;
 use crate::state::Principal;
 use crate::transport::Transport;
 use crate::types::{ClusterId, NodeId, Term};
@@ -283,6 +286,11 @@ impl Node {
     /// Whether this node requires authentication, and that is disabled. It then serves no keys and no hashes of them.
     pub(crate) fn awaits_auth(&self) -> bool {
         self.requires_auth() && !self.users().auth_enabled()
+    }
+
+    /// The responding members that would refuse their clients without authentication, although nobody has chosen that.
+    pub(crate) async fn members_that_would_lock_out(&self, deadline: Instant) -> Vec<String> {
+        self.0.auth.members_that_would_lock_out(deadline).await
     }
 
     /// Whether the cluster was just bootstrapped, and is about to raise its format level.

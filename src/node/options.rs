@@ -3,7 +3,7 @@
 use tokio::runtime::Handle;
 
 use super::startup::search_state::SearchSettings;
-use super::{Node, SecuritySettings, VerifyConfig};
+use super::{AccessPolicy, Node, SecuritySettings, VerifyConfig};
 use crate::audit::AuditLog;
 use crate::raft::RaftNode;
 use crate::tls::NodeTls;
@@ -17,6 +17,7 @@ pub(crate) struct NodeOptions {
     pub(crate) is_exposed: bool,
     /// Whether keys are served only while authentication is enabled.
     pub(crate) requires_auth: bool,
+    pub(crate) access: AccessPolicy,
     /// Whether the member's name and client URL follow the node's settings at each start.
     pub(crate) follows_settings: bool,
     /// Whether the members call each other on Unix sockets.

@@ -28,7 +28,7 @@ use super::trends::exchange::SeriesExchange;
 use super::verify::Verifier;
 use crate::host;
 use crate::raft::RaftNode;
-use crate::transport::{BoxFuture, Channel, PeerHandler};
+use crate::transport::{BoxFuture, Channel, PeerCaller, PeerHandler};
 use crate::types::ClusterId;
 
 /// The handlers that exist once Raft runs.
@@ -93,10 +93,11 @@ impl PeerRouter {
 
 impl PeerHandler for PeerRouter {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        self.route(None, channel, request)
+        self.route(&PeerCaller::LOCAL, channel, request)
     }
 
-    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+    fn handle_of(&self, caller: &PeerCaller, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        let Some(name) = &caller.name else { return self.route(caller, channel, request) };
         // Non-members may send Raft messages and the types below, whose handlers check the caller or reveal no data. A
         // removed member needs `View` to learn of its removal.
         let is_for_members = !matches!(
@@ -109,11 +110,11 @@ impl PeerHandler for PeerRouter {
                     | MessageType::Describe
             )
         );
-        if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_non_member(caller)) {
-            tracing::debug!(caller, "refused a message: the caller is no member");
+        if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_non_member(name)) {
+            tracing::debug!(caller = name, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
         }
-        self.route(Some(caller), channel, request)
+        self.route(caller, channel, request)
     }
 }
 
@@ -135,15 +136,15 @@ impl PeerRouter {
         Box::pin(std::future::ready(local.handle(&request)))
     }
 
-    /// Passes a request to its handler. `caller` is the name in the caller's certificate, if it has one.
-    fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+    /// Passes a request to its handler.
+    fn route(&self, caller: &PeerCaller, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let kind = MessageType::of(&request);
         let running = self.raft.get();
         if running.is_none() && matches!(kind, None | Some(MessageType::Probe)) {
             self.was_called_as_member.store(true, Ordering::Relaxed);
         }
         match (kind, running) {
-            (Some(MessageType::Bootstrap), _) => self.answer_bootstrap(caller.is_some(), request),
+            (Some(MessageType::Bootstrap), _) => self.answer_bootstrap(caller.name.is_some(), request),
             (Some(MessageType::Probe), running) => {
                 let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
                 let profile = self.context.local.profile();
@@ -164,8 +165,8 @@ impl PeerRouter {
                 if let Err(why) = self.context.check_not_held_back() {
                     return Box::pin(std::future::ready(Some(membership::not_ready(&why))));
                 }
-                let caller = caller.map(str::to_owned);
-                Box::pin(async move { running.membership.handle(caller.as_deref(), &request).await })
+                let caller = caller.clone();
+                Box::pin(async move { running.membership.handle(&caller, &request).await })
             }
             (Some(MessageType::Verify), Some(_)) => {
                 Box::pin(async move { self.verifier.get()?.handle(&request).await })
@@ -178,10 +179,7 @@ impl PeerRouter {
             (Some(MessageType::Compacted), Some(running)) => {
                 Box::pin(std::future::ready(self.compactions.handle(running.cluster, request)))
             }
-            (None, Some(running)) if !request.is_empty() => match caller {
-                Some(caller) => running.raft.handle_of(caller, channel, request),
-                None => running.raft.handle(channel, request),
-            },
+            (None, Some(running)) if !request.is_empty() => running.raft.handle_of(caller, channel, request),
             // A joining node shows this reason to its operator.
             (Some(MessageType::Membership), None) => {
                 let why = if self.context.local.is_rejoining() {

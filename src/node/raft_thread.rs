@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 
 use super::Node;
 use crate::host::runtime_thread::run_on;
-use crate::transport::{BoxFuture, Channel, PeerHandler};
+use crate::transport::{BoxFuture, Channel, PeerCaller, PeerHandler};
 
 /// A message with a lower first byte is Raft's (`peer_call`).
 const MESSAGE_TYPE_MIN: u8 = 128;
@@ -34,36 +34,18 @@ struct ThreadRouter {
     serving: Handle,
 }
 
-impl ThreadRouter {
-    fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        if request.first().is_none_or(|first| *first < MESSAGE_TYPE_MIN) {
-            return handle(&*self.handler, caller, channel, request);
-        }
-        let handler = Arc::clone(&self.handler);
-        let caller = caller.map(str::to_owned);
-        let handling = async move { handle(&*handler, caller.as_deref(), channel, request).await };
-        Box::pin(async move { run_on(&self.serving, handling).await? })
-    }
-}
-
 impl PeerHandler for ThreadRouter {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        self.route(None, channel, request)
+        self.handle_of(&PeerCaller::LOCAL, channel, request)
     }
 
-    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        self.route(Some(caller), channel, request)
-    }
-}
-
-fn handle<'a>(
-    handler: &'a dyn PeerHandler,
-    caller: Option<&str>,
-    channel: Channel,
-    request: Bytes,
-) -> BoxFuture<'a, Option<Bytes>> {
-    match caller {
-        Some(caller) => handler.handle_of(caller, channel, request),
-        None => handler.handle(channel, request),
+    fn handle_of(&self, caller: &PeerCaller, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        if request.first().is_none_or(|first| *first < MESSAGE_TYPE_MIN) {
+            return self.handler.handle_of(caller, channel, request);
+        }
+        let handler = Arc::clone(&self.handler);
+        let caller = caller.clone();
+        let handling = async move { handler.handle_of(&caller, channel, request).await };
+        Box::pin(async move { run_on(&self.serving, handling).await? })
     }
 }

@@ -282,7 +282,8 @@ impl Node {
 
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(crate) fn waits_for_peers_since(&self) -> Option<Instant> {
-        *self.0.context.waits_for_peers_since.lock()
+        let since = *self.0.context.waits_for_peers_since.lock();
+        since.or_else(|| Some(self.0.context.local.refusal()?.1))
     }
 
     /// The status of this node.

@@ -12,7 +12,8 @@ use super::logs::init_logs;
 use super::member::{member_config, member_config_with_secrets};
 use super::serve::raise_file_limit;
 use crate::config::{ResolvedConfig, secret_file};
-use crate::node;
+use crate::net::Schemes;
+use crate::node::{self, AccessPolicy};
 use crate::recovery::Error;
 use crate::server::{MemberConfig, ServerError};
 
@@ -32,7 +33,10 @@ pub(crate) fn problems(config: &ResolvedConfig, warnings: &mut Vec<String>) -> V
     ];
     // Skip these checks if a secret file is missing: their errors show its path, which may be the secret itself.
     if has_secret_files {
-        results.extend([member_config_with_secrets(config).map(drop), check_data(config, &server, warnings)]);
+        let complete = member_config_with_secrets(config);
+        // Without the certificates, it is not known which clients the node accepts.
+        let access = complete.as_ref().map(|member| member.access(client_sockets(config))).unwrap_or_default();
+        results.extend([complete.map(drop), check_data(config, &server, &access, warnings)]);
     }
     let listen = &config.listen;
     let mut addresses = vec![
@@ -57,10 +61,27 @@ pub(crate) fn problems(config: &ResolvedConfig, warnings: &mut Vec<String>) -> V
     results.into_iter().filter_map(Result::err).collect()
 }
 
-fn check_data(config: &ResolvedConfig, server: &MemberConfig, warnings: &mut Vec<String>) -> Result<(), Error> {
+/// The TCP addresses that the node would bind for clients.
+fn client_sockets(config: &ResolvedConfig) -> impl Iterator<Item = (Option<SocketAddr>, Schemes)> {
+    let urls = &config.listen.clients;
+    let of_urls = urls
+        .iter()
+        .filter_map(|url| Some((url.host_port()?, Schemes { tls: url.uses_tls(), plaintext: !url.uses_tls() })));
+    let listeners = of_urls.chain(urls.is_empty().then_some((&config.client_addr, Schemes::DEFAULT)));
+    listeners
+        .map(|(address, schemes)| (address.to_string().to_socket_addrs().ok().and_then(|mut all| all.next()), schemes))
+}
+
+fn check_data(
+    config: &ResolvedConfig,
+    server: &MemberConfig,
+    access: &AccessPolicy,
+    warnings: &mut Vec<String>,
+) -> Result<(), Error> {
     let masters = config.encryption_key.as_ref().map(|source| source.read_for(&config.data_dir)).transpose();
     let masters = masters.map_err(|error| Error::usage(error.to_string()))?;
-    let warning = node::check_directory(&server.node, &server.search, server.etcd.member_updates, masters.as_ref());
+    let warning =
+        node::check_directory(&server.node, &server.search, server.etcd.member_updates, masters.as_ref(), access);
     warnings.extend(warning.map_err(|error| Error::usage(error.to_string()))?);
     Ok(())
 }

@@ -91,10 +91,7 @@ fn await_ready(results: &mpsc::Receiver<Result<(), Error>>, nodes: usize) -> Res
 fn dev_node(config: ResolvedConfig, stop: &CancellationToken, ready: impl FnOnce()) -> Result<(), Error> {
     let threads = config.tuning.runtime_threads;
     block_on(threads, async move {
-        let mut member = member_config(config.clone());
-        // A developer's machine also runs a browser, so guard against DNS rebinding.
-        member.api.local_hosts_only = true;
-        let server = Server::bind(member).await.map_err(|error| match error {
+        let server = Server::bind(member_config(config.clone())).await.map_err(|error| match error {
             ServerError::Listen { address, source, .. } => Error::usage(format!(
                 "can't listen on {address}: {source}; stop the cluster that uses this port, or choose other ports with \
                  --port"

@@ -52,6 +52,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         encryption_key: config.encryption_key,
         audit: Some(config.audit),
         require_auth: config.require_auth,
+        allow_anonymous: config.allow_anonymous,
         client_rate_max: config.client_rate_max,
         sync_files: config.sync_files,
         syncs: config.syncs.into_iter().map(|sync| (sync.name, sync.declaration)).collect(),

@@ -63,7 +63,9 @@ pub use recover::{
     DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
     begin_snapshot, create_cluster, first_engine, recover, survey,
 };
-pub(crate) use recover::{FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, survey_except};
+pub(crate) use recover::{
+    FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, stored_auth_status, survey_except,
+};
 pub use rollback::findings::LostEntries;
 pub(crate) use rollback::markers::disputed_entry;
 pub use store::startup::StartupError;

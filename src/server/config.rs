@@ -1,14 +1,19 @@
 //! The whole configuration of a member. It is `#[non_exhaustive]`, so adding a setting is not a breaking change.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::api::{ApiConfig, JwtKeys, ProbeFrontEnd, SetupSecret};
 use crate::encryption::KeySource;
 use crate::listener::ProbeListener;
-use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, SearchSettings, SecuritySettings, VerifyConfig};
+use crate::net::Schemes;
+use crate::node::{
+    AccessPolicy, AdvertisedLocation, History, NodeConfig, OpenTo, Origin, SearchSettings, SecuritySettings,
+    VerifyConfig,
+};
 use crate::raft::RaftConfig;
-use crate::service::{EtcdConfig, SettingValues};
+use crate::service::{EtcdConfig, ProtectedMode, SettingValues};
 use crate::state::Grant;
 use crate::tls::NodeTls;
 use crate::types::{BaseUrl, ListenUrl, Member, Name};
@@ -46,6 +51,9 @@ pub struct MemberConfig {
     pub setup_secret: Option<SetupSecret>,
     /// Whether keys are served only while authentication is enabled.
     pub(crate) require_auth: bool,
+    /// Whether anonymous clients on other machines are served while authentication is disabled. `None` means no, but
+    /// a member whose data is from a release without protected mode then refuses to start if that would change.
+    pub allow_anonymous: Option<bool>,
     /// The rate limit of each client, in requests per second.
     pub client_rate_max: Option<u32>,
     /// The directory of the files that syncs refer to; by default inside the data directory.
@@ -133,6 +141,7 @@ impl MemberConfig {
             jwt: None,
             setup_secret: None,
             require_auth: false,
+            allow_anonymous: None,
             client_rate_max: None,
             sync_files: None,
             syncs: Vec::new(),
@@ -158,10 +167,41 @@ impl MemberConfig {
     }
 
     /// The settings that members compare. An embedded member has no configuration file, and reports only its key.
-    pub(super) fn security(&self) -> SecuritySettings {
+    pub(super) fn security(&self, access: &AccessPolicy) -> SecuritySettings {
         let mut settings = self.settings.clone();
         settings.insert("encryption_key_from".to_owned(), self.encryption_key.is_some().into());
+        settings.insert(SecuritySettings::UNDECIDED.to_owned(), access.is_undecided.into());
         SecuritySettings::of(&settings)
+    }
+
+    /// Who is served without authentication, if the member has these client sockets. A Unix socket has no address.
+    pub(crate) fn access(&self, sockets: impl Iterator<Item = (Option<SocketAddr>, Schemes)>) -> AccessPolicy {
+        let needs_certificate = |schemes: Schemes| {
+            let tls = self.tls.as_ref().filter(|_| schemes.tls && !schemes.plaintext);
+            tls.is_some_and(|tls| tls.verifies_clients() && !tls.allows_plaintext())
+        };
+        let reach = |address: Option<SocketAddr>| match address {
+            Some(address) if !address.ip().is_loopback() => OpenTo::Network,
+            _ => OpenTo::ThisMachine,
+        };
+        let reached =
+            sockets.filter(|(_, schemes)| !needs_certificate(*schemes)).map(|(address, _)| reach(address)).max();
+        let allowed = if self.allow_anonymous == Some(true) { OpenTo::Network } else { OpenTo::ThisMachine };
+        AccessPolicy {
+            allows_anonymous: allowed == OpenTo::Network,
+            open_to: reached.map_or(OpenTo::Nobody, |reached| reached.min(allowed)),
+            is_undecided: self.allow_anonymous.is_none() && reached == Some(OpenTo::Network) && !self.require_auth,
+            setup_key: self.setup_secret.as_ref().map(SetupSecret::digest),
+            needs_member_add: self.etcd.member_add,
+        }
+    }
+
+    pub(super) fn protected_mode(&self) -> ProtectedMode {
+        let member = &self.node.member;
+        let urls = self.console_origins.iter().map(ToString::to_string).chain([member.client_url.clone()]);
+        let urls = urls.chain([&member.peer_addr, &self.client_addr].map(|address| format!("http://{address}")));
+        let host_names = urls.filter_map(|url| Some(url::Url::parse(&url).ok()?.domain()?.to_owned())).collect();
+        ProtectedMode { is_off: self.allow_anonymous == Some(true), host_names }
     }
 
     /// Makes a probe listener report on this member, once it is open.

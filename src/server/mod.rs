@@ -179,9 +179,12 @@ fn peer_transport(config: &MemberConfig, metrics: TransportMetrics) -> TcpTransp
         .with_socket_files(config.peers_use_socket_files)
 }
 
-/// The options that depend only on the configuration.
-fn node_options(config: &MemberConfig) -> NodeOptions {
+/// The options that depend on the configuration and the client sockets.
+fn node_options(config: &MemberConfig, clients: &Listeners) -> NodeOptions {
+    let access = config.access(clients.sockets());
     NodeOptions {
+        is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),
+        requires_auth: config.require_auth,
         peers_use_socket_files: config.peers_use_socket_files,
         tls: config.tls.clone(),
         audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
@@ -193,7 +196,8 @@ fn node_options(config: &MemberConfig) -> NodeOptions {
         search: config.search.clone(),
         counts_keys: config.etcd.metrics,
         follows_settings: config.etcd.member_updates,
-        security: config.security(),
+        security: config.security(&access),
+        access,
         watch_cache_bytes: config.watch_cache_bytes,
         backup_buffer_bytes: config.backup_buffer_bytes,
         ..NodeOptions::default()
@@ -224,6 +228,7 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
         audit: node.audit_log().cloned().zip(config.audit.as_ref().map(|audit| audit.rules.clone())),
         jwt: config.jwt.clone(),
         setup_secret: config.setup_secret.clone(),
+        protected_mode: config.protected_mode(),
         client_rate_max: config.client_rate_max,
         client_memory_bytes: config.client_memory_bytes,
         slow_request_threshold: config.slow_request_threshold,
@@ -310,12 +315,8 @@ impl Server {
         let rotation = config.encryption_key.clone().map(|source| unlock(&config.node.data_dir, source)).transpose()?;
         let (raft_thread, peers) = start_raft_thread(peers).map_err(|error| StartError::Raft(error.into()))?;
         let transport = Arc::new(transport.with_reserved_thread(raft_thread.id()));
-        let options = NodeOptions {
-            raft_runtime: Some(raft_thread.handle().clone()),
-            is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),
-            requires_auth: config.require_auth,
-            ..node_options(&config)
-        };
+        let options =
+            NodeOptions { raft_runtime: Some(raft_thread.handle().clone()), ..node_options(&config, &clients) };
         let node = Node::open_with(options, &config.node, transport)?;
         let api = front_end(&node, &config, &metrics);
         let configured = config.client_listen.first().map_or(config.client_addr, ToString::to_string);

@@ -1,5 +1,5 @@
-//! Admission of a request by its head: in-flight limit, authentication, setup secret, admin check and rate limit, in
-//! this order.
+//! Admission of a request by its head: in-flight limit, authentication, setup secret, protected mode, admin check and
+//! rate limit, in this order.
 //!
 //! This refuses early, before a body is read. It grants nothing: the body may take long, so each operation authorizes
 //! its caller again. While the node does not know whether authentication is enabled, only probes and monitoring
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::access::Authenticator;
 use super::context::Context;
-use super::{Caller, Credentials, Freshness, OverloadReason, Permit, ServiceError};
+use super::{Caller, Credentials, Freshness, OverloadReason, Permit, ProtectedMode, Sender, ServiceError, Untrusted};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Level, Principal};
@@ -33,6 +33,8 @@ pub(crate) enum RequestKind {
     Monitoring,
     /// Keys, watches, leases and locks.
     Data,
+    /// Reads whether authentication is enabled, and who the caller is.
+    AuthStatus,
     /// Reads the caller's own roles or tokens.
     AccountRead,
     /// Creates or revokes a token.
@@ -80,13 +82,14 @@ enum Client {
 pub(crate) struct Admitter {
     context: Arc<Context>,
     authenticator: Arc<Authenticator>,
+    protected_mode: ProtectedMode,
     /// The rate limiter, if a rate limit is set.
     rates: OnceLock<KeyedRateLimiter<Client>>,
 }
 
 impl Admitter {
-    pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> Self {
-        Self { context, authenticator, rates: OnceLock::new() }
+    pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>, protected_mode: ProtectedMode) -> Self {
+        Self { context, authenticator, protected_mode, rates: OnceLock::new() }
     }
 
     /// Limits each client to this many requests per second, and to a burst of as many.
@@ -101,8 +104,10 @@ impl Admitter {
         kind: RequestKind,
         caller: &mut Caller,
         credentials: Credentials,
+        sender: Sender<'_>,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
+        caller.is_untrusted = !self.protected_mode.trusts(sender);
         let admission = &self.context.admission;
         let has_leader = || self.context.node.has_leader();
         let permit = match kind.is_limited().then(|| admission.request_unless_waiting(has_leader)).transpose() {
@@ -119,7 +124,7 @@ impl Admitter {
                 }
                 self.context.check_may_bootstrap(caller)?;
             }
-            _ => self.identify(kind, caller, credentials, deadline).await?,
+            _ => self.identify(kind, caller, credentials, sender, deadline).await?,
         }
         if kind.is_limited() {
             self.check_rate_limit(caller)?;
@@ -133,12 +138,13 @@ impl Admitter {
         kind: RequestKind,
         caller: &mut Caller,
         credentials: Credentials,
+        sender: Sender<'_>,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
         // Monitors call etcd's `Status`, `MemberList` and `Alarm` with a certificate for which no user exists.
         caller.needs_no_account = kind == RequestKind::Monitoring && self.context.etcd.health_checks;
         caller.retries = false;
-        let permit = self.admit(kind, caller, credentials, deadline).await?;
+        let permit = self.admit(kind, caller, credentials, sender, deadline).await?;
         if kind != RequestKind::Probe && self.context.node.require_level(Level::CHECKED_APPLY).is_err() {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
         }
@@ -169,6 +175,7 @@ impl Admitter {
         kind: RequestKind,
         caller: &mut Caller,
         credentials: Credentials,
+        sender: Sender<'_>,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         if kind.requires_admin() && kind.is_audited() {
@@ -192,6 +199,29 @@ impl Admitter {
                 caller.principal = Principal::setup();
             }
             self.context.check_setup_secret(caller)?;
+        }
+        if caller.is_untrusted {
+            self.check_protected_mode(kind, caller, &credentials, sender)?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a caller that its connection does not vouch for, unless the request is open to all.
+    fn check_protected_mode(
+        &self,
+        kind: RequestKind,
+        caller: &mut Caller,
+        credentials: &Credentials,
+        sender: Sender<'_>,
+    ) -> Result<(), ServiceError> {
+        let node = &self.context.node;
+        let (_, id, _) = node.ids_and_term();
+        let refusal = Untrusted::of(sender, &node.member(id).client_url);
+        match refusal.filter(|_| !self.context.is_setup_secret(credentials)) {
+            None => caller.is_untrusted = false,
+            // Scrapers need these, and so does an operator who is about to enable authentication.
+            Some(Untrusted::Remote) if matches!(kind, RequestKind::Monitoring | RequestKind::AuthStatus) => {}
+            Some(refusal) => return Err(refusal.into()),
         }
         Ok(())
     }

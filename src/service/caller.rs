@@ -37,6 +37,8 @@ pub(crate) struct Caller {
     pub(super) session: Option<SessionUse>,
     /// Whether a verified certificate is enough, even if its user does not exist. It gives no permission.
     pub(super) needs_no_account: bool,
+    /// Whether protected mode keeps it from the data while authentication is disabled.
+    pub(super) is_untrusted: bool,
 }
 
 impl Caller {
@@ -48,11 +50,20 @@ impl Caller {
         retries: true,
         session: None,
         needs_no_account: false,
+        is_untrusted: false,
     };
 
     /// A caller that is not authenticated yet.
     pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self { principal: Principal::Anonymous, client, trail, retries: true, session: None, needs_no_account: false }
+        Self {
+            principal: Principal::Anonymous,
+            client,
+            trail,
+            retries: true,
+            session: None,
+            needs_no_account: false,
+            is_untrusted: false,
+        }
     }
 
     /// When the caller's credential expires, if it does.
@@ -80,7 +91,12 @@ impl Caller {
         if self.needs_no_account && self.principal.certificate_user().is_some() {
             return Ok(());
         }
-        if users.auth_enabled() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
+        match users.auth_enabled() {
+            true => users.check_credential(&self.principal, clock::wall()),
+            // A user's open stream would otherwise gain all permissions when authentication is disabled.
+            false if self.is_untrusted && self.user().is_some() => Err(Denial::NotSignedIn),
+            false => Ok(()),
+        }
     }
 
     /// An idempotency key qualified with the user, so that the keys of two users never collide. A client cannot forge

@@ -1,6 +1,6 @@
 //! [`ServiceError`]: the failures of all operations, which each front end maps to its own protocol.
 
-use super::{JwtRejection, OverloadReason};
+use super::{JwtRejection, OverloadReason, Untrusted};
 use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
 use crate::state::Denial;
 
@@ -25,6 +25,13 @@ pub(crate) enum ServiceError {
     AuthRequired,
     #[error("this node has --require-auth; restart all nodes without it before you disable authentication")]
     AuthCannotBeDisabled,
+    #[error(
+        "without authentication, {0} would refuse the clients on other machines (protected mode); nothing was changed. \
+         First restart them with --allow-anonymous, or with --allow-anonymous=false to serve only local clients"
+    )]
+    WouldLockOut(String),
+    #[error(transparent)]
+    Untrusted(#[from] Untrusted),
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]

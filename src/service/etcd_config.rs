@@ -40,6 +40,8 @@ pub struct EtcdConfig {
     pub member_updates: bool,
     /// `--etcd-strict-reconfig-check`: whether `MemberAdd` needs the reachable voters to be a quorum of one more voter.
     pub(crate) strict_reconfig_check: bool,
+    /// `--etcd-member-add`: whether a node with a new name joins only after `member add`.
+    pub(crate) member_add: bool,
     /// `--etcd-root-role`: whether adding the role `root` again fails, and the role can be deleted.
     pub(crate) root_role: bool,
     /// `--etcd-stale-permissions`: whether stale reads and snapshots are authorized without a quorum.

@@ -34,6 +34,7 @@ mod members;
 mod monitoring;
 mod overload;
 mod point_reads;
+mod protected_mode;
 mod quotas;
 mod redundancy;
 mod request;
@@ -75,6 +76,7 @@ pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
 pub(crate) use monitoring::SettingValues;
 pub(crate) use overload::{OverloadReason, Permit};
+pub(crate) use protected_mode::{ClientConnection, ProtectedMode, Sender, Trust, Untrusted};
 pub(crate) use quotas::SetQuota;
 pub(crate) use request::{Freshness, Request, Write};
 pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};
@@ -115,6 +117,7 @@ pub(crate) struct ServiceOptions {
     pub(crate) audit: Option<(AuditLog, Vec<Grant>)>,
     pub(crate) jwt: Option<JwtKeys>,
     pub(crate) setup_secret: Option<SetupSecret>,
+    pub(crate) protected_mode: ProtectedMode,
     pub(crate) client_rate_max: Option<u32>,
     /// The memory for connections, watches and leases, in bytes; `None` for the default.
     pub(crate) client_memory_bytes: Option<usize>,
@@ -159,7 +162,7 @@ impl Service {
         let watches = Arc::new(WatchService::new(context.clone()));
         let monitoring = Arc::new(MonitoringService::new(context.clone(), options.settings));
         let service = Self {
-            admitter: Admitter::new(context.clone(), authenticator.clone()),
+            admitter: Admitter::new(context.clone(), authenticator.clone(), options.protected_mode),
             audit: AuditService::new(context.clone()),
             timers: RequestTimers::new(context.clone()),
             leases: LeaseService::new(context.clone(), keys.clone()),

@@ -337,7 +337,7 @@ impl MonitoringService {
         if !users.auth_enabled() {
             // On a joining node, authentication may only seem disabled, because the node is still replaying old
             // entries.
-            let is_open = self.context.node.has_member_state();
+            let is_open = self.context.node.has_member_state() && !caller.is_untrusted;
             return Ok(if is_open { Visibility::All } else { Visibility::Limited { quotas: BTreeSet::new() } });
         }
         caller.check(&users)?;

@@ -37,6 +37,11 @@ impl SetupSecret {
         Ok(Self([Sha256::digest(unquoted).into(), Sha256::digest(&secret).into()]))
     }
 
+    /// The key with which a joining node proves that it has the secret.
+    pub(crate) const fn digest(&self) -> [u8; 32] {
+        self.0[0]
+    }
+
     pub(super) fn matches(&self, token: &str) -> bool {
         let digest = Sha256::digest(token);
         bool::from(digest.as_slice().ct_eq(&self.0[0]) | digest.as_slice().ct_eq(&self.0[1]))

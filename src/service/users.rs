@@ -222,6 +222,13 @@ impl UserService {
             self.context.check_admin(&request.caller)?;
             return Err(ServiceError::AuthCannotBeDisabled);
         }
+        self.context.authorize_change(&request.caller, request.deadline).await?;
+        if self.context.node.users().auth_enabled() {
+            let members = Box::pin(self.context.node.members_that_would_lock_out(request.deadline)).await;
+            if !members.is_empty() {
+                return Err(ServiceError::WouldLockOut(members.join(", ")));
+            }
+        }
         self.change_users(&request.caller, UserChange::TurnOff, request.deadline).await?;
         Ok(account_in(&self.context.node.users(), &request.caller))
     }

@@ -153,6 +153,16 @@ impl NodeTls {
         self.0.settings.secures_peers()
     }
 
+    /// Whether every TLS client needs a certificate.
+    pub(crate) fn verifies_clients(&self) -> bool {
+        self.0.settings.client_ca.is_some()
+    }
+
+    /// Whether every TLS connection to the peer port needs a certificate from the members' CA.
+    pub(crate) fn verifies_members(&self) -> bool {
+        self.0.settings.identity() != PeerIdentity::None
+    }
+
     /// Whether members are identified by the names in their certificates.
     pub(crate) fn knows_names(&self) -> bool {
         self.0.settings.identity() == PeerIdentity::Name

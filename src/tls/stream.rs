@@ -41,6 +41,11 @@ impl Stream {
         matches!(self, Self::Tls(_))
     }
 
+    /// Whether the other side has sent a certificate. A listener asks for one only if it verifies it.
+    pub(crate) fn has_peer_certificate(&self) -> bool {
+        matches!(self, Self::Tls(stream) if stream.get_ref().1.peer_certificates().is_some())
+    }
+
     /// Whether there are decrypted bytes that have not been read yet.
     pub fn has_decrypted(&mut self) -> bool {
         let Self::Tls(stream) = self else { return false };

@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 use super::frames::FramedConnection;
 use super::handshake::{self, HandshakeRejection, SUPPORTED_VERSIONS};
 use super::metrics::TransportMetrics;
-use super::{Channel, FRAME_BYTES_MAX, PeerHandler};
+use super::{Channel, FRAME_BYTES_MAX, PeerCaller, PeerHandler};
 use crate::host::files::ConnectionKind;
 use crate::net::{Accepted, ConnectionSlots, Limiter, Listeners};
 use crate::tls::{NodeTls, describe};
@@ -132,6 +132,7 @@ struct ListenerContext {
 impl ListenerContext {
     /// Spawns a task for a connection, if a slot is free.
     fn admit(self: &Arc<Self>, accepted: Accepted, tracker: &TaskTracker) {
+        let is_local = accepted.is_local();
         let Accepted { stream, from, uses_tls, .. } = accepted;
         let Ok(slot) = self.slots.take(from.ip()) else {
             self.metrics.connection_refused(HandshakeRejection::Busy.name());
@@ -145,7 +146,7 @@ impl ListenerContext {
         let guards = (slot, self.metrics.connection_opened());
         tracker.spawn(async move {
             let _guards = guards;
-            if let Err(end) = context.serve_connection(stream, uses_tls).await {
+            if let Err(end) = context.serve_connection(stream, uses_tls, is_local).await {
                 if let Some(reason) = end.counted_as() {
                     context.metrics.connection_refused(reason);
                 }
@@ -155,10 +156,10 @@ impl ListenerContext {
     }
 
     /// Serves one connection from its handshake to its end.
-    async fn serve_connection(&self, stream: TcpStream, uses_tls: bool) -> Result<(), CloseReason> {
+    async fn serve_connection(&self, stream: TcpStream, uses_tls: bool, is_local: bool) -> Result<(), CloseReason> {
         // These futures last for the whole connection, so that a request only polls them and registers no new waiter.
         let mut stopping = pin!(self.shutdown.cancelled());
-        let greeting = Box::pin(self.accept_handshake(stream, uses_tls));
+        let greeting = Box::pin(self.accept_handshake(stream, uses_tls, is_local));
         let (mut frames, caller, channel) = tokio::select! {
             biased;
             () = &mut stopping => return Ok(()),
@@ -179,11 +180,8 @@ impl ListenerContext {
             let Some(request) = request else { return Ok(()) };
             self.metrics.listener_received.inc_by(request.len() as u64);
             let answered = async {
-                let answer = match &caller {
-                    Some(caller) => self.handler.handle_of(caller, channel, request),
-                    None => self.handler.handle(channel, request),
-                };
-                let answer = answer.await.ok_or(CloseReason::NotUnderstood)?;
+                let answer =
+                    self.handler.handle_of(&caller, channel, request).await.ok_or(CloseReason::NotUnderstood)?;
                 if answer.len() > FRAME_BYTES_MAX {
                     warn!(channel = channel.name(), bytes = answer.len(), "a response is over the frame limit");
                     return Err(CloseReason::AnswerTooLarge);
@@ -207,9 +205,10 @@ impl ListenerContext {
         &self,
         stream: TcpStream,
         uses_tls: bool,
-    ) -> Result<(FramedConnection, Option<String>, Channel), CloseReason> {
+        is_local: bool,
+    ) -> Result<(FramedConnection, PeerCaller, Channel), CloseReason> {
         let tls = self.tls.as_ref().filter(|_| uses_tls);
-        let (stream, caller) = match tls {
+        let (stream, name) = match tls {
             Some(tls) => tls.accept_member(stream).await.map_err(CloseReason::of_tls_handshake)?,
             None => (stream.into(), None),
         };
@@ -218,9 +217,10 @@ impl ListenerContext {
             Some(tls) => (!tls.allows_caller_address(&stream).await).then_some(HandshakeRejection::Address),
             None => None,
         };
+        let has_certificate = stream.has_peer_certificate() && tls.is_some_and(NodeTls::verifies_members);
         let mut frames = FramedConnection::new(stream)?.with_memory_limit(self.memory_limiter.clone());
         let channel = self.read_hello(&mut frames, refusal).await?;
-        Ok((frames, caller, channel))
+        Ok((frames, PeerCaller { name, has_certificate, is_local }, channel))
     }
 
     async fn read_hello(

@@ -238,14 +238,30 @@ pub trait Transport: Send + Sync + 'static {
     fn close_misdirected(&self, _is_misdirected: fn(&[u8]) -> bool) {}
 }
 
+/// What a connection proves about its caller.
+#[derive(Debug, Clone)]
+pub struct PeerCaller {
+    /// The member name in its certificate, if members are identified by name.
+    pub(crate) name: Option<String>,
+    /// Whether it has a certificate from the members' CA.
+    pub(crate) has_certificate: bool,
+    /// Whether it is on this machine.
+    pub(crate) is_local: bool,
+}
+
+impl PeerCaller {
+    /// A caller in this process.
+    pub(crate) const LOCAL: Self = Self { name: None, has_certificate: false, is_local: true };
+}
+
 /// Answers calls of other members.
 pub trait PeerHandler: Send + Sync + 'static {
     /// Handles one request. The requests of one connection are handled sequentially. Return `None` for a request that
     /// is not part of the protocol, which closes the connection without a response.
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 
-    /// Like [`Self::handle`], with the member name from the caller's certificate.
-    fn handle_of(&self, _caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+    /// Like [`Self::handle`], for a caller on a connection.
+    fn handle_of(&self, _caller: &PeerCaller, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         self.handle(channel, request)
     }
 }

@@ -4,13 +4,14 @@
 //! A member is stored as a byte string of consecutive postcard fields:
 //!
 //! ```text
-//! length | name | peer_addr | client_url | zone | priority (1) | wish
+//! length | name | peer_addr | client_url | zone | priority (1) | wish | former, unless it is empty
 //! ```
 //!
 //! Missing trailing fields get their defaults, and unknown trailing bytes are ignored, so that a later version can add
 //! fields. The earlier format, [`MemberV1`], has no length, priority or wish.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::de::Error as _;
@@ -34,6 +35,17 @@ pub struct Member {
     pub priority: u8,
     /// The pending change of its role.
     pub wish: DesiredRole,
+    /// The cluster's former members. One entry of the membership carries them all.
+    #[doc(hidden)]
+    pub former: Arc<[FormerMember]>,
+}
+
+/// A node that has left the cluster, or was left out by a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerMember {
+    pub(crate) name: String,
+    /// The peer address at which it may return. `None` if an operator has removed it, which bars its name.
+    pub(crate) returns_at: Option<String>,
 }
 
 /// The beginning of the placeholder name of an unstarted member. No [`Name`](super::Name) has a parenthesis.
@@ -81,9 +93,11 @@ impl fmt::Display for Member {
 
 impl Serialize for Member {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { name, peer_addr, client_url, zone, priority, wish } = self;
+        let Self { name, peer_addr, client_url, zone, priority, wish, former } = self;
         let fields = (name, peer_addr, client_url, zone, priority, wish);
-        serializer.serialize_bytes(&postcard::to_stdvec(&fields).map_err(S::Error::custom)?)
+        let bytes =
+            if former.is_empty() { postcard::to_stdvec(&fields) } else { postcard::to_stdvec(&(fields, former)) };
+        serializer.serialize_bytes(&bytes.map_err(S::Error::custom)?)
     }
 }
 
@@ -103,6 +117,7 @@ fn read(bytes: &[u8]) -> Result<Member, postcard::Error> {
         zone: field(rest)?,
         priority: field(rest)?,
         wish: field(rest)?,
+        former: field(rest)?,
     })
 }
 
@@ -146,6 +161,7 @@ mod tests {
             zone: "dc2".into(),
             priority: 10,
             wish: DesiredRole::Vote { replaces: Some(NodeId::new(3)) },
+            former: [FormerMember { name: "n9".into(), returns_at: None }].into(),
         }
     }
 
@@ -164,9 +180,9 @@ mod tests {
         let sealed = |fields: &[u8]| postcard::to_stdvec(&Bytes::copy_from_slice(fields)).unwrap();
         let later = [&fields[..], b"more"].concat();
         assert_eq!(postcard::from_bytes(&sealed(&later)), Ok(member()));
-        // `priority` takes one byte, and this `wish` three.
-        let earlier = &fields[..fields.len() - 4];
-        let expected = Member { priority: 0, wish: DesiredRole::Stay, ..member() };
+        // `priority` takes one byte, this `wish` three, and this `former` five.
+        let earlier = &fields[..fields.len() - 9];
+        let expected = Member { priority: 0, wish: DesiredRole::Stay, former: Arc::default(), ..member() };
         assert_eq!(postcard::from_bytes(&sealed(earlier)), Ok(expected));
         assert!(postcard::from_bytes::<Member>(&sealed(&fields[..fields.len() - 1])).is_err(), "cut within a field");
     }

@@ -8,6 +8,7 @@ mod alarms;
 pub(crate) mod build;
 pub(crate) mod escape;
 pub(crate) mod fencing;
+mod former_member;
 mod ids;
 mod key;
 pub mod limits;
@@ -28,9 +29,9 @@ pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeI
 pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};
 pub(crate) use listen_url::ListenAddress;
 pub use listen_url::ListenUrl;
-#[doc(hidden)]
-pub use member::MemberV1;
 pub use member::{DesiredRole, Member};
+#[doc(hidden)]
+pub use member::{FormerMember, MemberV1};
 #[doc(hidden)]
 pub use prefixes::prefixes_of;
 #[doc(hidden)]

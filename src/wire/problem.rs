@@ -88,9 +88,9 @@ codes! {
     PermissionDenied = "permission_denied" {
         title: "permission denied",
         cause: "no role of the user has the required permission; or the request comes from a web page other \
-            than the console, or addresses `quorate dev` by a non-local host name",
-        advice: "ask for the permission that `detail` names; set `--console-origin` if the console is behind a proxy; use 127.0.0.1 or \
-            localhost for `quorate dev`"
+            than the console; or protected mode refuses an anonymous client on another machine, or an unknown host name",
+        advice: "ask for the permission that `detail` names; set `--console-origin` if the node is behind a proxy; enable \
+            authentication, or set `--allow-anonymous`"
     }
     Unauthenticated = "unauthenticated" {
         title: "authentication required",
@@ -274,6 +274,8 @@ pub(crate) enum Reason {
     FormatLevelTooLow,
     /// The response is too large to be stored for an idempotency key.
     StoredResponseTooLarge,
+    /// Authentication is disabled, and the node does not serve this anonymous client.
+    ProtectedMode,
     /// A reason from a newer server.
     #[serde(other)]
     Unknown,
@@ -290,8 +292,8 @@ pub(crate) struct ProblemBody {
 
 /// A problem document: `application/problem+json`, RFC 9457.
 ///
-/// Some documents also have the field `reason`, which refines `code`: `format_level_too_low` or
-/// `stored_response_too_large`.
+/// Some documents also have the field `reason`, which refines `code`: `format_level_too_low`,
+/// `stored_response_too_large` or `protected_mode`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// Names the kind of problem: `urn:quorate:problem:<code>`.

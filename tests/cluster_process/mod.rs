@@ -4,6 +4,8 @@
 //! on every node, rejected ones are on none, state hashes agree, and recorded histories are linearizable.
 
 mod access;
+#[cfg(target_os = "linux")]
+mod admission;
 mod alarms;
 mod any_data;
 mod archive;
@@ -62,6 +64,8 @@ mod partitions;
 mod peers;
 mod probes;
 mod process;
+#[cfg(target_os = "linux")]
+mod protected_mode;
 mod rebuilding;
 mod recorder;
 mod recovering;

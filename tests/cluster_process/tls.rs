@@ -600,3 +600,26 @@ async fn with_etcds_passwords_a_root_with_a_certificate_deletes_the_last_adminis
     let delete = async |at: usize| gateway(&cluster.nodes[at], "auth/user/delete", r#"{"name":"ops"}"#).await;
     assert_eq!((delete(1).await, delete(0).await), (400, 200));
 }
+
+#[cfg(target_os = "linux")]
+#[apply(concurrent_test!)]
+async fn a_certificate_admits_a_new_node_but_not_a_removed_one() {
+    use crate::cluster_process::admission::{run, start_refused, wipe};
+    use crate::cluster_process::operator::quorate;
+    let ca = TestCa::new();
+    let mut cluster = ca.cluster().await;
+    let trust = format!("--cacert {}", ca.dir.path().join("ca.crt").display());
+    let root = quorate(&cluster.nodes[0], "", &format!("auth enable {trust}")).unwrap();
+    ca.issue("n4", 10);
+    let mut later = cluster.later("n4", &[]);
+    later.settings.flags = [ca.flags("n4"), vec![format!("--join={}", cluster.nodes[1].peer_addr)]].concat();
+    later.start();
+    later.ready().await;
+
+    // The first member's entry carries the list of former members.
+    run(&later, &root, &format!("member remove n1 {trust}")).await;
+    wipe(&mut cluster.nodes[0]);
+    let command = start_refused(&mut cluster.nodes[0], "an operator has removed this name").await;
+    run(&later, &root, &format!("{command} {trust}")).await;
+    cluster.nodes[0].ready().await;
+}

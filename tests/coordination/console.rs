@@ -70,13 +70,6 @@ async fn only_the_consoles_own_origin_may_write() {
 }
 
 #[apply(current_thread_test!)]
-async fn a_development_cluster_rejects_console_requests_with_a_non_local_host_header() {
-    let node = support::single_node_with(|api| api.local_hosts_only = true).await;
-    let url = format!("{}/console/", node.url.trim_end_matches('/'));
-    assert_eq!(send(Method::GET, url, &[("host", "evil.example")]).await.status(), 403);
-}
-
-#[apply(current_thread_test!)]
 async fn console_requests_get_no_auth_challenge_that_opens_the_browsers_password_dialog() {
     let (node, ..) = crate::coordination::users::node_with_auth().await;
     let url = format!("{}/v1/auth/users", node.url.trim_end_matches('/'));

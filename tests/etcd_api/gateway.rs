@@ -86,7 +86,7 @@ async fn base64_may_have_line_breaks() {
 
 #[apply(current_thread_test!)]
 async fn a_bad_request_gets_the_error_of_etcd_and_changes_nothing() {
-    let node = support::single_node_with(|api| api.local_hosts_only = true).await;
+    let node = support::single_node().await;
     let (http, put) = (Http::new(&node.url), r#"{"key":"YQ=="}"#);
     assert_eq!(call(&http, "/v3/kv/put", &[], put).await, (200, json!({})));
     let large = |bytes: usize| json!({"key": "YQ==", "value": "eHh4".repeat(bytes / 3)}).to_string();

@@ -3,6 +3,7 @@
 //! `cargo test sim::` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
 //! variables. docs/internals/testing.md lists what the simulation does not cover.
 
+mod admission;
 mod bad_days;
 mod calls;
 mod clients;

@@ -16,6 +16,7 @@ use quorate::types::{NodeId, Revision};
 use rand::rngs::SmallRng;
 use tempfile::TempDir;
 
+use crate::sim::admission::Admission;
 use crate::sim::calls::Client;
 use crate::sim::clients::{Ends, LEASE_MS};
 use crate::sim::corruption::Corruption;
@@ -176,6 +177,7 @@ pub(crate) struct World {
     pub(crate) standby: Option<Standby>,
     /// Whether each machine's node is a member or is joining.
     pub(crate) members: Vec<bool>,
+    pub(crate) admissions: [Admission; MACHINES],
     pub(crate) crashes: u64,
     /// The faults that took effect, and all faults.
     pub(crate) struck: (u64, u64),
@@ -277,6 +279,7 @@ impl World {
             lost: None,
             was_damaged: false,
             members: (0..MACHINES).map(|place| place < founders).collect(),
+            admissions: Default::default(),
             crashes: 0,
             struck: (0, 0),
             clients,
@@ -569,11 +572,13 @@ impl World {
             self.checks.removed(place, &status)?;
             self.trace.log(self.now, format!("machine {place} knows that it was removed"));
             self.members[place] = false;
+            self.note_removal(place, &status);
             self.crash(place, Crash::Kill, None)?;
             self.machines[place].wipe(self.now);
             self.checks.wiped(place);
             return Ok(());
         }
+        self.admit(place, &status)?;
         // Until the start has finished, Raft's metrics still have their initial values.
         let started = matches!(self.machines[place].started(), Some(Ok(())));
         // A member without its state has applied nothing, although it has a snapshot.

@@ -1,7 +1,7 @@
 //! Compares the library's public names with `public-api.txt`, so that they change only on purpose.
 //!
 //! The list has every public path, and the fields, variants and methods of every public type. It has no signatures,
-//! trait implementations or generated code; `scripts/check-compat` compiles programs of the releases against those.
+//! trait implementations or generated code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -24,7 +24,8 @@ const PATH_PREFIX: &str = "/v1/cluster/members/";
 /// Add a member
 ///
 /// The node must already be running, with an empty directory and `--join`. The leader connects to it before changing
-/// anything, and adds it as a learner. A new voter is promoted automatically once it has caught up.
+/// anything, and adds it as a learner. A new voter is promoted automatically once it has caught up. If all voters
+/// encrypt their data, a node without a key needs `force`.
 #[utoipa::path(post, path = "/v1/cluster/members", tag = "cluster", params(
     ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
     ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
@@ -98,7 +99,8 @@ pub(in crate::api) async fn patch_member(api: &Api, call: &mut Call, body: Body)
 
 /// Remove a member
 ///
-/// The member is demoted, notified and then removed. Its id is never reused. To rejoin, it needs an empty directory.
+/// The member is demoted, notified and then removed. Its id is never reused. To join again, it needs an empty directory,
+/// and must be added.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
     ("dry_run" = Option<bool>, Query, description = "only report what would happen"),

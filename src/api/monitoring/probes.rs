@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::ops;
-use crate::api::config::ApiConfig;
 use crate::api::context::Api;
 use crate::api::request::call::Call;
 use crate::api::request::guard;
@@ -95,7 +94,7 @@ impl ProbeFrontEnd {
     }
 
     async fn handle(&self, head: Parts) -> Result<Response, Failure> {
-        guard::check(&head, &ApiConfig::default(), &AllowedOrigins::default())?;
+        guard::check(&head, &AllowedOrigins::default())?;
         let route = ROUTES.into_iter().find(|route| route.template() == head.uri.path()).ok_or(HttpError::NotAProbe)?;
         if !matches!(head.method, Method::GET | Method::HEAD) {
             return Err(HttpError::MethodNotAllowed { method: head.method, allowed: METHODS }.into());

@@ -233,6 +233,10 @@ impl Call {
         if let Some(id) = &self.request_id {
             headers.insert(REQUEST_ID, id.clone());
         }
+        if self.head.method == Method::GET {
+            // Otherwise a browser runs a value that a foreign page loads as a script.
+            headers.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
+        }
         if is_unauthenticated {
             let is_from_page = self.head.headers.contains_key("x-requested-with");
             headers.insert(header::WWW_AUTHENTICATE, if is_from_page { BEARER_CHALLENGE } else { CHALLENGE });

@@ -1,16 +1,16 @@
 //! Checks that apply to every request, whatever its route.
 //!
-//! Requests from web pages other than the console are rejected, so a page cannot make a browser write. Encoded bodies
-//! are rejected, not stored as they are. So is a precondition that the route would not evaluate.
+//! Requests from web pages other than the console are rejected, so a page cannot make a browser write, or embed a
+//! value. Encoded bodies are rejected, not stored as they are. So is a precondition that the route would not evaluate.
 
-use http::header::{self, HeaderMap, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Version};
 
 use super::origin::AllowedOrigins;
 use super::precondition;
 use super::query::shown;
-use crate::api::config::{ApiConfig, HEAD_BYTES_MAX, HEADERS_MAX};
+use crate::api::config::{HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::api::response::problem::{Failure, HttpError};
 use crate::wire::Invalid;
 
@@ -18,17 +18,20 @@ use crate::wire::Invalid;
 ///
 /// # Errors
 /// The first check that fails.
-pub(in crate::api) fn check(head: &Parts, config: &ApiConfig, origins: &AllowedOrigins) -> Result<(), Failure> {
+pub(in crate::api) fn check(head: &Parts, origins: &AllowedOrigins) -> Result<(), Failure> {
     let headers = &head.headers;
     let path_bytes = head.uri.path().len() + head.uri.query().map_or(0, str::len);
     let head_bytes = headers.iter().fold(path_bytes, |sum, (name, value)| sum + name.as_str().len() + value.len());
     if headers.len() > HEADERS_MAX || head_bytes > HEAD_BYTES_MAX {
         return Err(HttpError::HeadersTooLarge { headers: HEADERS_MAX, bytes: HEAD_BYTES_MAX }.into());
     }
-    let host = check_host(head, config)?;
+    let host = check_host(head)?;
     let is_foreign = |origin: &&HeaderValue| !origins.allows(origin.as_bytes(), host, head);
     if let Some(origin) = headers.get_all(header::ORIGIN).iter().find(is_foreign) {
         return Err(HttpError::FromBrowser { origin: shown(origin.as_bytes()) }.into());
+    }
+    if is_embedded_by_other_site(headers) {
+        return Err(HttpError::Embedded.into());
     }
     precondition::check_supported(head)?;
     check_codings(&head.method, headers)
@@ -36,30 +39,27 @@ pub(in crate::api) fn check(head: &Parts, config: &ApiConfig, origins: &AllowedO
 
 /// Returns the host. HTTP/1.1 requires exactly one `Host` (RFC 9112 §3.2). HTTP/2 uses `:authority`, which hyper puts
 /// into the URI; an additional `Host` must equal it (RFC 9113 §8.3.1).
-fn check_host<'a>(head: &'a Parts, config: &ApiConfig) -> Result<&'a [u8], Failure> {
+fn check_host(head: &Parts) -> Result<&[u8], Failure> {
     let mut hosts = head.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
     let authority = head.uri.authority().filter(|_| head.version == Version::HTTP_2);
     let authority = authority.map(|authority| authority.as_str().as_bytes());
-    let host = match authority.or_else(|| hosts.next()) {
-        Some(host) if hosts.all(|other| authority == Some(other)) => host,
-        None if head.version < Version::HTTP_11 => return Ok(&[]),
-        _ => return Err(Invalid::request("the request needs exactly one Host header").into()),
-    };
-    if config.local_hosts_only && !is_local(host) {
-        return Err(HttpError::ForeignHost { host: shown(host) }.into());
+    match authority.or_else(|| hosts.next()) {
+        Some(host) if hosts.all(|other| authority == Some(other)) => Ok(host),
+        None if head.version < Version::HTTP_11 => Ok(&[]),
+        _ => Err(Invalid::request("the request needs exactly one Host header").into()),
     }
-    Ok(host)
 }
 
-/// Whether a host is an IP address, or a name without a dot such as `localhost`. An attacker's DNS server cannot rebind
-/// those.
-fn is_local(host: &[u8]) -> bool {
-    let Some(text) = std::str::from_utf8(host).ok().filter(|text| text.is_ascii()) else { return false };
-    if let Some(bracketed) = text.strip_prefix('[') {
-        return bracketed.split(']').next().is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
-    }
-    let name = text.rsplit_once(':').map_or(text, |(name, _)| name);
-    (!name.is_empty() && !name.contains('.')) || name.parse::<std::net::Ipv4Addr>().is_ok()
+/// Whether a browser loads the response into a foreign page, as a script, an image or a frame. Such a request has no
+/// `Origin`. A link that opens in its own window is allowed.
+fn is_embedded_by_other_site(headers: &HeaderMap) -> bool {
+    const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+    const DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
+    const MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
+    let is = |name, value: &str| headers.get(name).is_some_and(|found| found == value);
+    headers.get(SITE).is_some_and(|site| site == "cross-site" || site == "same-site")
+        && !is(MODE, "cors")
+        && !is(DESTINATION, "document")
 }
 
 /// Rejects encoded, multipart and partial bodies. A body is stored verbatim, so readers would get the encoded bytes
@@ -98,29 +98,24 @@ fn check_codings(method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
-    fn checked(method: &str, headers: &[(&str, &str)], config: &ApiConfig) -> Result<(), (u16, String)> {
+    fn checked(method: &str, headers: &[(&str, &str)]) -> Result<(), (u16, String)> {
         let mut request = http::Request::builder().method(method).uri("/v1/kv/k");
         for (name, value) in headers {
             request = request.header(*name, value.as_bytes());
         }
         let (head, ()) = request.body(()).unwrap().into_parts();
-        check(&head, config, &AllowedOrigins::default())
+        check(&head, &AllowedOrigins::default())
             .map_err(|failure| (failure.class().status.as_u16(), failure.to_string()))
     }
 
     #[test]
     fn plain_requests_pass_and_ambiguous_hosts_or_encoded_bodies_are_rejected() {
-        let config = ApiConfig::default();
         let host = ("host", "db.example:7480");
-        assert_eq!(checked("PUT", &[host, ("content-encoding", "identity")], &config), Ok(()));
-        assert_eq!(checked("PUT", &[host, ("transfer-encoding", "Chunked")], &config), Ok(()));
-        assert_eq!(
-            checked("GET", &[host, ("content-encoding", "gzip")], &config),
-            Ok(()),
-            "a GET has no body to decode"
-        );
+        assert_eq!(checked("PUT", &[host, ("content-encoding", "identity")]), Ok(()));
+        assert_eq!(checked("PUT", &[host, ("transfer-encoding", "Chunked")]), Ok(()));
+        assert_eq!(checked("GET", &[host, ("content-encoding", "gzip")]), Ok(()), "a GET has no body to decode");
         for kind in ["application/x-www-form-urlencoded", "multipart/mixed; boundary=x", "multipart"] {
-            assert_eq!(checked("PUT", &[host, ("content-type", kind)], &config), Ok(()), "{kind} is an ordinary value");
+            assert_eq!(checked("PUT", &[host, ("content-type", kind)]), Ok(()), "{kind} is an ordinary value");
         }
         for headers in [
             &[][..],
@@ -131,24 +126,22 @@ mod tests {
             &[host, ("content-range", "bytes 0-1/2")],
             &[host, ("content-type", "Multipart/Form-Data; boundary=x")],
         ] {
-            assert_eq!(checked("PUT", headers, &config).unwrap_err().0, 400, "{headers:?}");
+            assert_eq!(checked("PUT", headers).unwrap_err().0, 400, "{headers:?}");
         }
     }
 
     #[test]
     fn on_http_2_the_authority_is_the_host() {
-        let config = ApiConfig { local_hosts_only: true, ..ApiConfig::default() };
         let status = |uri: &str, hosts: &[&str]| {
             let request = http::Request::builder().version(Version::HTTP_2).uri(uri);
             let request = hosts.iter().fold(request, |request, host| request.header("host", *host));
-            check(&request.body(()).unwrap().into_parts().0, &config, &AllowedOrigins::default())
+            check(&request.body(()).unwrap().into_parts().0, &AllowedOrigins::default())
                 .err()
                 .map(|failure| failure.class().status.as_u16())
         };
         assert_eq!(status("http://localhost:7480/v1/kv/k", &[]), None);
         assert_eq!(status("http://localhost:7480/v1/kv/k", &["localhost:7480"]), None);
         assert_eq!(status("/v1/kv/k", &["localhost:7480"]), None);
-        assert_eq!(status("http://evil.example/v1/kv/k", &[]), Some(403));
         assert_eq!(status("http://localhost:7480/v1/kv/k", &["evil.example"]), Some(400));
         assert_eq!(status("/v1/kv/k", &[]), Some(400));
     }
@@ -157,7 +150,7 @@ mod tests {
     fn a_foreign_origin_is_rejected_and_named() {
         for origin in ["http://evil.example", "null", "http://127.0.0.1:7481"] {
             for method in ["GET", "POST"] {
-                let refused = checked(method, &[("host", "127.0.0.1:7480"), ("origin", origin)], &ApiConfig::default());
+                let refused = checked(method, &[("host", "127.0.0.1:7480"), ("origin", origin)]);
                 let (status, detail) = refused.unwrap_err();
                 assert!(status == 403 && detail.contains(origin), "{status} {detail}");
             }
@@ -165,13 +158,22 @@ mod tests {
     }
 
     #[test]
-    fn a_development_cluster_rejects_host_names_that_allow_dns_rebinding() {
-        let config = ApiConfig { local_hosts_only: true, ..ApiConfig::default() };
-        for host in ["127.0.0.1:7480", "127.0.0.1", "localhost:7480", "LOCALHOST", "[::1]:7480", "devbox:7480"] {
-            assert_eq!(checked("GET", &[("host", host)], &config), Ok(()), "{host}");
-        }
-        for host in ["evil.example:7480", "localhost.evil.example", "127.0.0.1.evil.example", "[evil]", "", "ü"] {
-            assert_eq!(checked("GET", &[("host", host)], &config).unwrap_err().0, 403, "{host}");
+    fn another_site_can_link_to_the_api_but_not_embed_it() {
+        for (site, mode, destination, is_allowed) in [
+            ("cross-site", "no-cors", "script", false),
+            ("same-site", "no-cors", "image", false),
+            ("cross-site", "navigate", "iframe", false),
+            ("cross-site", "navigate", "document", true),
+            ("same-site", "cors", "empty", true),
+            ("same-origin", "no-cors", "script", true),
+        ] {
+            let headers = [
+                ("host", "localhost"),
+                ("sec-fetch-site", site),
+                ("sec-fetch-mode", mode),
+                ("sec-fetch-dest", destination),
+            ];
+            assert_eq!(checked("GET", &headers).is_ok(), is_allowed, "{headers:?}");
         }
     }
 }

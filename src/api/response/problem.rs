@@ -67,8 +67,8 @@ pub(crate) enum HttpError {
     FromBrowser { origin: String },
     #[error("this port requires TLS: use https:// instead of http://")]
     NotEncrypted,
-    #[error("a development cluster does not accept the host name {host}; use 127.0.0.1 or localhost")]
-    ForeignHost { host: String },
+    #[error("web pages of other sites are not allowed to embed the responses of this API")]
+    Embedded,
     #[error(
         "this is not an HTTP/1.1 request: its first line or a header is malformed; encode bytes other than plain \
             ASCII as %XX"
@@ -311,7 +311,12 @@ fn of_service(error: &ServiceError) -> Class {
             Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER)
         }
         ServiceError::Internal(_) => failed(),
-        ServiceError::AuthCannotBeDisabled => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+        ServiceError::AuthCannotBeDisabled | ServiceError::WouldLockOut(_) => {
+            Class::refused(StatusCode::CONFLICT, Code::Conflict)
+        }
+        ServiceError::Untrusted(_) => {
+            Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied).because(Reason::ProtectedMode)
+        }
         ServiceError::SetupSecretRequired | ServiceError::Jwt(_) => of_denial(&Denial::NotSignedIn),
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),
@@ -341,7 +346,7 @@ fn of_http(error: &HttpError) -> Class {
         HttpError::HeadersTooLarge { .. } => {
             Class::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::BadRequest)
         }
-        HttpError::FromBrowser { .. } | HttpError::ForeignHost { .. } => {
+        HttpError::FromBrowser { .. } | HttpError::Embedded => {
             Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied)
         }
         HttpError::UriTooLong { .. } => Class::refused(StatusCode::URI_TOO_LONG, Code::BadRequest),

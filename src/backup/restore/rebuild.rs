@@ -1,13 +1,15 @@
 //! Rebuilds the state at a restore point: loads a snapshot and applies the later entries as the members did.
 //!
 //! Uses no clock, network or cluster. The state is compared with every hash in the archive. An entry with several
-//! commands is applied only up to the restore point. Not reaching the point is an error. Membership entries are
-//! skipped, because they describe the old cluster. `stage` supplies the files.
+//! commands is applied only up to the restore point. Not reaching the point is an error. The state keeps the
+//! old cluster's last membership, which says who may join the new one. `stage` supplies the files.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
+
+use bytes::Bytes;
 
 use super::mismatches::HashMismatches;
 use super::plan::RestorePoint;
@@ -325,7 +327,8 @@ enum Flow {
 
 /// A [`Step`] whose commands are decoded.
 enum DecodedStep {
-    Entry(LogPosition, Vec<Command>, usize),
+    /// The position, the commands, their size, and the membership that the entry sets.
+    Entry(LogPosition, Vec<Command>, usize, Option<Bytes>),
     Mark(LogPosition, StateMark),
     Before(LogIndex),
 }
@@ -343,7 +346,8 @@ fn decoded(step: Step) -> Result<DecodedStep, RebuildError> {
             (batch.commands().map_err(|source| RebuildError::Commands { index, source })?, batch.len())
         }
     };
-    Ok(DecodedStep::Entry(entry.position, commands, bytes))
+    let membership = if let LogContent::Membership(membership) = entry.content { Some(membership) } else { None };
+    Ok(DecodedStep::Entry(entry.position, commands, bytes, membership))
 }
 
 /// The progress of a replay towards its restore point.
@@ -383,7 +387,7 @@ impl Replay {
                 self.before = index;
                 Ok(Flow::Continue)
             }
-            DecodedStep::Entry(position, commands, bytes) => {
+            DecodedStep::Entry(position, commands, bytes, membership) => {
                 let last = machine.applied().position.unwrap_or_default();
                 if position.index != last.index.next() || position < last {
                     return Err(RebuildError::Unrelated { last, found: position });
@@ -392,7 +396,11 @@ impl Replay {
                     return Ok(Flow::Stop);
                 }
                 seen(bytes);
-                self.apply(machine, position, &commands, apply_entry)
+                let flow = self.apply(machine, position, &commands, apply_entry)?;
+                if let Some(membership) = membership.filter(|_| machine.applied().position == Some(position)) {
+                    machine.apply_membership(position, membership);
+                }
+                Ok(flow)
             }
         }
     }

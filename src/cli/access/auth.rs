@@ -28,8 +28,8 @@ use crate::wire::{
 
 /// Manage authentication and RBAC: users, roles and tokens
 ///
-/// Until 'auth enable', anyone who reaches a node can do everything. After it, requests need a token. Give it in the
-/// variable QUORATE_TOKEN, or in a file with --token-file.
+/// Until 'auth enable', a node serves only its own machine, unless it has --allow-anonymous. After it, requests need a
+/// token. Give it in the variable QUORATE_TOKEN, or in a file with --token-file.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)\n  \
                         quorate auth role set app read:config/ write:app/\n  \

@@ -33,9 +33,9 @@ pub(in crate::cli) struct MemberList {}
 
 /// Add a running node or a witness to the cluster
 ///
-/// A node that is started with --join adds itself. Use this command to add one manually, or to replace a member. The
-/// leader checks that it can reach the node before it changes anything. The node starts as a learner, and is promoted
-/// automatically once it has caught up.
+/// Start the node with --join first. If it can't add itself, it waits, and logs this command. The leader checks that it
+/// can reach the node before it changes anything. The node starts as a learner, and is promoted automatically once it has
+/// caught up. If all voters encrypt their data, a node without a key needs --force.
 ///
 /// A witness is a bucket that gives 2 or 4 voters in two sites their deciding vote, so that either site can fail. It
 /// must be outside both sites. Every voter needs credentials for it, as for a backup target.
@@ -81,7 +81,7 @@ pub(in crate::cli) struct MemberAdd {
 /// Remove a member
 ///
 /// The member is demoted, notified and then removed. A leader transfers leadership first. The member's id is never
-/// reused.
+/// reused, and a node with its name joins again only after 'member add'.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate member remove n3 --dry-run")]
 pub(in crate::cli) struct MemberRemove {

@@ -333,7 +333,7 @@ impl Migrate {
 fn how_to_start(dir: &Path, migrated: &Migrated) -> String {
     format!(
         "Start the first member with 'quorate serve --name {} --data-dir {}' and its addresses. Then join the other \
-         members, each with an empty directory and --join.",
+         members, each with an empty directory and --join. One that must be admitted logs the command.",
         migrated.cluster.founder.member.name,
         dir.display()
     )

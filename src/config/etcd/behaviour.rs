@@ -21,12 +21,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
 /// Returns warnings about values that may not mean what was intended.
 pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<String>, ConfigError> {
     for key in [
+        "allow_anonymous",
         "etcd_short_passwords",
         "etcd_shared_leases",
         "etcd_watch_store_revision",
         "etcd_snapshots",
         "etcd_ordering",
         "etcd_member_updates",
+        "etcd_member_add",
         "etcd_root_role",
         "etcd_health_checks",
         "etcd_metrics",

@@ -185,12 +185,16 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
              docs/runbooks.md#authentication-is-disabled",
         )
     } else {
-        (
+        let detail = if context.local.access().allows_anonymous {
             "authentication is disabled: any client that reaches the client port (with a client certificate, if one \
-             is required) can read and change everything",
-            "give the clients tokens, then enable authentication ('quorate auth enable'); see \
-             docs/operate/authentication.md",
-        )
+             is required) can read and change everything"
+        } else {
+            "authentication is disabled: clients on this machine or with a client certificate can read and change \
+             everything, and all others are refused (protected mode)"
+        };
+        let action = "give the clients tokens, then enable authentication ('quorate auth enable'); see \
+                      docs/operate/authentication.md";
+        (detail, action)
     };
     let cause = || Cause { name: AlarmName::OpenAccess, since: None, detail: detail.into(), action };
     let url = context.member.client_url.as_str();

@@ -15,17 +15,20 @@ enum Comparison {
     Value,
     /// The value, where this one means the same as none.
     ValueExcept(&'static str),
+    /// Only whether it is set, and only while authentication is disabled. It has no effect afterwards.
+    PresenceWithoutAuth,
+    /// Members only report it to each other.
+    Nothing,
 }
 
-/// Has no effect once authentication is enabled.
-const SETUP_SECRET: &str = "setup_secret_file";
+const ENCRYPTION_KEY: &str = "encryption_key_from";
 
 /// Derived from `client_listen`, on a member with a certificate. URLs on loopback do not count.
 const PLAINTEXT_URL: &str = "a plaintext URL in client_listen";
 
 /// Members exchange the settings by position, so new ones go last.
-const SETTINGS: [(&str, Comparison); 27] = [
-    ("encryption_key_from", Comparison::Presence),
+const SETTINGS: [(&str, Comparison); 30] = [
+    (ENCRYPTION_KEY, Comparison::Presence),
     ("tls_cert", Comparison::Presence),
     ("tls_auto", Comparison::Presence),
     ("tls_optional", Comparison::Presence),
@@ -45,13 +48,16 @@ const SETTINGS: [(&str, Comparison); 27] = [
     ("audit", Comparison::Value),
     ("etcd_short_passwords", Comparison::Presence),
     ("etcd_shared_leases", Comparison::Presence),
-    (SETUP_SECRET, Comparison::Presence),
+    ("setup_secret_file", Comparison::PresenceWithoutAuth),
     (PLAINTEXT_URL, Comparison::Presence),
     ("etcd_gateway", Comparison::Presence),
     ("etcd_cors_origin", Comparison::Value),
     ("require_auth", Comparison::Presence),
     ("etcd_stale_permissions", Comparison::Presence),
     ("etcd_metrics", Comparison::Presence),
+    ("allow_anonymous", Comparison::PresenceWithoutAuth),
+    ("etcd_member_add", Comparison::Presence),
+    (SecuritySettings::UNDECIDED, Comparison::Nothing),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -74,7 +80,7 @@ impl Setting {
         items.dedup();
         match comparison {
             _ if items.is_empty() => Self::Unset,
-            Comparison::Presence => Self::Set(0),
+            Comparison::Presence | Comparison::PresenceWithoutAuth | Comparison::Nothing => Self::Set(0),
             Comparison::ValueExcept(default) if value.is_some_and(|value| value == default) => Self::Unset,
             Comparison::Value | Comparison::ValueExcept(_) => Self::Set(crc32c::crc32c(items.concat().as_bytes())),
         }
@@ -89,6 +95,25 @@ impl SecuritySettings {
     /// What to do about a difference.
     pub(crate) const ACTION: &str = "give all members the same security settings, and restart those that change; see \
                                      docs/runbooks.md#security-settings-differ";
+
+    /// The key for `AccessPolicy::is_undecided`, which is derived from several settings.
+    pub(crate) const UNDECIDED: &str = "allow_anonymous is undecided";
+
+    pub(in crate::node) fn is_undecided(&self) -> bool {
+        matches!(self.get(Self::UNDECIDED), Setting::Set(_))
+    }
+
+    /// Whether the member encrypts its data directory, if that is known.
+    pub(in crate::node) fn encrypts(&self) -> Option<bool> {
+        Some(self.get(ENCRYPTION_KEY))
+            .filter(|setting| *setting != Setting::Unknown)
+            .map(|setting| setting != Setting::Unset)
+    }
+
+    fn get(&self, key: &str) -> Setting {
+        let found = SETTINGS.iter().zip(&self.0).find(|((name, _), _)| *name == key);
+        found.map_or(Setting::Unknown, |(_, setting)| *setting)
+    }
 
     /// Takes them from the keys of the configuration file. A missing key is never compared.
     pub(crate) fn of(settings: &BTreeMap<String, Value>) -> Self {
@@ -105,13 +130,18 @@ impl SecuritySettings {
     /// Describes how the settings of the named members differ. `needs_setup` says that authentication is disabled.
     pub(crate) fn differences(members: &BTreeMap<String, Self>, needs_setup: bool) -> Option<String> {
         let mut sentences = Vec::new();
-        for (position, (key, _)) in SETTINGS.iter().enumerate() {
+        for (key, comparison) in SETTINGS {
+            let is_compared = match comparison {
+                Comparison::Nothing => false,
+                Comparison::PresenceWithoutAuth => needs_setup,
+                Comparison::Presence | Comparison::Value | Comparison::ValueExcept(_) => true,
+            };
             let mut groups: BTreeMap<Setting, Vec<&str>> = BTreeMap::new();
             for (name, settings) in members {
-                groups.entry(settings.0.get(position).copied().unwrap_or(Setting::Unknown)).or_default().push(name);
+                groups.entry(settings.get(key)).or_default().push(name);
             }
             groups.remove(&Setting::Unknown);
-            if groups.len() > 1 && (needs_setup || *key != SETUP_SECRET) {
+            if groups.len() > 1 && is_compared {
                 sentences.push(describe(key, groups));
             }
         }

@@ -1,7 +1,7 @@
 //! The lock and the identity file of a data directory.
 //!
 //! The identity file has the cluster, the member id, the name and the `lineage`. It is framed (magic "QIDN"),
-//! checksummed and fsynced. `host::data_files` lists the other files.
+//! checksummed and fsynced. A final byte 1 says that no client relies on a release without protected mode. `host::data_files` lists the other files.
 //!
 //! Two processes never share a directory. A directory that belongs to another node name, or has lost its log, is
 //! refused.
@@ -9,6 +9,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use backon::{BlockingRetryable as _, ConstantBuilder};
@@ -63,6 +64,7 @@ pub struct Directory {
     /// The format level recorded in the identity file.
     level: Mutex<Level>,
     lineage: Mutex<Lineage>,
+    knows_protected_mode: AtomicBool,
     _lock: File,
 }
 
@@ -104,6 +106,7 @@ impl Directory {
                 writing: Mutex::default(),
                 level: Mutex::default(),
                 lineage: Mutex::default(),
+                knows_protected_mode: AtomicBool::new(false),
                 _lock: lock,
             }),
             Err(fs::TryLockError::WouldBlock) => Err(DirectoryError::InUse(path.to_owned())),
@@ -119,6 +122,7 @@ impl Directory {
             writing: Mutex::default(),
             level: Mutex::default(),
             lineage: Mutex::default(),
+            knows_protected_mode: AtomicBool::new(false),
             _lock: handle,
         })
     }
@@ -164,13 +168,14 @@ impl Directory {
 
     /// Reads the identity without checking its name; `None` for an empty directory.
     pub(in crate::node) fn stored_identity(&self) -> Result<Option<Identity>, DirectoryError> {
-        let Some((identity, level, lineage)) = self.read_identity_file()? else { return Ok(None) };
+        let Some((identity, level, lineage, is_marked)) = self.read_identity_file()? else { return Ok(None) };
+        self.knows_protected_mode.store(is_marked, Ordering::Relaxed);
         *self.level.lock() = level;
         *self.lineage.lock() = lineage;
         Ok(Some(identity))
     }
 
-    fn read_identity_file(&self) -> Result<Option<(Identity, Level, Lineage)>, DirectoryError> {
+    fn read_identity_file(&self) -> Result<Option<(Identity, Level, Lineage, bool)>, DirectoryError> {
         let path = IDENTITY.at(&self.path);
         let bytes = match crate::host::io_fault::with_retry(|| fs::read(&path)) {
             Ok(bytes) => bytes,
@@ -194,7 +199,8 @@ impl Directory {
             (true, Some(_)) | (false, None) => {}
         }
         let (identity, rest) = postcard::take_from_bytes(body).map_err(|_| malformed(FrameError::Body))?;
-        Ok(Some((identity, Level::new(level), postcard::from_bytes(rest).unwrap_or_default())))
+        let (lineage, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        Ok(Some((identity, Level::new(level), lineage, postcard::from_bytes(rest).unwrap_or_default())))
     }
 
     /// Returns the identity, unless its log is gone.
@@ -219,7 +225,7 @@ impl Directory {
     /// [`DirectoryError::Io`].
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
         let _writing = self.writing.lock();
-        write_identity(&self.path, identity, self.level(), self.lineage())?;
+        self.write(identity, self.level(), self.lineage())?;
         // Sync the parent again: an earlier process may have been killed right after creating the directory.
         let failed = |source| DirectoryError::Io { action: "write", path: IDENTITY.at(&self.path), source };
         sync_parent(&self.path).map_err(failed)
@@ -234,6 +240,22 @@ impl Directory {
     ) -> Result<(), DirectoryError> {
         *self.level.lock() = level;
         *self.lineage.lock() = lineage;
+        self.knows_protected_mode.store(true, Ordering::Relaxed);
+        self.write_identity(identity)
+    }
+
+    fn write(&self, identity: &Identity, level: Level, lineage: Lineage) -> Result<(), DirectoryError> {
+        write_identity_file(&self.path, level, &(identity, lineage, self.knows_protected_mode()))
+    }
+
+    /// Whether the member was created with protected mode, or has run in it.
+    pub(in crate::node) fn knows_protected_mode(&self) -> bool {
+        self.knows_protected_mode.load(Ordering::Relaxed)
+    }
+
+    /// Records in the identity file that the member runs in protected mode.
+    pub(in crate::node) fn mark_protected_mode(&self, identity: &Identity) -> Result<(), DirectoryError> {
+        self.knows_protected_mode.store(true, Ordering::Relaxed);
         self.write_identity(identity)
     }
 
@@ -251,7 +273,7 @@ impl Directory {
     pub(in crate::node) fn save_lineage(&self, lineage: Lineage) -> Result<(), DirectoryError> {
         let _writing = self.writing.lock();
         let (identity, ..) = self.read_identity_file()?.ok_or_else(|| DirectoryError::NoIdentity(self.path.clone()))?;
-        write_identity(&self.path, &identity, self.level(), lineage)?;
+        self.write(&identity, self.level(), lineage)?;
         *self.lineage.lock() = lineage;
         Ok(())
     }
@@ -274,26 +296,25 @@ impl Directory {
         let _writing = self.writing.lock();
         let level = change(self.level());
         if level != self.level() {
-            write_identity(&self.path, identity, level, self.lineage())?;
+            self.write(identity, level, self.lineage())?;
             *self.level.lock() = level;
         }
         Ok(())
     }
 }
 
-/// Writes the identity into a folder, marked with a format level; on return it is on disk.
+/// Writes the identity of a new member into a folder, marked with a format level; on return it is on disk.
 pub(in crate::node) fn write_identity(
     folder: &Path,
     identity: &Identity,
     level: Level,
     lineage: Lineage,
 ) -> Result<(), DirectoryError> {
-    let body = if lineage == Lineage::default() {
-        postcard::to_stdvec(identity)
-    } else {
-        postcard::to_stdvec(&(identity, lineage))
-    };
-    let body = body.expect("plain data into a growing vector can't fail");
+    write_identity_file(folder, level, &(identity, lineage, true))
+}
+
+fn write_identity_file(folder: &Path, level: Level, body: &(&Identity, Lineage, bool)) -> Result<(), DirectoryError> {
+    let body = postcard::to_stdvec(body).expect("plain data into a growing vector can't fail");
     let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
     files::write_file(folder, IDENTITY.name, &framed::seal(MAGIC, version, &body))
 }

@@ -8,7 +8,8 @@ use crate::node::startup::operator_bootstrap::{BootstrapStatus, NewBootstrap};
 impl Node {
     /// What this node waits for and what the operator can do, while it looks for its cluster.
     pub(crate) fn search_status(&self) -> Option<String> {
-        self.0.context.search.status.lock().clone()
+        let status = self.0.context.search.status.lock().clone();
+        status.or_else(|| Some(self.0.context.local.refusal()?.0))
     }
 
     pub(crate) fn bootstrap_status(&self) -> BootstrapStatus {

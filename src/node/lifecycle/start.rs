@@ -31,9 +31,9 @@ use crate::node::mirrors::MirrorCollector;
 use crate::node::options::NodeOptions;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::peer_rpc::RunningHandlers;
-use crate::node::startup::Startup;
 use crate::node::startup::open::open_directory;
 use crate::node::startup::rejoin::QuarantineCollector;
+use crate::node::startup::{Startup, lockout};
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::node::witness_stores::StoreOpener;
@@ -95,6 +95,12 @@ impl Node {
         let identity = started.identity;
         let raft = started.raft;
         self.open_verifier(config, &raft, metrics);
+        if let Err(refusal) =
+            lockout::check_running(context.local.directory(), context.local.access(), &identity, &raft)
+        {
+            raft.stop().await;
+            return Err(refusal);
+        }
         raft.set_witness_stores(Arc::new(StoreOpener::new(&config.archive)));
         // Set before anything can fail, so that stopping the node stops Raft.
         let raft = context.set_raft(raft);
@@ -149,8 +155,9 @@ impl Node {
         let cluster = peers.cluster;
         let transport = &parts.context.transport;
         let transfers = self.new_transfers(raft);
-        let membership =
-            parts.membership.get_or_init(|| Membership::new(peers.clone(), transfers.clone(), &parts.context));
+        let membership = parts
+            .membership
+            .get_or_init(|| Membership::new(peers.clone(), transfers.clone(), &parts.context, parts.peer_scheme));
         let archiving = parts.archiving.get_or_init(|| {
             ConfiguredArchives::of(&config.archive).record(&config.data_dir);
             let board = parts.alarms.clone();

@@ -22,6 +22,14 @@ pub enum StartError {
     /// Consensus can't start.
     #[error(transparent)]
     Raft(#[from] OpenError),
+    /// Protected mode would refuse clients that an earlier release has served.
+    #[error(
+        "authentication is disabled, and this release would refuse the clients on other machines that the previous one \
+         served; the node was not started. To go on serving them, set allow_anonymous: use the variable \
+         QUORATE_ALLOW_ANONYMOUS=true, which the previous release ignores after a downgrade. To serve only this machine, \
+         set it to false. Or enable authentication before the upgrade"
+    )]
+    WouldLockOut,
     /// The local data is corrupt or missing, and the node could not rejoin.
     #[error("{lost}; {why}")]
     NotTakenAnew {
@@ -35,8 +43,8 @@ pub enum StartError {
 impl StartError {
     /// The error of a node that has lost its data and is configured not to rejoin.
     pub(in crate::node) fn rejoin_disabled(lost: Self) -> Self {
-        let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or remove \
-         this member, move its directory away, and let it join again";
+        let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or move \
+         its directory away, and start it with --join";
         Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }
     }
 
@@ -47,7 +55,7 @@ impl StartError {
             Self::Directory(error) => error.is_damage(),
             Self::Raft(error) => error.is_damage(),
             Self::NotTakenAnew { lost, .. } => lost.is_damage(),
-            Self::NoIdentity(_) | Self::Forming(_) => false,
+            Self::NoIdentity(_) | Self::Forming(_) | Self::WouldLockOut => false,
         }
     }
 

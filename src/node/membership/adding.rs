@@ -1,4 +1,5 @@
-//! Adds a member, on the leader: probes the node, assigns it an id, then proposes it as a learner.
+//! Adds a member, on the leader: probes the node, admits it (`admission`), assigns it an id, then proposes it as a
+//! learner.
 //!
 //! The node must have an empty directory and the expected name. A node that got an id in an interrupted attempt keeps
 //! it. Ids derive from log indexes ([`id_of`]), so none is assigned twice. An empty node with the name and address of a
@@ -9,17 +10,20 @@
 
 use std::time::Duration;
 
+use super::admission::{self, Applicant, Requester, Rules};
 use super::conflict::was_removed;
 use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve};
-use super::{Change, ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
+use super::unstarted::waiting_for;
+use super::{ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
+use crate::node::cluster::profile::Profile;
 use crate::node::datadir::directory::Identity;
 use crate::node::lifecycle::bootstrap::{self, Request, Response, UNEXPECTED};
 use crate::raft::{FormerMembers, Roster};
 use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
-use crate::types::{DesiredRole, Member, NodeId};
+use crate::types::{Member, NodeId};
 
 /// The timeout for asking a node which format level it supports.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,19 +55,74 @@ pub(super) enum ProbedNode {
 }
 
 impl Membership {
-    /// Turns a join request into a plain one if its `replaces` is left over from an earlier join.
-    pub(super) async fn without_leftover_replaces(&self, roster: &Roster, change: &Change) -> Change {
-        let Change::Add(new) = change else { return change.clone() };
-        if new.is_rejoining() || !matches!(new.replaces, Some(MemberRef::Name(_))) {
-            return change.clone();
+    /// Probes a node and decides whether it may join. Every addition of a node passes here. Also returns the request as
+    /// it is meant.
+    pub(super) async fn admit(
+        &self,
+        roster: &Roster,
+        new: &NewMember,
+        requester: Requester,
+        options: ChangeOptions,
+    ) -> Result<(NewMember, ProbedNode), MemberError> {
+        let new = NewMember { replaces: self.meant_replaces(roster, new).await, ..new.clone() };
+        let (probed, profile) = self.probe_new_member(roster, &new).await?;
+        if matches!(probed, ProbedNode::Current(_)) {
+            // Anyone can name a member here, so only an operator's request changes it.
+            let as_it_is = Some(MemberRef::Name(new.name.clone()));
+            return Ok((
+                if requester == Requester::Operator { new } else { NewMember { replaces: as_it_is, ..new } },
+                probed,
+            ));
         }
-        let former = self.former_members().await;
-        let reachable = self.reachable(roster, &Plan::unchanged(roster));
-        if !has_leftover_replaces(roster, new, &reachable, former.as_ref()) {
-            return change.clone();
+        let earlier = former_ids(roster, &new);
+        if waiting_for(roster, &new).is_none() && entry_to_resume(roster, &new, &earlier)?.is_none() {
+            // A node must not wait for the admission of a request that would fail then.
+            let replaces = new.replaces.as_ref().map(|reference| resolve(roster, reference)).transpose()?;
+            Plan::adding(roster, NO_ID, new.as_member(Member::default(), replaces), &earlier)?;
         }
-        tracing::warn!(node = new.name, replaces = ?new.replaces, "ignoring the outdated 'replaces' of a joining node");
-        Change::Add(NewMember { replaces: None, ..new.clone() })
+        let is_accepted = options.force && requester == Requester::Operator;
+        let has_key = profile.settings.security.encrypts() == Some(true);
+        let applicant = Applicant {
+            new: &new,
+            requester,
+            has_id: matches!(probed, ProbedNode::Known(..)),
+            lacks_key: !has_key && !is_accepted && self.all_voters_encrypt(roster),
+        };
+        let needs_member_add = self.local.access().needs_member_add;
+        let rules = Rules { may_have_auth: self.raft().may_have_auth(), needs_member_add };
+        match admission::admit(roster, applicant, rules) {
+            Ok(()) => Ok((new, probed)),
+            Err(obstacle) => Err(MemberError::Conflict(obstacle.describe(roster, &new, rules, self.peer_scheme))),
+        }
+    }
+
+    /// Whether this leader encrypts its data, and no other voter is known not to.
+    fn all_voters_encrypt(&self, roster: &Roster) -> bool {
+        let mut others = self.transfers.prober.profiles();
+        // The joining node itself may have responded at the address of a voter.
+        others.retain(|id, profile| roster.voters.contains(id) && profile.cluster == Some(self.peers.cluster));
+        self.local.profile().settings.security.encrypts() == Some(true)
+            && others.values().all(|profile| profile.settings.security.encrypts() != Some(false))
+    }
+
+    /// The member that a request replaces. A node's `replaces` may be left over from an earlier join. An operator's
+    /// request to replace a member by a node of the same name is that node's request to rejoin.
+    async fn meant_replaces(&self, roster: &Roster, new: &NewMember) -> Option<MemberRef> {
+        match &new.replaces {
+            Some(MemberRef::Id(id)) if roster.members.get(id).is_some_and(|old| old.name == new.name) => {
+                Some(MemberRef::Name(new.name.clone()))
+            }
+            Some(MemberRef::Name(_)) if !new.is_rejoining() => {
+                let former = self.former_members().await;
+                let reachable = self.reachable(roster, &Plan::unchanged(roster));
+                if !has_leftover_replaces(roster, new, &reachable, former.as_ref()) {
+                    return new.replaces.clone();
+                }
+                tracing::warn!(node = new.name, replaces = ?new.replaces, "ignoring the outdated 'replaces' of a joining node");
+                None
+            }
+            other => other.clone(),
+        }
     }
 
     /// The members before a recent recovery, from the node that was recovered.
@@ -80,11 +139,12 @@ impl Membership {
         &self,
         roster: &Roster,
         new: &NewMember,
+        probed: ProbedNode,
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<AddPlan, MemberError> {
         let earlier = former_ids(roster, new);
-        let (theirs, known) = match self.probe_new_member(roster, new).await? {
+        let (theirs, known) = match probed {
             // A rejoining member keeps its role. Its command-line flags applied only to its first join.
             ProbedNode::Current(id) if new.is_rejoining() || earlier.iter().any(|was| *was != id) => {
                 return Ok(AddPlan::Already(id, Plan::unchanged(roster)));
@@ -100,14 +160,7 @@ impl Membership {
             }
             None => {
                 let replaces = new.replaces.as_ref().map(|reference| resolve(roster, reference)).transpose()?;
-                Member {
-                    name: new.name.clone(),
-                    peer_addr: new.peer_addr.clone(),
-                    client_url: new.client_url.clone().unwrap_or(theirs.client_url),
-                    zone: new.zone.clone().unwrap_or(theirs.zone),
-                    priority: new.priority.unwrap_or(0),
-                    wish: if new.votes { DesiredRole::Vote { replaces } } else { DesiredRole::Stay },
-                }
+                new.as_member(theirs, replaces)
             }
         };
         self.check_level(new).await?;
@@ -125,7 +178,7 @@ impl Membership {
     }
 
     /// Calls the new node, and checks its identity.
-    pub(super) async fn probe_new_member(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
+    async fn probe_new_member(&self, roster: &Roster, new: &NewMember) -> Result<(ProbedNode, Profile), MemberError> {
         let NewMember { name, peer_addr, .. } = new;
         let cluster = self.peers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
@@ -159,16 +212,16 @@ impl Membership {
             Response::Pristine { first_members, .. } if !first_members.is_empty() => conflict(format!(
                 "{name} was started with --initial-cluster, to bootstrap its own cluster; start it with --join"
             )),
-            Response::Pristine { member, .. } => Ok(ProbedNode::Empty(member)),
+            Response::Pristine { member, .. } => Ok((ProbedNode::Empty(member), profile)),
             Response::Identified { identity, .. } if identity.cluster != cluster => conflict(format!(
                 "the directory of {name} belongs to cluster {}, this is cluster {cluster}; give it an empty one",
                 identity.cluster
             )),
             Response::Identified { identity, .. } if roster.members.contains_key(&identity.id) => {
-                Ok(ProbedNode::Current(identity.id))
+                Ok((ProbedNode::Current(identity.id), profile))
             }
             Response::Identified { identity, initialized: true, .. } => conflict(was_removed(name, identity.id)),
-            Response::Identified { member, identity, .. } => Ok(ProbedNode::Known(member, identity.id)),
+            Response::Identified { member, identity, .. } => Ok((ProbedNode::Known(member, identity.id), profile)),
             Response::Refused(why) => conflict(why),
             Response::EtcdOrigin(_) => conflict(UNEXPECTED.into()),
         }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use super::admission::Requester;
 use super::conflict::ConflictKind;
 use super::joining::{REQUEST_TIMEOUT, request_through};
 use super::quorums::majority;
@@ -161,7 +162,10 @@ impl Membership {
         let silence = self.peers.timers.leader_silence();
         let mut result = match self.raft().leader_heard(silence) {
             Leader::None => Err(MemberError::NoLeader),
-            _ => self.carry_out(change, ChangeOptions::default(), clock::now() + REQUEST_TIMEOUT).await,
+            _ => {
+                self.carry_out(change, Requester::Stranger, ChangeOptions::default(), clock::now() + REQUEST_TIMEOUT)
+                    .await
+            }
         };
         let roster = self.raft().roster();
         let members = roster.members.iter().filter(|(id, _)| **id != self.raft().id());
@@ -169,7 +173,7 @@ impl Membership {
             if matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy)) {
                 break;
             }
-            let asked = request_through(&*self.peers.transport, address, Some(self.peers.cluster), change).await;
+            let asked = request_through(&*self.peers.transport, address, Some(self.peers.cluster), change, None).await;
             result = match asked {
                 Ok(Err(error)) if ConflictKind::of(&error) == Some(ConflictKind::OtherCluster) => {
                     Err(MemberError::Unreachable(format!("{address}: {error}")))

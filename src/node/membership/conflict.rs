@@ -9,12 +9,16 @@ use crate::types::{ClusterId, NodeId};
 const OTHER_CLUSTER: &str = "the request is for cluster";
 const WAS_REMOVED: &str = "of this cluster and has been removed";
 
+const NOT_ADMITTED: &str = "is not admitted to the cluster";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConflictKind {
     /// A node of another cluster has responded. That says nothing about the request.
     OtherCluster,
     /// The joining node has the id of a removed member.
     Removed,
+    /// The joining node must wait for an operator.
+    NotAdmitted,
 }
 
 impl ConflictKind {
@@ -23,6 +27,7 @@ impl ConflictKind {
         match error {
             MemberError::Conflict(why) if why.starts_with(OTHER_CLUSTER) => Some(Self::OtherCluster),
             MemberError::Conflict(why) if why.contains(WAS_REMOVED) => Some(Self::Removed),
+            MemberError::Conflict(why) if why.contains(NOT_ADMITTED) => Some(Self::NotAdmitted),
             _ => None,
         }
     }
@@ -36,6 +41,11 @@ pub(super) fn other_cluster(theirs: ClusterId, ours: ClusterId) -> String {
 /// The text for [`ConflictKind::Removed`].
 pub(super) fn was_removed(name: &str, id: NodeId) -> String {
     format!("{name} was member {id} {WAS_REMOVED}; ids are never reused, so give it an empty directory")
+}
+
+/// The text for [`ConflictKind::NotAdmitted`].
+pub(super) fn not_admitted(name: &str, why: &str) -> String {
+    format!("{name} {NOT_ADMITTED}: {why}")
 }
 
 #[cfg(test)]

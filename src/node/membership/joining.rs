@@ -5,14 +5,16 @@
 //!
 //! Temporary failures are retried, also after a crash. A permanent refusal ends the start with the leader's error,
 //! unless there is another kind of join request to try. A node of another cluster, such as an old member after a
-//! recovery, is skipped, unless all addresses lead to such nodes.
+//! recovery, is skipped, unless all addresses lead to such nodes. A node that is not admitted waits without a time limit,
+//! because an operator can add only a node that runs.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::conflict::ConflictKind;
 use super::{
-    Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, describe_decode_error,
+    Change, ChangeOptions, ChangeOutcome, ChangeRequest, Evidence, MemberError, MemberRef, NewMember,
+    describe_decode_error,
 };
 use crate::clock;
 use crate::node::lifecycle::bootstrap::{BootstrapError, LocalIdentity};
@@ -28,6 +30,9 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 
 /// A warning with the reasons is logged once per this many failed attempts.
 const ATTEMPTS_PER_NOTICE: u32 = 10;
+
+/// A node that is not admitted repeats that in its log once per this many attempts: about once a minute.
+const ATTEMPTS_PER_REFUSAL_NOTICE: u32 = 120;
 
 /// How a node joins an existing cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,11 +84,12 @@ pub(in crate::node) async fn join(
     let not_taken = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
     let not_joined = |why: String| JoinError::Other(not_taken(why));
     let [join, others @ ..] = requests else { return Err(not_joined("it knows no other member".into())) };
-    let until = timeout.map(|timeout| clock::now() + timeout);
+    let mut until = timeout.map(|timeout| clock::now() + timeout);
     for attempt in 1_u32.. {
         let mut reasons = Vec::new();
         // The number of addresses at which a member of this node's cluster may be.
         let mut candidates = join.addresses.len();
+        let mut refusal = None;
         for address in &join.addresses {
             match ask(local, &**transport, local.cluster(), address, join).await {
                 Ok(Ok(_)) if local.identity().is_some() => {
@@ -94,6 +100,9 @@ pub(in crate::node) async fn join(
                 Ok(Err(error)) if ConflictKind::of(&error) == Some(ConflictKind::OtherCluster) && candidates > 1 => {
                     candidates -= 1;
                     reasons.push(format!("{address}: {error}"));
+                }
+                Ok(Err(error)) if ConflictKind::of(&error) == Some(ConflictKind::NotAdmitted) => {
+                    refusal = Some(error.to_string());
                 }
                 Ok(Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. }))) => {
                     if others.is_empty() {
@@ -114,7 +123,14 @@ pub(in crate::node) async fn join(
                 return Ok(());
             }
         }
-        if until.is_some_and(|until| clock::now() >= until) {
+        let is_new = local.note_refusal(refusal.as_deref());
+        if let Some(why) = refusal {
+            // The operator may take days, and the cluster may be without a leader at times.
+            until = None;
+            if is_new || attempt % ATTEMPTS_PER_REFUSAL_NOTICE == 0 {
+                tracing::warn!(why, "this node waits to be admitted");
+            }
+        } else if until.is_some_and(|until| clock::now() >= until) {
             let mut why = reasons.join("; ");
             if candidates < join.addresses.len() {
                 why += ". If that cluster was recovered from this node's, run 'quorate node rejoin'";
@@ -124,8 +140,7 @@ pub(in crate::node) async fn join(
                  too many of them are lost as well, leave all directories as they are, and see \"The quorum is lost\" \
                  in docs/operate/recovery.md"
             )));
-        }
-        if attempt % ATTEMPTS_PER_NOTICE == 0 {
+        } else if attempt % ATTEMPTS_PER_NOTICE == 0 {
             tracing::warn!(why = reasons.join("; "), "this node has not joined the cluster yet");
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;
@@ -142,6 +157,7 @@ pub(in crate::node) async fn join_once(
     requests: &[Join],
 ) -> Result<(), String> {
     let mut refusal = String::new();
+    local.note_refusal(None);
     for join in requests {
         match ask(local, transport, Some(cluster), address, join).await? {
             Ok(_) if local.identity().is_some() => {
@@ -149,6 +165,10 @@ pub(in crate::node) async fn join_once(
                 return Ok(());
             }
             Ok(_) => return Err(another_process(local)),
+            Err(error) if ConflictKind::of(&error) == Some(ConflictKind::NotAdmitted) => {
+                local.note_refusal(Some(&error.to_string()));
+                return Err(error.to_string());
+            }
             Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. })) => {
                 tracing::debug!(%error, replaces = ?join.replaces, "a join request was refused");
                 refusal = error.to_string();
@@ -181,7 +201,8 @@ async fn ask(
         replaces: join.replaces.clone().map(MemberRef::Name),
         ..NewMember::default()
     };
-    request_through(transport, address, cluster, &Change::Add(new)).await
+    let proof = local.access().setup_proof(&new.name, &new.peer_addr);
+    request_through(transport, address, cluster, &Change::Add(new), proof).await
 }
 
 /// Sends a change to a node, which forwards it to the leader if necessary. The outer error means no valid response.
@@ -190,6 +211,7 @@ pub(super) async fn request_through(
     address: &str,
     cluster: Option<ClusterId>,
     change: &Change,
+    setup_proof: Option<Vec<u8>>,
 ) -> Result<Result<ChangeOutcome, MemberError>, String> {
     let request = ChangeRequest {
         cluster,
@@ -197,6 +219,7 @@ pub(super) async fn request_through(
         change: change.clone(),
         options: ChangeOptions::default(),
         timeout_ms: u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+        evidence: setup_proof.map(Evidence::SetupProof),
     };
     let response = call_any(transport, address, &request, clock::now() + REQUEST_TIMEOUT).await;
     response.map_err(|error| error.to_string())?.map_err(describe_decode_error)

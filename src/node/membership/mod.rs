@@ -6,7 +6,7 @@
 //! removal.
 //!
 //! ```text
-//! 0xF3 | version (1) | postcard of ChangeRequest, or of Result<ChangeOutcome, MemberError>
+//! 0xF3 | version (1) | postcard of ChangeRequest, or of Result<ChangeOutcome, MemberError> | after a request, its Evidence
 //! ```
 //!
 //! Only one change runs at a time. A rejected change leaves the membership as it was. Adding and updating are
@@ -14,6 +14,7 @@
 
 mod adding;
 mod address_change;
+mod admission;
 mod conflict;
 mod joining;
 mod own_entry;
@@ -33,6 +34,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use self::adding::AddPlan;
+use self::admission::Requester;
 use self::conflict::other_cluster;
 pub use self::joining::Join;
 pub(super) use self::joining::{JoinError, join, join_once};
@@ -46,8 +49,8 @@ use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::{DecodeError, MessageType, PeerRequest, Peers, forwarded_deadline, forwarded_timeout_ms};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
-use crate::transport::{CallError, Channel};
-use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
+use crate::transport::{CallError, Channel, PeerCaller};
+use crate::types::{ClusterId, DesiredRole, FormerMember, LogPosition, Member, NodeId, Term};
 
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -150,6 +153,17 @@ struct ChangeRequest {
     change: Change,
     options: ChangeOptions,
     timeout_ms: u64,
+    #[serde(skip)]
+    evidence: Option<Evidence>,
+}
+
+/// Shows who asks for a change. It follows the request, so 0.4.0 ignores it, and forwards none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Evidence {
+    /// From a joining node that has a setup secret.
+    SetupProof(Vec<u8>),
+    /// From the member that forwards the request.
+    Forwarded(Requester),
 }
 
 impl PeerRequest for ChangeRequest {
@@ -159,6 +173,18 @@ impl PeerRequest for ChangeRequest {
 
     fn channel(&self) -> Channel {
         Channel::Forward
+    }
+
+    fn encode(&self, (): ()) -> Bytes {
+        match &self.evidence {
+            Some(evidence) => Self::TYPE.encode(&(self, evidence)),
+            None => Self::TYPE.encode(self),
+        }
+    }
+
+    fn decode(message: &[u8]) -> Result<((), Self), DecodeError> {
+        let (request, rest) = Self::TYPE.decode(message)?;
+        Ok(((), Self { evidence: postcard::from_bytes(rest).ok(), ..request }))
     }
 }
 
@@ -175,10 +201,11 @@ pub(super) struct Membership {
     cut_off: Arc<parking_lot::Mutex<BTreeMap<NodeId, Instant>>>,
     unreached: Unreached,
     local: Arc<LocalIdentity>,
+    peer_scheme: &'static str,
 }
 
 impl Membership {
-    pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context) -> Self {
+    pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context, peer_scheme: &'static str) -> Self {
         let unreached = context.unreached.clone();
         let local = context.local.clone();
         Self {
@@ -189,6 +216,7 @@ impl Membership {
             cut_off: Arc::default(),
             unreached,
             local,
+            peer_scheme,
         }
     }
 
@@ -217,9 +245,8 @@ impl Membership {
         self.raft().roster().members.values().all(|member| member.name != name)
     }
 
-    /// Answers a member, or a node that asks to join; `None` if the request was forwarded to a different node. `caller`
-    /// is the name in the caller's certificate, if it has one.
-    pub(super) async fn handle(&self, caller: Option<&str>, message: &[u8]) -> Option<Bytes> {
+    /// Answers a member, or a node that asks to join; `None` if the request was forwarded to a different node.
+    pub(super) async fn handle(&self, caller: &PeerCaller, message: &[u8]) -> Option<Bytes> {
         let conflict = |why| Some(ChangeRequest::encode_response(&Err(MemberError::Conflict(why))));
         let request = match ChangeRequest::decode(message) {
             Ok(((), request)) => request,
@@ -230,32 +257,49 @@ impl Membership {
             let ours = self.peers.cluster;
             return conflict(other_cluster(theirs, ours));
         }
-        if let Some(caller) = caller.filter(|caller| self.is_non_member(caller) && !request.change.is_for(caller)) {
-            let why = format!("{caller} is not a member, and may only ask to join; nothing was changed");
-            return conflict(why);
+        let non_member = caller.name.as_deref().filter(|name| self.is_non_member(name));
+        if let Some(name) = non_member.filter(|name| !request.change.is_for(name)) {
+            return conflict(format!("{name} is not a member, and may only ask to join; nothing was changed"));
         }
+        let requester = match request.evidence {
+            Some(Evidence::Forwarded(requester)) if non_member.is_none() => requester,
+            _ => self.requester_of(caller, &request),
+        };
         let deadline = forwarded_deadline(request.timeout_ms);
         let result = match request.to {
             Some(to) if to != self.raft().id() => return None,
-            Some(_) => self.as_leader(&request.change, request.options, deadline).await,
-            None => self.carry_out(&request.change, request.options, deadline).await,
+            Some(_) => self.as_leader(&request.change, requester, request.options, deadline).await,
+            None => self.carry_out(&request.change, requester, request.options, deadline).await,
         };
         Some(ChangeRequest::encode_response(&result))
+    }
+
+    /// What the connection and the request prove about a node that asks for itself.
+    fn requester_of(&self, caller: &PeerCaller, request: &ChangeRequest) -> Requester {
+        let proof = if let Some(Evidence::SetupProof(proof)) = &request.evidence { Some(&proof[..]) } else { None };
+        match &request.change {
+            _ if caller.has_certificate => Requester::Certified,
+            Change::Add(new) if self.local.access().is_open_to(caller, &new.name, &new.peer_addr, proof) => {
+                Requester::TrustedWithoutAuth
+            }
+            _ => Requester::Stranger,
+        }
     }
 
     /// Makes a change, here or on the leader.
     async fn carry_out(
         &self,
         change: &Change,
+        requester: Requester,
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
         let silence = self.peers.timers.leader_silence();
         loop {
             let result = match self.raft().leader_heard(silence) {
-                Leader::Other(id, leader) => self.forward(id, &leader, change, options, deadline).await,
+                Leader::Other(id, leader) => self.forward(id, &leader, change, requester, options, deadline).await,
                 // `as_leader` reports a lost quorum.
-                Leader::Me => self.as_leader(change, options, deadline).await,
+                Leader::Me => self.as_leader(change, requester, options, deadline).await,
                 Leader::None if self.raft().leader() == Leader::Me => Err(MemberError::NoQuorum),
                 Leader::None => Err(MemberError::NotLeader),
             };
@@ -275,12 +319,15 @@ impl Membership {
         leader: NodeId,
         member: &Member,
         change: &Change,
+        requester: Requester,
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
         let timeout_ms = forwarded_timeout_ms(deadline);
         let cluster = Some(self.peers.cluster);
-        let request = ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
+        let evidence = Some(Evidence::Forwarded(requester));
+        let request =
+            ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms, evidence };
         // After all members have moved, the membership still has the leader's old address.
         let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
         match self.peers.call_leader(leader, &address, &request, deadline).await {
@@ -295,6 +342,7 @@ impl Membership {
     async fn as_leader(
         &self,
         change: &Change,
+        requester: Requester,
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
@@ -304,31 +352,42 @@ impl Membership {
         if !self.raft().leads() {
             return Err(MemberError::NoQuorum);
         }
-        let Ok(guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
         let roster = self.settled()?;
-        let change = &Box::pin(self.without_leftover_replaces(&roster, change)).await;
-        if let Change::Add(new) = change
-            && let Some(id) = unstarted::waiting_for(&roster, new)
-        {
-            return self.start_member(&roster, id, new, options, deadline).await;
+        // Without the lock, so that a node that keeps asking in vain delays no other change.
+        let admitted = match change {
+            Change::Add(new) if !new.is_witness() && !new.name.is_empty() => {
+                Some(Box::pin(self.admit(&roster, new, requester, options)).await?)
+            }
+            _ => None,
+        };
+        let Ok(guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
+        if self.settled()?.position != roster.position {
+            return Err(MemberError::Busy);
         }
         let me = self.raft().id();
         let mut cut_off = None;
-        let (id, plan) = match change {
-            Change::Add(new) if new.is_witness() => {
+        let (id, plan) = match (change, admitted) {
+            (_, Some((new, probed))) => match unstarted::waiting_for(&roster, &new) {
+                Some(id) => return self.start_member(&roster, id, &new, probed, options, deadline).await,
+                None => match self.adding(&roster, &new, probed, options, deadline).await? {
+                    AddPlan::Already(id, plan) => (Some(id), plan),
+                    AddPlan::New(id, plan) => (id, plan),
+                },
+            },
+            (Change::Add(new), None) if new.is_witness() => {
                 return Box::pin(self.add_witness(&roster, new, options, deadline)).await;
             }
-            Change::Add(new) if new.name.is_empty() => self.add_unstarted(&roster, new, options, deadline).await?,
-            Change::Add(new) => match self.adding(&roster, new, options, deadline).await? {
-                adding::AddPlan::Already(id, plan) => (Some(id), plan),
-                adding::AddPlan::New(id, plan) => (id, plan),
-            },
-            Change::Update(id, patch) => {
+            (Change::Add(new), None) => self.add_unstarted(&roster, new, options, deadline).await?,
+            (Change::Update(id, patch), None) => {
                 self.check_new_name(&roster, *id, patch)?;
                 cut_off = self.check_new_address(&roster, *id, patch, options).await?.then_some(*id);
                 (Some(*id), Plan::of(change, &roster)?)
             }
-            Change::Remove(id) => (Some(*id), Plan::of(change, &roster)?),
+            (Change::Remove(id), None) => {
+                let mut plan = Plan::of(change, &roster)?;
+                plan.record_departure(*id, FormerMember::barred);
+                (Some(*id), plan)
+            }
         };
         // A dry run must not block other changes while it waits.
         let _guard = (!options.dry_run).then_some(guard);
@@ -416,7 +475,7 @@ impl Membership {
         if matches!(change, Change::Add(new) if new.is_witness()) {
             self.check_witness_level()?;
         }
-        let mut changed = self.carry_out(change, options, deadline).await?;
+        let mut changed = self.carry_out(change, Requester::Operator, options, deadline).await?;
         if !options.dry_run {
             changed.done = self.await_pending(context, change, &changed, deadline).await;
         }

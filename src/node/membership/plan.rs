@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::quorums::{Quorums, majority};
 use crate::raft::{FormerMembers, Roster};
-use crate::types::{DesiredRole, Member, NodeId};
+use crate::types::{DesiredRole, FormerMember, Member, NodeId};
 
 /// The maximum number of members. Each needs a replication stream from the leader, and each voter enlarges the quorum.
 pub const MEMBERS_MAX: usize = 64;
@@ -56,6 +56,19 @@ pub struct NewMember {
 impl NewMember {
     pub(super) fn is_witness(&self) -> bool {
         self.name == Member::WITNESS_NAME
+    }
+
+    /// Its entry in the membership. `theirs` is what the node reports about itself.
+    pub(super) fn as_member(&self, theirs: Member, replaces: Option<NodeId>) -> Member {
+        Member {
+            name: self.name.clone(),
+            peer_addr: self.peer_addr.clone(),
+            client_url: self.client_url.clone().unwrap_or(theirs.client_url),
+            zone: self.zone.clone().unwrap_or(theirs.zone),
+            priority: self.priority.unwrap_or(0),
+            wish: if self.votes { DesiredRole::Vote { replaces } } else { DesiredRole::Stay },
+            ..Member::default()
+        }
     }
 
     /// Whether the node is a member that has lost its data, and asks to replace itself under a new id.
@@ -149,6 +162,14 @@ impl Plan {
         check_voter_remains(roster, &voters, &member)?;
         members.insert(id, member);
         Ok(Self::with(members, voters))
+    }
+
+    /// Records how the member `id` has left, if this plan removes it and it has a name.
+    pub(super) fn record_departure(&mut self, id: NodeId, record: fn(&Member) -> FormerMember) {
+        let Some(record) = self.members.get(&id).map(record) else { return };
+        if FormerMember::find(&self.members, &record.name) != Some(&record) {
+            self.members.entry(id).and_modify(|member| member.former = [record].into());
+        }
     }
 
     /// Gives an unstarted member the name and addresses of its node.
@@ -426,7 +447,7 @@ fn not_a_member(roster: &Roster, new: &NewMember) -> Refusal {
     let names = roster.members.values().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
     Refusal::Conflict(format!(
         "{name} is no longer a member, so it does not rejoin automatically; to add it again, start it with --join and \
-         an empty directory. In etcd mode, first run 'etcdctl member add' for {peer_addr}. The members are {names}"
+         an empty directory, and see its log. In etcd mode, first run 'etcdctl member add' for {peer_addr}. The members are {names}"
     ))
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::plan::{Change, Plan, Refusal};
 use crate::raft::Roster;
-use crate::types::{DesiredRole, LogPosition, Member, NodeId};
+use crate::types::{DesiredRole, FormerMember, LogPosition, Member, NodeId};
 
 /// The default of [`MemberPolicy::voters_min`].
 pub const VOTERS_MIN_DEFAULT: usize = 3;
@@ -183,12 +183,13 @@ fn remove_unreachable(roster: &Roster, view: &LeaderView, policy: &MemberPolicy)
         |id: &&NodeId| **id != view.me && !view.progress(**id).reachable && view.progress(**id).silent >= limit;
     roster.members.keys().filter(silent).find_map(|id| {
         let plan: Result<Plan, Refusal> = Plan::of(&Change::Remove(*id), roster);
-        let plan = plan.ok().filter(|plan| plan.check_quorum(roster, &view.reachable()).is_ok())?;
+        let mut plan = plan.ok().filter(|plan| plan.check_quorum(roster, &view.reachable()).is_ok())?;
         // With a witness, the silent voters may be the other site, which must be able to return.
         let has_witness = roster.voters.iter().any(|id| !roster.members.contains_key(id));
         if roster.voters.contains(id) && (has_witness || plan.voters.len() < policy.voters_min) {
             return None;
         }
+        plan.record_departure(*id, FormerMember::returning);
         let name = &roster.members[id].name;
         let why = format!("{name} (member {id}) was silent for {} s", view.progress(*id).silent.as_secs());
         Some(Step { members: plan.members, voters: plan.voters, why })

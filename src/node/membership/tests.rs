@@ -25,6 +25,7 @@ fn requests() -> Vec<(&'static str, ChangeRequest)> {
         change,
         options: ChangeOptions { dry_run: true, force: false },
         timeout_ms: 300,
+        evidence: None,
     };
     let patch = MemberPatch {
         votes: Some(false),
@@ -81,6 +82,18 @@ fn the_bytes_of_format_one_stay_readable() {
     }
     for (name, answer) in answers {
         assert_response::<ChangeRequest>(answer, &stored[name]);
+    }
+}
+
+#[test]
+fn the_evidence_follows_a_request_whose_bytes_are_unchanged() {
+    let (_, plain) = requests().remove(0);
+    for (evidence, bytes) in [
+        (Evidence::Forwarded(Requester::Certified), &b"\x01\x01"[..]),
+        (Evidence::SetupProof(vec![7]), b"\x00\x01\x07"),
+    ] {
+        let request = ChangeRequest { evidence: Some(evidence), ..plain.clone() };
+        assert_request((), request, Channel::Forward, &[&plain.encode(())[..], bytes].concat());
     }
 }
 

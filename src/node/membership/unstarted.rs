@@ -54,10 +54,11 @@ impl Membership {
         roster: &Roster,
         id: NodeId,
         new: &NewMember,
+        probed: ProbedNode,
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
-        let ProbedNode::Empty(theirs) = self.probe_new_member(roster, new).await? else {
+        let ProbedNode::Empty(theirs) = probed else {
             return Err(MemberError::Conflict(format!(
                 "{} is the address of the unstarted member {id}, but {} already has an id; nothing was changed. Give it \
                  an empty directory, or remove that member",

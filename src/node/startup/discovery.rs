@@ -153,7 +153,8 @@ mod tests {
         };
         let handler = node.peer_handler();
         handler.handle(Channel::Control, probe("anonymous:1")).await.unwrap();
-        handler.handle_of("n2", Channel::Control, probe("verified:1")).await.unwrap();
+        let verified = crate::transport::PeerCaller { name: Some("n2".into()), has_certificate: true, is_local: false };
+        handler.handle_of(&verified, Channel::Control, probe("verified:1")).await.unwrap();
         let given = [peers, last_addresses(&node.0.context)].concat();
         assert_eq!(Vec::from_iter(with_callers(&node.0.context, &given)), ["last:1", "listed:1", "verified:1"]);
     }

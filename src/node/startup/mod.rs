@@ -7,6 +7,7 @@
 mod completion;
 mod discovery;
 mod execute;
+pub(super) mod lockout;
 pub(super) mod open;
 pub(super) mod operator_bootstrap;
 mod plan;

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::lockout;
 use super::plan::{Data, Refusal, Settings, Source, Step, plan};
 use super::search_state::SearchSettings;
 use super::survey::Survey;
 use crate::encryption::MasterKeys;
+use crate::node::access::AccessPolicy;
 use crate::node::cluster::profile::ComparedSettings;
 use crate::node::datadir::directory::Directory;
 use crate::node::datadir::lineage::TokenDigest;
@@ -57,7 +59,7 @@ pub(in crate::node) fn open_directory(
     let first_members = config.origin.first_members().cloned();
     let token = options.cluster_token.as_deref().map(TokenDigest::of);
     let mut local = LocalIdentity::new(config.member.clone(), first_members, directory, survey.identity.clone())
-        .with_settings(ComparedSettings { token, security: options.security.clone() });
+        .with_settings(ComparedSettings { token, security: options.security.clone() }, options.access.clone());
     if settings.source == Source::Peers && matches!(step, Step::Search | Step::Resume) {
         local.accept_bootstrap_requests();
     }
@@ -78,9 +80,11 @@ pub(crate) fn check_directory(
     search: &SearchSettings,
     may_rename: bool,
     masters: Option<&MasterKeys>,
+    access: &AccessPolicy,
 ) -> Result<Option<String>, StartError> {
-    let mut survey = match preflight::open_unlocked(&config.data_dir, masters)? {
-        Some(directory) => Survey::take(&directory, &config.member, may_rename)?,
+    let directory = preflight::open_unlocked(&config.data_dir, masters)?;
+    let mut survey = match &directory {
+        Some(directory) => Survey::take(directory, &config.member, may_rename)?,
         None => Survey::default(),
     };
     let facts = survey.facts();
@@ -92,6 +96,7 @@ pub(crate) fn check_directory(
         _ if facts.data == Data::Lost => {
             Ok(Some(format!("{}; the node will try to rejoin as a new member", survey.take_problem(config))))
         }
+        Step::Resume if let Some(directory) = &directory => lockout::check_files(directory, access),
         _ => Ok(None),
     }
 }

@@ -167,6 +167,9 @@ impl Search {
         let joined =
             Box::pin(membership::join_once(local, &*self.context.transport, cluster, &address, &requests)).await;
         joined.map_err(|why| {
+            if local.refusal().is_some() {
+                return why;
+            }
             format!(
                 "cluster {cluster} has not added it yet: {address}: {why}. If that cluster has lost its quorum for good, \
                  run 'quorate node recover' on one of its members"

@@ -5,14 +5,21 @@
 //! until it has applied or truncated it.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
+use raft_log::codeq::Decode as _;
+use raft_log::{RaftLogAction, RaftLogRecord};
 
-use super::{LogError, LogStore, READ_BYTES_MAX};
+use super::codec::WalTypes;
+use super::{LogError, LogStore, READ_BYTES_MAX, REPLAY_BUFFER_BYTES, scan};
+use crate::encryption;
 use crate::raft::types::Entry;
-use crate::types::LogIndex;
+use crate::types::{LogIndex, LogPosition};
 
 /// The indexes of entries that may enable authentication. Clones share them.
 #[derive(Clone, Default)]
@@ -65,6 +72,28 @@ impl LogStore {
     pub(in crate::raft) fn enables_auth_after(&self, applied: Option<LogIndex>) -> bool {
         self.enabling.0.lock().last().copied() > applied.map(LogIndex::get)
     }
+}
+
+/// Whether the last command after `after` that switches authentication enables it. Reads the chunk files in `dir` without
+/// a lock, up to the first incomplete record of each.
+pub(in crate::raft) fn last_auth_switch(dir: &Path, after: Option<LogPosition>) -> Result<Option<bool>, LogError> {
+    let keyring = encryption::keyring_of(dir);
+    let mut last = None;
+    for chunk in scan::list(dir)? {
+        let file = File::open(&chunk.path).map_err(LogError::io("open", &chunk.path))?;
+        let mut reader = BufReader::with_capacity(REPLAY_BUFFER_BYTES, file);
+        while let Ok(record) = RaftLogRecord::<WalTypes>::decode(&mut reader) {
+            let RaftLogRecord::<WalTypes>::Action(RaftLogAction::Append(position, payload)) = record else { continue };
+            if Some(position.index) > after.map(|after| after.index) {
+                let entry =
+                    payload.decrypted(keyring.as_deref(), position).and_then(|payload| payload.decode_entry(position));
+                if let EntryPayload::Normal(batch) = entry.map_err(LogError::io("read", &chunk.path))?.payload {
+                    last = batch.auth_switches().last().or(last);
+                }
+            }
+        }
+    }
+    Ok(last)
 }
 
 #[cfg(test)]

@@ -70,6 +70,7 @@ pub use memory::{LogRecord, MemoryLog};
 pub use scan::LostEnd;
 
 pub(super) use append_watch::AppendWatch;
+pub(super) use auth_entries::last_auth_switch;
 pub(super) use deferred::DeferredReader;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};

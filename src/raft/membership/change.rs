@@ -21,7 +21,7 @@ use crate::clock::Instant;
 use crate::raft::read::grants::Grants;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LogId, StoredMembership, TypeConfig};
-use crate::types::{LogPosition, Member, NodeId};
+use crate::types::{FormerMember, LogPosition, Member, NodeId};
 
 /// The membership at one moment: all members, and which of them vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,10 +88,11 @@ pub(in crate::raft) async fn change(
     voters: BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Option<LogPosition>, ChangeError> {
+    let current = raft.server_metrics().borrow_watched().membership_config.clone();
+    FormerMember::carry_over(data_members(&current).map(|(_, member)| member), &mut members);
     let mut goal = (members.clone(), voters.clone());
     goal.0.retain(|_, member| !member.is_witness());
     // A witness that loses its vote stays as an idle learner until the next change.
-    let current = raft.server_metrics().borrow_watched().membership_config.clone();
     let witness = current.membership().nodes().find(|(id, member)| member.is_witness() && is_voter(&current, **id));
     members.extend(witness.map(|(id, member)| (*id, member.clone())));
     let step = MembershipStep { members, voters };

@@ -37,7 +37,7 @@ use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::state::{Batch, Level, Outcome};
 use crate::telemetry::stages::{self, Stage};
-use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, OLD_FRAME_BYTES_MAX, PeerHandler};
+use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, OLD_FRAME_BYTES_MAX, PeerCaller, PeerHandler};
 use crate::types::{ClusterId, NodeId};
 
 /// The upper limit for the timeout that a caller requests.
@@ -77,8 +77,8 @@ impl PeerHandler for PeerServer {
         Box::pin(self.respond(None, channel, request))
     }
 
-    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(Some(caller.to_owned()), channel, request))
+    fn handle_of(&self, caller: &PeerCaller, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(caller.name.clone(), channel, request))
     }
 }
 

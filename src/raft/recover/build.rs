@@ -23,6 +23,7 @@ use super::source::{OpenSource, blocking, listed, unreadable, unusable};
 use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
 use crate::clock;
 use crate::raft::log_store::{LogConfig, LogStore};
+use crate::raft::membership::quorum::data_members;
 use crate::raft::store::membership::{decode_membership, encode_membership};
 use crate::raft::types::{Entry, Membership, StoredMembership, Vote};
 use crate::raft::witness::record::WitnessLocation;
@@ -33,7 +34,9 @@ use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotRe
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
 use crate::storage::{self, Values as _};
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
+use crate::types::{
+    ClusterId, DesiredRole, FormerMember, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime,
+};
 
 /// The subdirectories for the state store and for snapshots.
 const ENGINES: &str = "state";
@@ -68,7 +71,7 @@ pub(crate) struct RecoveredState {
     pub(crate) machine: StateMachine,
     /// When the last known command was proposed.
     pub(crate) last_command_at: Option<WallTime>,
-    /// The last membership, encoded. A replay of archived entries does not update the one in the machine.
+    /// The last known membership, encoded.
     pub(crate) membership: Bytes,
     pub(crate) placeholders: Placeholders,
     pub(crate) record: RecoveryRecord,
@@ -144,7 +147,7 @@ impl RecoveredState {
         let mut position = next_position(&machine, initial_member.id)?;
         position.term = position.term.max(term.next());
         let former = FormerMembers::of(&membership);
-        set_membership(&mut machine, position, initial_member, &[])?;
+        set_membership(&mut machine, position, initial_member, &[], &membership)?;
         let recovered = finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await?;
         former.write(record, into).map_err(RecoverError::io("record the former members in", into))?;
         Ok(recovered)
@@ -202,7 +205,8 @@ pub(crate) async fn create_cluster_of(
     into: &Path,
 ) -> Result<Recovered, RecoverError> {
     let position = next_position(&machine, initial_member.id)?;
-    set_membership(&mut machine, position, initial_member, members)?;
+    let old = machine.applied().membership.clone();
+    set_membership(&mut machine, position, initial_member, members, &old)?;
     finish_member(machine, draft, position, initial_member.cluster, raise, into, LogConfig::default()).await
 }
 
@@ -352,16 +356,25 @@ fn with_old_zone(initial_member: &InitialMember, machine: &StateMachine) -> Init
     initial_member
 }
 
-/// Applies the membership as the entry at `position`. Without `members`, the initial member is the only voter.
+/// Applies the membership as the entry at `position`. Without `members`, the initial member is the only voter. The
+/// members in the `old` membership may return, and the names that it bars stay barred.
 fn set_membership(
     machine: &mut StateMachine,
     position: LogPosition,
     initial_member: &InitialMember,
     members: &[(NodeId, Member, bool)],
+    old: &[u8],
 ) -> Result<(), RecoverError> {
     let alone = [(initial_member.id, with_old_zone(initial_member, machine).member, true)];
     let members = if members.is_empty() { &alone[..] } else { members };
-    let nodes: BTreeMap<NodeId, Member> = members.iter().map(|(id, member, _)| (*id, member.clone())).collect();
+    let mut nodes: BTreeMap<NodeId, Member> = members.iter().map(|(id, member, _)| (*id, member.clone())).collect();
+    let old = decode_membership(old).unwrap_or_default();
+    let old = || data_members(&old).map(|(_, member)| member);
+    if let Some(first) = nodes.values_mut().next() {
+        let staying = old().filter(|member| !member.is_unstarted() && member.wish != DesiredRole::Leave);
+        first.former = staying.map(FormerMember::returning).collect();
+    }
+    FormerMember::carry_over(old(), &mut nodes);
     let voters: BTreeSet<NodeId> = members.iter().filter(|(.., votes)| *votes).map(|(id, ..)| *id).collect();
     let membership = Membership::new(vec![voters], nodes).map_err(|error| unreadable(position.index.get(), &error))?;
     machine.apply_membership(position, encode_membership(&StoredMembership::new(Some(position.into()), membership)));

@@ -275,7 +275,7 @@ fn snapshot_for(
 }
 
 /// The complete snapshot files of a folder, which may be missing.
-fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, RecoverError> {
+pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, RecoverError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::ApiConfig;
 use crate::client::{self, Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{ArchiveConfig, MemberPolicy, NodeConfig, NodeStatus, Origin, RestoredCluster};
@@ -80,8 +79,7 @@ fn config(data_dir: PathBuf, member: Member, low_memory: bool) -> MemberConfig {
     let policy = MemberPolicy::default();
     let archive = ArchiveConfig::default();
     let node = NodeConfig { data_dir, member, origin, rejoins: false, policy, archive, raft };
-    let api = ApiConfig { local_hosts_only: true, ..ApiConfig::default() };
-    MemberConfig { api, ..MemberConfig::of_node(node, "127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned()) }
+    MemberConfig::of_node(node, "127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned())
 }
 
 /// Creates a temporary administrator in the restored cluster, and returns its token. Existing users' credentials are

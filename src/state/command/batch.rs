@@ -185,23 +185,30 @@ impl Batch {
     /// Whether one of the commands enables authentication. Skips commands whose kind or length rules that out.
     #[must_use]
     pub(crate) fn enables_auth(&self) -> bool {
-        /// No valid command that enables authentication is longer.
+        self.auth_switches().any(|enables| enables)
+    }
+
+    /// For each command that enables or disables authentication, whether it enables it.
+    pub(crate) fn auth_switches(&self) -> impl Iterator<Item = bool> {
+        /// No valid command that switches authentication is longer.
         const COMMAND_BYTES_MAX: usize = 1_024;
         let users_kind = Operation::Users(crate::state::UserChange::TurnOff).kind();
-        let Some((&BATCH_OF_KINDS, body)) = self.0.split_first() else { return false };
-        let Ok((_count, mut rest)) = postcard::take_from_bytes::<usize>(body) else { return false };
-        while let Ok(((kind, len), after_head)) = postcard::take_from_bytes::<(u32, usize)>(rest) {
-            let Some((bytes, after)) = after_head.split_at_checked(len) else { return false };
-            if (kind == users_kind || kind == KIND_OF_LEVEL_NINE)
-                && len <= COMMAND_BYTES_MAX
-                && let Ok(command) = postcard::from_bytes::<Command>(bytes)
-                && matches!(&command.operation, Operation::Users(change) if change.enables_auth())
-            {
-                return true;
-            }
+        let body = self.0.strip_prefix(&[BATCH_OF_KINDS]).unwrap_or_default();
+        let mut rest = postcard::take_from_bytes::<usize>(body).map_or(&[][..], |(_count, rest)| rest);
+        let commands = std::iter::from_fn(move || {
+            let ((kind, len), after_head) = postcard::take_from_bytes::<(u32, usize)>(rest).ok()?;
+            let (bytes, after) = after_head.split_at_checked(len)?;
             rest = after;
-        }
-        false
+            Some((kind, bytes))
+        });
+        let candidates = commands.filter(move |(kind, bytes)| {
+            (*kind == users_kind || *kind == KIND_OF_LEVEL_NINE) && bytes.len() <= COMMAND_BYTES_MAX
+        });
+        candidates.filter_map(|(_, bytes)| match postcard::from_bytes::<Command>(bytes).ok()?.operation {
+            Operation::Users(crate::state::UserChange::TurnOff) => Some(false),
+            Operation::Users(change) => change.enables_auth().then_some(true),
+            _ => None,
+        })
     }
 
     /// The encoded size in bytes.

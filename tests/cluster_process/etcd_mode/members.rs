@@ -179,3 +179,18 @@ async fn while_one_of_three_members_is_down_only_a_member_without_the_strict_che
     until(&cluster.nodes[0], ADD, first, |reply| reply.as_ref().unwrap_err() == "etcdserver: unhealthy cluster").await;
     until(&cluster.nodes[1], ADD, learner(), Result::is_ok).await;
 }
+
+#[cfg(target_os = "linux")]
+#[apply(concurrent_test!)]
+async fn a_node_with_a_new_name_joins_only_after_member_add() {
+    let mut cluster = alone(&[]).await;
+    start(&mut cluster.nodes[0]);
+    cluster.ready().await;
+    let mut later = cluster.later("n2", &[]);
+    later.settings.prelude = None;
+    let command = crate::cluster_process::admission::start_refused(&mut later, "no operator has added it").await;
+    let url = format!("http://{}", later.peer_addr);
+    assert_eq!(command, format!("etcdctl member add n2 --peer-urls {url}"));
+    until(&cluster.nodes[0], "/v3/cluster/member/add", json!({"peerURLs": [url]}), Result::is_ok).await;
+    later.ready().await;
+}

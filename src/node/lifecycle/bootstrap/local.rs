@@ -7,8 +7,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{FirstMembers, Request, Response, describe_decode_error, initial_level, show_list};
+use crate::clock::{self, Instant};
 use crate::host::data_files::Replacement;
 use crate::latest_value;
+use crate::node::access::AccessPolicy;
 use crate::node::cluster::profile::{ComparedSettings, Profile};
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
@@ -33,6 +35,9 @@ pub(in crate::node) struct LocalIdentity {
     /// The initial members that the operator has given, until the bootstrap is complete.
     requested_members: Mutex<Option<FirstMembers>>,
     settings: ComparedSettings,
+    access: AccessPolicy,
+    /// Why the cluster does not admit this node, and since when.
+    refusal: Mutex<Option<(String, Instant)>>,
     former_members: Mutex<FormerMembers>,
     directory: Arc<Directory>,
     identity: Mutex<Option<Identity>>,
@@ -64,6 +69,8 @@ impl LocalIdentity {
             accepts_bootstrap_requests: false,
             requested_members: Mutex::default(),
             settings: ComparedSettings::default(),
+            access: AccessPolicy::default(),
+            refusal: Mutex::default(),
             former_members: Mutex::new(FormerMembers::read(directory.path())),
             directory,
             identity: Mutex::new(identity),
@@ -75,8 +82,28 @@ impl LocalIdentity {
         }
     }
 
-    pub(in crate::node) fn with_settings(self, settings: ComparedSettings) -> Self {
-        Self { settings, ..self }
+    pub(in crate::node) fn with_settings(self, settings: ComparedSettings, access: AccessPolicy) -> Self {
+        Self { settings, access, ..self }
+    }
+
+    pub(in crate::node) const fn access(&self) -> &AccessPolicy {
+        &self.access
+    }
+
+    /// Why the cluster has not admitted this node, with the command that does, and since when.
+    pub(in crate::node) fn refusal(&self) -> Option<(String, Instant)> {
+        let refusal = self.refusal.lock().clone();
+        refusal.filter(|_| self.identity_cluster().is_none())
+    }
+
+    /// Returns whether the reason is new.
+    pub(in crate::node) fn note_refusal(&self, why: Option<&str>) -> bool {
+        let mut known = self.refusal.lock();
+        let is_new = known.as_ref().map(|(known, _)| known.as_str()) != why;
+        if is_new {
+            *known = why.map(|why| (why.to_owned(), clock::now()));
+        }
+        is_new
     }
 
     /// What this node reports about itself.

@@ -310,7 +310,7 @@ fn security() -> Vec<Rule> {
         Rule::new("QuorateAuthenticationDisabled", &[OpenAccess])
             .by("cluster")
             .pending("15m")
-            .description("Any client that reaches {{ $labels.cluster }} can read and change everything."),
+            .description("Any client that {{ $labels.cluster }} serves can read and change everything."),
         Rule::new("QuorateAuditFailing", &[AuditFailing])
             .current_by("cluster, instance")
             .unless("cluster, instance", &current(&[DiskNearlyFull]))

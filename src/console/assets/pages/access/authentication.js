@@ -59,7 +59,7 @@ async function enable() {
 async function disable() {
   const isConfirmed = await confirm({
     title: "Disable authentication?",
-    body: "Anyone who reaches a client port can then read and change everything. Users, roles and tokens are kept.",
+    body: "Every client that a node serves can then read and change everything. Users, roles and tokens are kept.",
     confirmLabel: "Disable",
     danger: true,
     typeToConfirm: "disable",
@@ -85,7 +85,7 @@ export function disabledNotice() {
     "Authentication is disabled",
     h(
       "div.stack-s",
-      h("p", "Anyone who reaches a client port can read and change everything. To change that without an outage:"),
+      h("p", "Every client that a node serves can read and change everything. To change that without an outage:"),
       h(
         "ol.access-steps",
         h("li", "Create a role and a user for each program."),

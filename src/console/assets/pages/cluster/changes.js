@@ -90,7 +90,7 @@ export function addMember() {
   element.append(field("Replaces", replaces, "Removed once the new one votes"));
   dryRunDialog({
     title: "Add a member",
-    intro: "The node must be running with an empty data directory. A node that is started with --join adds itself.",
+    intro: "The node must be running with an empty data directory and --join.",
     fields: element,
     plan: () => ({ method: "POST", path: PATH, json: { ...changed(), replaces: Number(replaces.value) || undefined } }),
     effect: quorumEffect,

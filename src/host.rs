@@ -12,6 +12,7 @@ pub(crate) mod memory;
 pub(crate) mod page_cache;
 pub(crate) mod reload;
 pub(crate) mod runtime_thread;
+pub(crate) mod tasks;
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -24,12 +25,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt as _, TryFutureExt as _};
+use futures::TryFutureExt as _;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::{JoinError, JoinHandle};
-use tokio_util::task::TaskTracker;
 
 use crate::types::WallTime;
 
@@ -257,11 +257,6 @@ pub(crate) fn blocking<T: Send + 'static>(
 
 fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
     *done.downcast().expect("the task has stored its result")
-}
-
-/// Spawns a task on `tasks`. It erases the future's type to save compile time, like [`blocking`].
-pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output: Send> + Send + 'static) {
-    tasks.spawn(task.map(drop).boxed());
 }
 
 #[doc(hidden)]

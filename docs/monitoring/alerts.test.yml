@@ -571,6 +571,18 @@ tests:
     alert_rule_test:
       - {alertname: QuorateBackupMisconfigured, eval_time: 9m, exp_alerts: []}
 
+  - name: a task that panicked is a warning for its node
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="task_panicked", subject="sync events"}', values: 1x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="QuorateTaskPanicked", severity="warning", cluster="a", instance="a1", subject="sync events"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateUnknownAlarm, eval_time: 11m, exp_alerts: []}
+
   - name: a backup target without recipients
     interval: 30s
     input_series:

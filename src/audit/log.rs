@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +36,9 @@ const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 /// After a failure, writing is retried at this interval.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
+
+/// The pause after a panic of the writer. Callers wait for it, so it is short.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// How often an idle writer checks that its files are still there.
 const IDLE: Duration = Duration::from_secs(1);
@@ -158,7 +162,7 @@ impl AuditLog {
             needs_new_file: false,
             notices: Vec::new(),
         };
-        std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&waiting))?;
+        std::thread::Builder::new().name("audit".into()).spawn(move || writer.run_restarting(&waiting))?;
         let log = Self { folder, id, writer_status, slots: Arc::new(Semaphore::new(WAITING_MAX)), requests };
         log.try_append(Record {
             request: format!("started, version {}", env!("CARGO_PKG_VERSION")),
@@ -255,7 +259,18 @@ impl AuditLog {
 }
 
 impl Writer {
-    fn run(mut self, requests: &Receiver<WriteRequest>) {
+    /// A panic counts as a failed write, which raises `audit_failing`.
+    fn run_restarting(mut self, requests: &Receiver<WriteRequest>) {
+        while catch_unwind(AssertUnwindSafe(|| self.run(requests))).is_err() {
+            tracing::error!("the writer of the audit log panicked; restarting it after a pause");
+            // The number of lost records is unknown.
+            self.left_out = self.left_out.saturating_add(1);
+            self.note_result(Err(io::Error::other("its writer panicked; see the node's standard error")));
+            std::thread::sleep(RESTART_PAUSE);
+        }
+    }
+
+    fn run(&mut self, requests: &Receiver<WriteRequest>) {
         loop {
             let fails = self.writer_status.write_failure.lock().is_some();
             let pause = if self.unsynced.is_some() { SYNC_EVERY } else { IDLE };
@@ -443,6 +458,21 @@ mod tests {
         let mut chain = ChainVerifier::default();
         let mut read = |line: &String| chain.read(line).map(|record| (record.seq, record.request, record.left_out));
         lines.iter().map(|line| read(line).unwrap()).collect()
+    }
+
+    /// The panic is an overflow, which only a build with debug assertions checks.
+    #[cfg(debug_assertions)]
+    #[tokio::test]
+    async fn the_writer_continues_after_a_panic() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
+        log.flush().await;
+        log.append(Record { left_out: u64::MAX, ..record("bad") }, true).await;
+        log.flush().await;
+        assert!(log.write_failure().is_some_and(|(_, why)| why.contains("panicked")));
+        log.append(record("next"), true).await;
+        assert_eq!(log.write_failure(), None);
+        assert_eq!(verified(&all(&log, 1).await), [(2, "next".to_owned(), 1)]);
     }
 
     #[tokio::test]

@@ -1,8 +1,5 @@
-//! The methods of earlier releases in `storage` and `encryption`. Each forwards to its replacement.
+//! The methods of earlier releases in `storage`. Each forwards to its replacement.
 
-use tokio_util::sync::CancellationToken;
-
-use crate::encryption::Rotation;
 use crate::storage::{Error, Spill};
 
 impl Error {
@@ -19,13 +16,5 @@ impl Spill {
     #[deprecated = "use `maintain`"]
     pub fn tend(&self) {
         self.maintain();
-    }
-}
-
-impl Rotation {
-    #[doc(hidden)]
-    #[deprecated = "use `run`"]
-    pub async fn follow(self, stop: CancellationToken) {
-        self.run(stop).await;
     }
 }

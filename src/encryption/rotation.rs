@@ -46,7 +46,7 @@ impl Rotation {
     }
 
     /// Runs until `stop` is cancelled. The caller must hold the directory lock until this returns.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub async fn run(&mut self, stop: CancellationToken) {
         let interval = match &self.source {
             // A pipe can be read only once.
             KeySource::File(path) => path.is_file().then_some(FILE_INTERVAL),

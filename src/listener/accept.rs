@@ -21,6 +21,7 @@ use http::header::{self, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::connection::{MonitoredStream, TrackedBody};
 use super::http2;
@@ -32,6 +33,7 @@ use crate::api::{
     too_many_connections,
 };
 use crate::etcd;
+use crate::host::tasks::{Supervisor, Task, Tasks, spawn_for_request};
 use crate::net::{
     self, Accepted, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Listeners, Sweeper, TrackedConnection,
     WhenWoken,
@@ -53,6 +55,7 @@ pub(super) struct ServiceSettings {
     pub(super) message_bytes_max: usize,
     /// Counts the memory of connections.
     pub(super) memory: Option<Limiter>,
+    pub(super) supervisor: Supervisor,
 }
 
 fn count_rejection(metrics: &ApiMetrics, full: ExceededLimit) {
@@ -69,8 +72,8 @@ pub(super) async fn run<H, F>(
     handler: H,
     config: &ApiConfig,
     metrics: &ApiMetrics,
-    is_memory_short: impl Fn() -> bool + Send + 'static,
-    ServiceSettings { removal, message_bytes_max, memory }: ServiceSettings,
+    is_memory_short: impl Fn() -> bool + Clone + Send + 'static,
+    ServiceSettings { removal, message_bytes_max, memory, supervisor }: ServiceSettings,
     shutdown: CancellationToken,
 ) where
     H: Fn(Request, SlotKind, IpAddr) -> F + Clone + Send + Sync + 'static,
@@ -94,14 +97,12 @@ pub(super) async fn run<H, F>(
     });
     // Outlives `shutdown`, so that timeouts still apply to draining connections.
     let ended = CancellationToken::new();
-    #[expect(clippy::disallowed_methods, reason = "awaited below, after the connections that it monitors")]
-    let sweeping = tokio::spawn({
-        let sweeper = Arc::clone(&sweeper);
-        let ended = ended.clone();
-        let dropped = metrics.stalled.clone();
-        async move { sweeper.run(ended, is_memory_short, dropped).await }
-    });
-    while let Some(accepted) = listeners.accept(&shutdown).await {
+    let sweeping = Tasks::new(TaskTracker::new(), ended.clone(), supervisor.clone());
+    let inputs = (Arc::clone(&sweeper), ended.clone(), is_memory_short, metrics.stalled.clone());
+    sweeping.spawn(Task::restarting("client timeouts", inputs, |(sweeper, ended, is_short, dropped)| async move {
+        sweeper.run(ended, is_short, dropped).await;
+    }));
+    let admit = |accepted: Accepted| {
         let stream = &accepted.stream;
         let peer = accepted.from;
         let (taken, slot, full) = service.slots.take(peer.ip());
@@ -115,7 +116,7 @@ pub(super) async fn run<H, F>(
             if accepted.allows_plaintext || service.tls.as_ref().is_none_or(NodeTls::allows_plaintext) {
                 let _ = stream.try_write(&refusal);
             }
-            continue;
+            return;
         };
         // Nagle's algorithm would delay small responses. A failure here costs only latency.
         let _ = stream.set_nodelay(true);
@@ -123,12 +124,22 @@ pub(super) async fn run<H, F>(
         let guards = (taken, GaugeGuard::new(metrics.connections.clone()));
         let overdue = metrics.timed_out.clone();
         let connection = connection(accepted, slot, sweeper.track(), Arc::clone(&service), ended.clone());
-        connections.spawn(async move {
+        spawn_for_request(&connections, async move {
             let _guards = guards;
             if let CloseReason::Overdue = connection.await {
                 overdue.inc();
             }
         });
+    };
+    loop {
+        let accepting = async {
+            while let Some(accepted) = listeners.accept(&shutdown).await {
+                admit(accepted);
+            }
+        };
+        if !supervisor.must_restart("client listener", &shutdown, accepting).await {
+            break;
+        }
     }
     drop(listeners);
     connections.close();
@@ -137,7 +148,7 @@ pub(super) async fn run<H, F>(
     }
     ended.cancel();
     connections.wait().await;
-    let _ = sweeping.await;
+    sweeping.wait().await;
 }
 
 /// How a connection ended.

@@ -70,8 +70,9 @@ pub(crate) async fn serve_front_ends(
     let service = api.shared_service();
     let removal = service.monitoring.removal().clone();
     let memory = Some(service.client_memory().connections.clone());
-    let of_service =
-        accept::ServiceSettings { removal, message_bytes_max: service.etcd_config().message_bytes_limit(), memory };
+    let message_bytes_max = service.etcd_config().message_bytes_limit();
+    let supervisor = service.monitoring.supervisor().clone();
+    let of_service = accept::ServiceSettings { removal, message_bytes_max, memory, supervisor };
     let health = etcd::HealthChecks { prefers_etcd: service.etcd_config().health_checks, service: Ok(service) };
     let handler = move |mut request: Request, slot: SlotKind, ip: IpAddr| {
         let has_cors = etcd::FrontEnd::is_gateway(&request) || request.uri().path() == "/health";

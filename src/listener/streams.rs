@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use crate::host::tasks::spawn_for_request;
+
 tokio::task_local! {
     static RESET: OnceCell<CancellationToken>;
 }
@@ -73,7 +75,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
             }
             reset.as_mut().map_or(Poll::Pending, |reset| reset.as_mut().poll(cx))
         });
-        let task = tasks.tracker.spawn(RESET.scope(OnceCell::new(), until_reset));
+        let task = spawn_for_request(&tasks.tracker, RESET.scope(OnceCell::new(), until_reset));
         tasks.handles.lock().push(AbortOnDropHandle::new(task));
     }
 }

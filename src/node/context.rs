@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::alarms::no_space::NoSpaceAlarm;
 use super::cluster::split_guard::SplitGuard;
@@ -15,8 +16,8 @@ use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::Peers;
 use super::request::{QUARANTINED, UNLOADED};
 use super::startup::search_state::{SearchSettings, SearchState};
-use super::tasks::Tasks;
 use crate::clock::Instant;
+use crate::host::tasks::Tasks;
 use crate::raft::{Fatal, Leader, RaftNode, Timers};
 use crate::transport::Transport;
 use crate::types::{ClusterId, Member, NodeId};
@@ -85,6 +86,7 @@ impl Context {
         local: Arc<LocalIdentity>,
         transport: Arc<dyn Transport>,
     ) -> Self {
+        let fatal = Fatal::default();
         Self {
             member,
             follows_settings,
@@ -94,8 +96,8 @@ impl Context {
             local,
             transport,
             is_log_missing: AtomicBool::new(false),
-            fatal: Fatal::default(),
-            tasks: Tasks::default(),
+            tasks: Tasks::new(TaskTracker::new(), CancellationToken::new(), fatal.supervisor()),
+            fatal,
             removal: Removal::default(),
             unreached: Unreached::default(),
             no_space: NoSpaceAlarm::default(),

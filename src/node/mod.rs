@@ -27,7 +27,6 @@ mod raft_thread;
 mod request;
 mod startup;
 mod status;
-mod tasks;
 mod trends;
 mod verify;
 mod witness_stores;
@@ -128,6 +127,7 @@ use self::startup::operator_bootstrap::OperatorBootstrap;
 use self::trends::Trends;
 use self::trends::exchange::SeriesExchange;
 use crate::audit::AuditLog;
+use crate::host::tasks::{Supervisor, Task};
 use crate::state::Principal;
 use crate::transport::Transport;
 use crate::types::{ClusterId, NodeId, Term};
@@ -266,8 +266,13 @@ impl Node {
     }
 
     /// Spawns a background task that is dropped when the node stops.
-    pub(crate) fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_until_stopped(&self, task: Task) {
         self.0.context.tasks.spawn_until_stopped(task);
+    }
+
+    /// For the tasks of higher layers, whose panics concern this node.
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        self.0.context.tasks.supervisor()
     }
 
     /// The scheme of the members' peer URLs.

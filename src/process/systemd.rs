@@ -6,9 +6,9 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use sd_notify::NotifyState;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::node::Node;
+use crate::raft::Fatal;
 use crate::recovery::Error;
 use crate::wire::NodeRole;
 use crate::{clock, host};
@@ -62,6 +63,8 @@ struct Connection {
     thread: JoinHandle<()>,
     /// Set by a task of the runtime, and cleared at each tick.
     heartbeat: Arc<AtomicBool>,
+    /// After a fatal failure, the watchdog ends a process whose exit hangs.
+    fatal: Arc<OnceLock<Fatal>>,
     tick: Duration,
 }
 
@@ -88,17 +91,20 @@ impl Notifier {
         let watchdog = watchdog.filter(|timeout| !timeout.is_zero());
         let tick = watchdog.map_or(TICK_MAX, |timeout| (timeout / PINGS_PER_TIMEOUT).clamp(TICK_MIN, TICK_MAX));
         let heartbeat = Arc::new(AtomicBool::new(true));
+        let fatal = Arc::new(OnceLock::<Fatal>::new());
         let is_alive = {
             let heartbeat = Arc::clone(&heartbeat);
+            let fatal = Arc::clone(&fatal);
+            let has_failed = move || fatal.get().and_then(Fatal::reason).is_some();
             // Disk waits count as alive: runtime threads write a few small files, and a restart won't fix a slow disk.
-            move || heartbeat.swap(false, Ordering::Relaxed) || is_waiting_for_disk()
+            move || !has_failed() && (heartbeat.swap(false, Ordering::Relaxed) || is_waiting_for_disk())
         };
         let sender =
             Sender { socket, address, has_watchdog: watchdog.is_some(), phase: Phase::Starting, has_failed: false };
         let (events, received) = mpsc::sync_channel(EVENTS_MAX);
         let thread =
             thread::Builder::new().name("notify".into()).spawn(move || sender.run(&received, tick, is_alive))?;
-        Ok(Self(Some(Connection { events, thread, heartbeat, tick })))
+        Ok(Self(Some(Connection { events, thread, heartbeat, fatal, tick })))
     }
 
     /// Queues an event, without waiting.
@@ -125,9 +131,17 @@ impl Notifier {
         self.watch(None)
     }
 
-    /// As [`Self::watch_runtime`], and only while the node's Raft thread runs its tasks too.
+    /// As [`Self::watch_runtime`], and only while the node's Raft thread runs its tasks too, and the node has had
+    /// no fatal failure.
     pub(super) fn watch_node(&self, node: &Node) -> Option<AbortOnDropHandle<()>> {
+        self.watch_fatal(node.fatal());
         self.watch(Some(node.clone()))
+    }
+
+    fn watch_fatal(&self, fatal: &Fatal) {
+        if let Some(connection) = &self.0 {
+            connection.fatal.get_or_init(|| fatal.clone());
+        }
     }
 
     fn watch(&self, node: Option<Node>) -> Option<AbortOnDropHandle<()>> {

@@ -5,12 +5,10 @@
 
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-
 use super::log_store::LogStore;
 use super::store::state_store::StateAccess;
 use crate::host;
+use crate::host::tasks::{Task, Tasks};
 
 /// How often the log cache is emptied, and freed memory is returned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,9 +22,9 @@ const VALUE_CACHE_CHECKS: u64 = 6;
 /// A smaller write buffer is not worth a checkpoint.
 const BUFFER_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-pub(super) fn spawn(log: LogStore, state: StateAccess, tasks: &TaskTracker, shutdown: &CancellationToken) {
+pub(super) fn spawn(log: LogStore, state: StateAccess, tasks: &Tasks) {
     if !host::is_simulated() {
-        host::spawn(tasks, shutdown.clone().run_until_cancelled_owned(release_memory(log, state)));
+        tasks.spawn_until_stopped(Task::critical("idle memory", release_memory(log, state)));
     }
 }
 

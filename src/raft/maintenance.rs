@@ -15,7 +15,6 @@ use openraft::{Instant as _, RaftMetrics};
 use tokio::sync::Mutex;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::config::Timers;
 use super::leadership::Leadership;
@@ -27,6 +26,7 @@ use super::store::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock;
 use crate::host;
+use crate::host::tasks::{Task, Tasks};
 use crate::replica::fatal::Fatal;
 use crate::replica::policy::{Decisions, Policy, SnapshotDecision};
 use crate::replica::retention::{self, Follower};
@@ -74,17 +74,7 @@ pub(super) struct Maintenance {
 }
 
 impl Maintenance {
-    pub(super) fn spawn(self, tasks: &TaskTracker, shutdown: &CancellationToken) {
-        let until = |work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
-            let stop = shutdown.clone();
-            host::spawn(tasks, async move {
-                tokio::select! {
-                    biased;
-                    () = work => {}
-                    () = stop.cancelled() => {}
-                }
-            });
-        };
+    pub(super) fn spawn(self, tasks: &Tasks) {
         let Self { raft, log, state, barrier, me, snapshot_log_bytes, holds, receiver, fatal } = self;
         let keeper = StorageKeeper {
             raft: raft.clone(),
@@ -95,13 +85,14 @@ impl Maintenance {
             snapshot_log_bytes,
             holds,
         };
-        until(Box::pin(keeper.run()));
+        tasks.spawn_until_stopped(Task::critical("storage policy", keeper.run()));
         if state.integrity.is_unloaded() {
-            until(Box::pin(load_state(raft.clone())));
+            tasks.spawn_until_stopped(Task::critical("postponed load", load_state(raft.clone())));
         }
-        until(Box::pin(remove_leftovers(receiver, state)));
-        until(Box::pin(freshness(barrier)));
-        until(Box::pin(watch_for_fatal_errors(raft, log, fatal)));
+        tasks.spawn_until_stopped(Task::critical("snapshot cleanup", remove_leftovers(receiver, state)));
+        tasks.spawn_until_stopped(Task::critical("read freshness", freshness(barrier)));
+        let failures = watch_for_fatal_errors(raft, log, fatal, tasks.stopping().clone());
+        tasks.spawn_until_stopped(Task::critical("raft failures", failures));
     }
 }
 
@@ -251,15 +242,14 @@ fn log_usage(Measurements { log, state, snapshots, .. }: &Measurements) {
 }
 
 /// Logs changes of leader, and tracks the members' addresses.
-pub(super) fn watch_leadership(
-    leadership: &Leadership,
-    timers: Timers,
-    peers: Peers,
-    tasks: &TaskTracker,
-    shutdown: &CancellationToken,
-) {
-    host::spawn(tasks, peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()));
-    host::spawn(tasks, leadership.clone().log_changes(timers.leader_silence(), shutdown.clone()));
+pub(super) fn watch_leadership(leadership: &Leadership, timers: Timers, peers: Peers, tasks: &Tasks) {
+    let shutdown = tasks.stopping();
+    tasks.spawn(Task::critical(
+        "address book",
+        peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()),
+    ));
+    tasks
+        .spawn(Task::critical("leader log", leadership.clone().log_changes(timers.leader_silence(), shutdown.clone())));
 }
 
 /// The replication progress of the other members; empty unless this node is the leader.
@@ -305,27 +295,27 @@ async fn freshness(barrier: ReadBarrier) {
     }
 }
 
-/// Reports a fatal error if the log store or openraft has stopped because of a local failure.
-async fn watch_for_fatal_errors(raft: openraft::Raft<TypeConfig, StateStore>, log: LogStore, fatal: Fatal) {
+/// Reports a fatal error if the log store or openraft stops before the node does.
+async fn watch_for_fatal_errors(
+    raft: openraft::Raft<TypeConfig, StateStore>,
+    log: LogStore,
+    fatal: Fatal,
+    shutdown: CancellationToken,
+) {
     let stopped = async {
         let mut metrics = raft.metrics();
+        let mut is_closed = false;
         loop {
             let failure = metrics.borrow_and_update().running_state.clone().err();
             match failure {
-                Some(openraft::error::Fatal::Stopped) => return None,
+                Some(openraft::error::Fatal::Stopped) if shutdown.is_cancelled() => return None,
+                // openraft also reports an orderly stop if one of its own tasks is gone.
                 Some(failure) => return Some(failure.to_string()),
+                None if is_closed => return Some("it panicked".to_owned()),
                 None => {}
             }
             tokio::time::sleep(END_CHECK_INTERVAL).await;
-            if metrics.changed().await.is_err() {
-                // Raft reports an orderly stop first. Otherwise it has panicked, and this node neither leads nor
-                // follows any more.
-                return match metrics.borrow_and_update().running_state.clone() {
-                    Ok(()) => Some("it panicked".to_owned()),
-                    Err(openraft::error::Fatal::Stopped) => None,
-                    Err(failure) => Some(failure.to_string()),
-                };
-            }
+            is_closed = metrics.changed().await.is_err();
         }
     };
     tokio::select! {

@@ -1,19 +1,33 @@
 //! openraft's async runtime: Tokio, with randomness from `host` and watch channels from `latest_value`.
 //!
 //! In a simulation, every choice of openraft therefore follows from the seed. Outside a simulation it behaves like
-//! openraft's Tokio runtime.
+//! openraft's Tokio runtime, except that a panic of any task is fatal. openraft drops the handles of most tasks, and
+//! would run on without applying, or without replicating to a member.
 
 use std::fmt::Debug;
 use std::future::Future;
 use std::io;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync, TokioRuntime};
 
 use crate::host;
+use crate::host::tasks::Supervisor;
 use crate::latest_value;
+
+tokio::task_local! {
+    /// Inherited by the tasks that openraft spawns, because [`AsyncRuntime::spawn`] has no other context.
+    static SUPERVISOR: Option<Supervisor>;
+}
+
+/// Makes a panic fatal in the tasks that `start` spawns through [`HostRuntime`], and in their descendants.
+pub(super) fn supervised<F: Future>(supervisor: Supervisor, start: F) -> impl Future<Output = F::Output> {
+    SUPERVISOR.scope(Some(supervisor), start)
+}
 
 /// The runtime of openraft's tasks.
 #[derive(Debug)]
@@ -62,7 +76,17 @@ impl AsyncRuntime for HostRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        // A task that is spawned for a peer's request has none.
+        let supervisor = SUPERVISOR.try_with(Clone::clone).ok().flatten();
+        let running = AssertUnwindSafe(SUPERVISOR.scope(supervisor.clone(), future)).catch_unwind();
+        TokioRuntime::spawn(running.map(move |result| {
+            result.unwrap_or_else(|panic| {
+                if let Some(supervisor) = supervisor {
+                    supervisor.fail("raft");
+                }
+                resume_unwind(panic)
+            })
+        }))
     }
 
     #[inline]
@@ -182,5 +206,20 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceive
 
     fn borrow_and_update(&mut self) -> latest_value::Ref<'_, T> {
         self.0.borrow_and_update()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::fatal::Fatal;
+
+    /// openraft's core spawns a replication task in this way.
+    #[tokio::test]
+    async fn a_panic_of_a_task_that_another_task_has_spawned_is_fatal() {
+        let fatal = Fatal::default();
+        let core = async { HostRuntime::spawn(async { panic!("on purpose") }).await.is_err() };
+        assert!(supervised(fatal.supervisor(), async { HostRuntime::spawn(core).await.unwrap() }).await);
+        assert_eq!(fatal.reason().as_deref(), Some("the task 'raft' panicked; see the message above"));
     }
 }

@@ -282,7 +282,10 @@ impl CheckpointThread {
                     }
                 }
             };
-            WorkerHandle::Thread(thread::Builder::new().name("checkpoint".into()).spawn(work)?)
+            let supervisor = fatal.supervisor();
+            let critical =
+                move || catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| supervisor.fail("checkpoint"));
+            WorkerHandle::Thread(thread::Builder::new().name("checkpoint".into()).spawn(critical)?)
         };
         Ok(Self { handle, thread, done, fatal })
     }

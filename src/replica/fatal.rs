@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::host::tasks::Supervisor;
 use crate::latest_value;
 
 /// A shared flag with a reason. Cheap to clone.
@@ -41,6 +42,12 @@ impl Fatal {
         let mut receiver = self.0.subscribe();
         let reason = receiver.wait_for(Option::is_some).await.ok().flatten();
         reason.unwrap_or_default()
+    }
+
+    /// A new supervisor, which reports the panic of a critical task here.
+    pub(crate) fn supervisor(&self) -> Supervisor {
+        let fatal = self.clone();
+        Supervisor::new(move |reason| fatal.raise(reason))
     }
 
     /// Returns an error if there was a fatal failure.

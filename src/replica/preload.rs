@@ -19,6 +19,7 @@ use super::fingerprint::Fingerprint;
 use super::generations::{Generations, StartedMachine, TemporaryState};
 use crate::encryption::DataFile;
 use crate::host;
+use crate::host::tasks::spawn_for_request;
 use crate::state::snapshot::{SnapshotError, SnapshotReader, SnapshotSummary};
 use crate::state::{self, LoadError, StateConfig, StateMachine};
 use crate::storage::growing_file::GrowingFile;
@@ -120,7 +121,7 @@ impl Preloader {
             }
             None
         };
-        host::spawn(&self.tasks, async move {
+        spawn_for_request(&self.tasks, async move {
             // At normal priority, because this member is of little use until the load ends.
             let mut loading = pin!(host::spawn_blocking(work));
             if shutdown.run_until_cancelled(&mut loading).await.is_none() {

@@ -52,6 +52,7 @@ use crate::api::{Api, ApiMetrics};
 use crate::encryption::Rotation;
 use crate::host;
 use crate::host::runtime_thread::RuntimeThread;
+use crate::host::tasks::{Task, Tasks};
 use crate::listener::ProbeThread;
 use crate::net::{self, Listeners};
 use crate::node::{self, Node, NodeOptions};
@@ -132,13 +133,10 @@ pub struct Server {
     client_addr: String,
     /// Cancelled once the node has started.
     pub(crate) started: CancellationToken,
-    stop_clients: CancellationToken,
-    clients: TaskTracker,
-    stop_peers: CancellationToken,
-    peers: TaskTracker,
-    stop_raft_thread: CancellationToken,
+    clients: Tasks,
+    peers: Tasks,
     /// The task that owns Raft's thread.
-    raft_thread: TaskTracker,
+    raft_thread: Tasks,
     /// Serves the metrics URLs.
     metrics_thread: Option<ProbeThread>,
 }
@@ -321,8 +319,8 @@ impl Server {
         let configured = config.client_listen.first().map_or(config.client_addr, ToString::to_string);
         let client_addr = clients.tcp_addresses().next().map_or(configured, |address| address.to_string());
         let sync_files = config.sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
+        let tasks = || Tasks::new(TaskTracker::new(), CancellationToken::new(), node.supervisor().clone());
         let server = Self {
-            node,
             api: api.clone(),
             syncs: (sync_files, config.syncs),
             history: config.history,
@@ -331,25 +329,28 @@ impl Server {
             metrics,
             client_addr,
             started: CancellationToken::new(),
-            stop_clients: CancellationToken::new(),
-            clients: TaskTracker::new(),
-            stop_peers: CancellationToken::new(),
-            peers: TaskTracker::new(),
-            stop_raft_thread: CancellationToken::new(),
-            raft_thread: TaskTracker::new(),
+            clients: tasks(),
+            peers: tasks(),
+            raft_thread: tasks(),
             metrics_thread: None,
+            node,
         };
-        let stop_clients = server.stop_clients.clone();
+        let stop_clients = server.clients.stopping().clone();
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
-            host::spawn(&server.clients, tls.clone().reload_on_change(stop_clients.clone()));
+            let inputs = (tls.clone(), stop_clients.clone());
+            server.clients.spawn(Task::restarting("TLS reload", inputs, |(tls, stop)| tls.reload_on_change(stop)));
         }
         if let Some(rotation) = rotation {
             server.metrics.register(|registry| rotation.register(registry));
-            host::spawn(&server.clients, rotation.run(stop_clients.clone()));
+            let inputs = (Arc::new(tokio::sync::Mutex::new(rotation)), stop_clients.clone());
+            server.clients.spawn(Task::restarting("encryption key reload", inputs, |(rotation, stop)| async move {
+                rotation.lock().await.run(stop).await;
+            }));
         }
         if let Some(keys) = config.jwt {
-            host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));
+            let inputs = (keys, stop_clients.clone());
+            server.clients.spawn(Task::restarting("JWT key reload", inputs, |(keys, stop)| keys.follow_file(stop)));
         }
         if let Some(probes) = config.probes {
             probes.attach(api.clone(), server.started.clone());
@@ -359,7 +360,8 @@ impl Server {
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
         let cors = crate::listener::CorsOrigins::new(config.etcd_cors_origins.iter().map(BaseUrl::as_str));
         let serving = crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, cors, stop_clients);
-        host::spawn(&server.clients, serving);
+        // It restarts its own loops. Any other panic closes the client port.
+        server.clients.spawn(Task::critical("client port", serving));
         Ok(server)
     }
 
@@ -369,13 +371,13 @@ impl Server {
         let limits = ListenerLimits::default();
         {
             let _on_raft_thread = thread.handle().enter();
-            listener::serve_all(tls, peers, handler, limits, metrics, self.stop_peers.clone(), &self.peers);
+            listener::serve_all(tls, peers, handler, limits, metrics, &self.peers);
         }
-        let stopped = self.stop_raft_thread.clone().cancelled_owned();
-        host::spawn(&self.raft_thread, async move {
+        let stopped = self.raft_thread.stopping().clone().cancelled_owned();
+        self.raft_thread.spawn(Task::critical("raft thread", async move {
             stopped.await;
-            host::blocking(move || drop(thread)).await
-        });
+            let _ = host::blocking(move || drop(thread)).await;
+        }));
     }
 
     /// Opens a plaintext port for `/healthz`, `/readyz` and `/metrics`. It passes liveness probes at once, so call this
@@ -403,8 +405,12 @@ impl Server {
             self.node.declare_store_quota(bytes);
         }
         let (files, declared) = self.syncs.clone();
-        host::spawn(&self.clients, sync::run(self.node.clone(), files, self.stop_clients.clone()));
-        host::spawn(&self.clients, sync::declare(self.node.clone(), declared, self.stop_clients.clone()));
+        let inputs = (self.node.clone(), files, self.clients.stopping().clone());
+        self.clients.spawn(Task::restarting("syncs", inputs, |(node, files, stop)| sync::run(node, files, stop)));
+        let inputs = (self.node.clone(), declared, self.clients.stopping().clone());
+        self.clients.spawn(Task::restarting("configured syncs", inputs, |(node, syncs, stop)| {
+            sync::declare(node, syncs, stop)
+        }));
         if let Some(location) = &self.advertised {
             self.node.advertise(&self.config, location.clone());
         }
@@ -444,15 +450,12 @@ impl Server {
 
     /// Stops the member. It finishes the requests in flight, stops Raft, and then closes the peer listener.
     pub async fn stop(&self) {
-        self.stop_clients.cancel();
-        self.clients.close();
+        self.clients.stopping().cancel();
         self.clients.wait().await;
         self.node.stop().await;
-        self.stop_peers.cancel();
-        self.peers.close();
+        self.peers.stopping().cancel();
         self.peers.wait().await;
-        self.stop_raft_thread.cancel();
-        self.raft_thread.close();
+        self.raft_thread.stopping().cancel();
         self.raft_thread.wait().await;
         if let Some(thread) = &self.metrics_thread {
             thread.stop().await;

@@ -16,6 +16,7 @@ use super::context::Context;
 use super::{Caller, ServiceError};
 use crate::clock::Instant;
 use crate::host;
+use crate::host::tasks::Supervisor;
 use crate::node::{
     Alarm, ClusterEvent, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role, WitnessStatus,
     unretired_etcd_directory,
@@ -208,6 +209,10 @@ impl MonitoringService {
     /// Cancelled once this member knows that it was removed from its cluster.
     pub(crate) fn removal(&self) -> &CancellationToken {
         self.context.node.removal()
+    }
+
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        self.context.node.supervisor()
     }
 
     pub(crate) fn is_quarantined(&self) -> bool {

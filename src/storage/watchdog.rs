@@ -9,6 +9,7 @@
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -63,7 +64,8 @@ impl Watchdog {
         thread::Builder::new().name("sled-watch".to_owned()).spawn(move || {
             let mut running = HashMap::new();
             while end.recv_timeout(CHECK_INTERVAL.min(limit)) == Err(RecvTimeoutError::Timeout) {
-                if any_stuck(&watched, &mut running, limit) {
+                // A panic must not end the watch.
+                if catch_unwind(AssertUnwindSafe(|| any_stuck(&watched, &mut running, limit))).unwrap_or(false) {
                     return on_stuck();
                 }
             }

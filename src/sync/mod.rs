@@ -39,8 +39,10 @@ use self::files::SyncFiles;
 use self::runner::SyncRunner;
 use crate::client::{Builder, Client, SendFn};
 use crate::host;
+use crate::host::tasks::{Task, Tasks};
+use crate::latest_value;
 use crate::node::Node;
-use crate::state::Mirror;
+use crate::state::{Mirror, Mirrors};
 use crate::wire::SyncDeclaration;
 
 /// How often leadership is checked while there are syncs.
@@ -71,38 +73,42 @@ struct Context {
     /// The builder from which all clients of source clusters are made.
     client: Builder,
     sink: Option<EventSink>,
-    tasks: TaskTracker,
-    stopping: CancellationToken,
+    tasks: Tasks,
 }
 
 /// Runs the syncs of a started node until it stops. `files` is the directory with their secrets and certificates.
 pub(crate) async fn run(node: Node, files: PathBuf, stopping: CancellationToken) {
     let files = SyncFiles(files);
-    let tasks = TaskTracker::new();
+    let tasks = new_tasks(&node, &stopping);
     checks::install(&node, files.clone());
-    host::spawn(&tasks, stopping.clone().run_until_cancelled_owned(checks::watch_files(node.clone(), files.clone())));
-    supervise(Context { node, files, client: Client::builder(), sink: None, tasks, stopping }).await;
+    let inputs = (node.clone(), files.clone());
+    tasks.spawn_until_stopped(Task::restarting("sync files", inputs, |(node, files)| checks::watch_files(node, files)));
+    supervise(Context { node, files, client: Client::builder(), sink: None, tasks }).await;
+}
+
+fn new_tasks(node: &Node, stopping: &CancellationToken) -> Tasks {
+    Tasks::new(TaskTracker::new(), stopping.child_token(), node.supervisor().clone())
 }
 
 /// Runs only the feeds of a started node, and delivers their events to `sink`. For the simulation, which has no sockets or files.
 #[doc(hidden)]
 pub async fn keep_feeds(node: Node, sink: EventSink, stopping: CancellationToken) {
     let files = SyncFiles(PathBuf::new());
-    let tasks = TaskTracker::new();
-    supervise(Context { node, files, client: Client::builder(), sink: Some(sink), tasks, stopping }).await;
+    let tasks = new_tasks(&node, &stopping);
+    supervise(Context { node, files, client: Client::builder(), sink: Some(sink), tasks }).await;
 }
 
 /// Runs the mirrors of a started node, and hands their requests to `send`. For the simulation.
 #[doc(hidden)]
 pub async fn keep_mirrors(node: Node, send: Arc<SendFn>, stopping: CancellationToken) {
     let files = SyncFiles(PathBuf::new());
-    let tasks = TaskTracker::new();
-    supervise(Context { node, files, client: Client::builder().simulated(send), sink: None, tasks, stopping }).await;
+    let tasks = new_tasks(&node, &stopping);
+    supervise(Context { node, files, client: Client::builder().simulated(send), sink: None, tasks }).await;
 }
 
 /// Runs one sync. Never returns.
-async fn run_sync(context: Context, runner: SyncRunner, is_feed: bool) {
-    let name = runner.name.clone();
+async fn run_sync(context: Context, name: String, updates: latest_value::Receiver<Mirrors>, is_feed: bool) {
+    let runner = SyncRunner::new(context.clone(), name.clone(), updates);
     let copier = Arc::clone(&runner.user_copier);
     // Boxed, because the future contains the clients of all sinks.
     let keys = Box::pin(runner.run());
@@ -114,7 +120,10 @@ async fn run_sync(context: Context, runner: SyncRunner, is_feed: bool) {
 }
 
 async fn supervise(context: Context) {
-    let Context { node, tasks, stopping, .. } = &context;
+    let Context { node, tasks, .. } = &context;
+    let stopping = tasks.stopping();
+    // After a panic, the next run starts the syncs again.
+    let _stop_syncs = stopping.clone().drop_guard();
     let Some(mut updates) = node.subscribe_mirrors() else { return };
     let mut running = BTreeMap::<String, RunningSync>::new();
     while !stopping.is_cancelled() {
@@ -138,13 +147,14 @@ async fn supervise(context: Context) {
         });
         for (name, mirror) in mirrors.iter() {
             if !running.contains_key(name) && wanted(name).is_some() {
-                let stop = stopping.child_token();
+                let group = tasks.subgroup();
+                let stop = group.stopping().clone();
                 let declaration = mirror.declaration.clone();
-                let runner = SyncRunner::new(context.clone(), name.to_owned(), updates.clone());
-                host::spawn(
-                    tasks,
-                    stop.clone().run_until_cancelled_owned(run_sync(context.clone(), runner, mirror.is_feed())),
-                );
+                let inputs = (context.clone(), name.to_owned(), updates.clone(), mirror.is_feed());
+                let task = Task::restarting(&format!("sync {name}"), inputs, |(context, name, updates, is_feed)| {
+                    run_sync(context, name, updates, is_feed)
+                });
+                group.spawn_until_stopped(task);
                 running.insert(name.to_owned(), RunningSync { declaration, stop });
             }
         }
@@ -156,6 +166,8 @@ async fn supervise(context: Context) {
             () = tokio::time::sleep(POLL_INTERVAL), if has_syncs => {}
         }
     }
-    tasks.close();
     tasks.wait().await;
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::files::{SyncFiles, with_sync_options};
 use super::paging::Pager;
@@ -21,6 +19,7 @@ use super::{Context, EventSink};
 use crate::client::{Builder, Error};
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::host::tasks::Tasks;
 use crate::latest_value;
 use crate::node::{Consistency, Node, ReadError, ReadOptions, SourceStatus, WriteError};
 use crate::state::{
@@ -56,8 +55,7 @@ pub(super) struct SyncRunner {
     /// Receives the events of a feed in place of its declared sink.
     pub(super) sink: Option<EventSink>,
     /// For work that must outlive this runner, until the node stops.
-    pub(super) tasks: TaskTracker,
-    pub(super) stopping: CancellationToken,
+    pub(super) tasks: Tasks,
     pub(super) status: SourceStatus,
     /// The index, in the sync's declaration, of the source member that is tried first.
     pub(super) member: usize,
@@ -127,7 +125,7 @@ impl From<CopyError> for Interrupt {
 
 impl SyncRunner {
     pub(super) fn new(context: Context, name: String, mirrors: latest_value::Receiver<Mirrors>) -> Self {
-        let Context { node, files, client, sink, tasks, stopping } = context;
+        let Context { node, files, client, sink, tasks } = context;
         let status = SourceStatus::default();
         let attempt = SwitchoverAttempt::inherited();
         let unsynced = VecDeque::new();
@@ -140,7 +138,6 @@ impl SyncRunner {
             client,
             sink,
             tasks,
-            stopping,
             status,
             member: 0,
             pager: Pager::default(),

@@ -18,7 +18,7 @@ use super::runner::{COMMAND_TIMEOUT, Interrupt, SyncRunner};
 use super::source::Source;
 use crate::client::{Error, SyncAction};
 use crate::clock;
-use crate::host;
+use crate::host::tasks::Task;
 use crate::node::Node;
 use crate::state::{Mirror, MirrorChange, MirrorProgress};
 use crate::types::{Name, Revision};
@@ -246,14 +246,9 @@ impl SyncRunner {
         tracing::warn!(sync = name, reason, "switchover failed; the mirror follows its source again");
         self.node.set_failed_switch(&name, Some(format!("{outcome}: {reason}")));
         // Only a pause clears the switching state, and a pause stops this runner, so another task must resume the mirror.
-        let (done, finished) = tokio::sync::oneshot::channel();
-        let node = self.node.clone();
-        let stopping = self.stopping.clone();
-        host::spawn(&self.tasks, async move {
-            stopping.run_until_cancelled(pause_and_resume(node, name)).await;
-            let _ = done.send(());
-        });
-        let _ = finished.await;
+        let inputs = (self.node.clone(), name);
+        let resume = Task::restarting("switchover rollback", inputs, |(node, name)| pause_and_resume(node, name));
+        let _ = self.tasks.spawn_until_stopped(resume).await;
         self.attempt = SwitchoverAttempt::none();
         Ok(())
     }

@@ -23,6 +23,7 @@ use super::handshake::{self, HandshakeRejection, SUPPORTED_VERSIONS};
 use super::metrics::TransportMetrics;
 use super::{Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::host::files::ConnectionKind;
+use crate::host::tasks::{Supervisor, Task, Tasks, spawn_for_request};
 use crate::net::{Accepted, ConnectionSlots, Limiter, Listeners};
 use crate::tls::{NodeTls, describe};
 
@@ -93,29 +94,31 @@ pub fn serve_with(
     shutdown: CancellationToken,
     tracker: &TaskTracker,
 ) {
-    serve_all(tls, listener.into(), handler, limits, metrics, shutdown, tracker);
+    let tasks = Tasks::new(tracker.clone(), shutdown, Supervisor::default());
+    serve_all(tls, listener.into(), handler, limits, metrics, &tasks);
 }
 
 /// Like [`serve_with`], on several sockets.
 pub(crate) fn serve_all(
     tls: Option<NodeTls>,
-    mut listeners: Listeners,
+    listeners: Listeners,
     handler: Arc<dyn PeerHandler>,
     limits: ListenerLimits,
     metrics: TransportMetrics,
-    shutdown: CancellationToken,
-    tracker: &TaskTracker,
+    tasks: &Tasks,
 ) {
+    let shutdown = tasks.stopping().clone();
     let tls = tls.filter(NodeTls::secures_peers);
     let slots = ConnectionSlots::new(ConnectionKind::Member, limits.connections_max, limits.connections_per_ip_max);
     let memory_limiter = Limiter::with_gauge(limits.request_bytes_max, (), metrics.frame_bytes.clone());
     let context = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
-    let connections = tracker.clone();
-    tracker.spawn(async move {
+    let inputs = (Arc::new(tokio::sync::Mutex::new(listeners)), context, tasks.tracker().clone());
+    tasks.spawn(Task::restarting("peer listener", inputs, |(listeners, context, connections)| async move {
+        let mut listeners = listeners.lock().await;
         while let Some(accepted) = listeners.accept(&context.shutdown).await {
             context.admit(accepted, &connections);
         }
-    });
+    }));
 }
 
 /// The state that all connections of a listener share.
@@ -143,7 +146,7 @@ impl ListenerContext {
         };
         let context = Arc::clone(self);
         let guards = (slot, self.metrics.connection_opened());
-        tracker.spawn(async move {
+        spawn_for_request(tracker, async move {
             let _guards = guards;
             if let Err(end) = context.serve_connection(stream, uses_tls).await {
                 if let Some(reason) = end.counted_as() {

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use super::cause::{Cause, Causes};
 use super::{AlarmSource, Board, INTERVAL};
 use crate::clock::{self, Instant};
+use crate::host::tasks::Task;
 use crate::node::cluster::probes::PROBE_REQUEST;
 use crate::node::context::Context;
 use crate::tls::{FileExpiry, NodeTls};
@@ -28,17 +29,25 @@ const REJECTION_KEPT: Duration = Duration::from_mins(2);
 /// Spawns the tasks that raise and clear the alarms `certificate_expiring` and `certificate_rejected`.
 pub(in crate::node) fn spawn(context: &Arc<Context>, board: Board, tls: NodeTls) {
     if tls.secures_peers() {
-        context.tasks.spawn_until_stopped(try_handshakes(Arc::clone(context), board.clone()));
+        let inputs = (Arc::clone(context), board.clone());
+        context.tasks.spawn_until_stopped(Task::restarting("handshakes", inputs, |(context, board)| {
+            try_handshakes(context, board)
+        }));
     }
-    context.tasks.spawn_until_stopped(async move {
-        loop {
-            let mut found = causes(tls.expiries(), clock::wall());
-            let invalid = |error| rejected(format!("this node would not start with its certificate files: {error}"));
-            found.extend(tls.reload_error().map(|error| ("files".to_owned(), invalid(error))));
-            board.update(AlarmSource::Certificates, found);
-            tokio::time::sleep(INTERVAL).await;
-        }
-    });
+    context.tasks.spawn_until_stopped(Task::restarting(
+        "certificate alarms",
+        (tls, board),
+        |(tls, board)| async move {
+            loop {
+                let mut found = causes(tls.expiries(), clock::wall());
+                let invalid =
+                    |error| rejected(format!("this node would not start with its certificate files: {error}"));
+                found.extend(tls.reload_error().map(|error| ("files".to_owned(), invalid(error))));
+                board.update(AlarmSource::Certificates, found);
+                tokio::time::sleep(INTERVAL).await;
+            }
+        },
+    ));
 }
 
 async fn try_handshakes(context: Arc<Context>, board: Board) {

@@ -13,6 +13,7 @@ mod clocks;
 mod disk;
 mod neighbours;
 pub(super) mod no_space;
+mod panics;
 mod quorum;
 mod restart;
 mod stall;
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use self::cause::{Cause, Causes};
 use self::disk::Disk;
+use self::panics::PanicAlarms;
 use self::quorum::QuorumAlarms;
 use self::witness::WitnessAlarms;
 use super::auth::AuthState;
@@ -44,6 +46,7 @@ use super::mirrors::MirrorManager;
 use crate::audit::AuditLog;
 use crate::clock;
 use crate::host::files;
+use crate::host::tasks::Task;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::types::{AlarmName, WallTime};
@@ -77,6 +80,8 @@ pub(super) enum AlarmSource {
     Certificates,
     /// The handshakes of `certificates`.
     Handshakes,
+    /// `panics`.
+    Panics,
     /// `restart`.
     Restart,
     /// `trends`.
@@ -140,39 +145,58 @@ pub(super) struct AlarmChecks {
     pub(super) quotas: Arc<QuotaManager>,
 }
 
+/// What the checks remember. It outlives a restart of their task, because the metrics refer to it.
+struct CheckState {
+    quorum: QuorumAlarms,
+    witness: WitnessAlarms,
+    disk: Disk,
+    quotas: QuotaAlarms,
+    panics: PanicAlarms,
+}
+
 impl AlarmChecks {
     /// Registers the metrics of alarms, quorum and disk, then updates the board until the node stops.
     pub(super) fn spawn(self, board: Board, data_dir: &Path, metrics: &Metrics) {
-        let mut quorum = QuorumAlarms::default();
-        let mut disk = Disk::new(data_dir);
-        let mut quotas = QuotaAlarms::default();
+        let quorum = QuorumAlarms::default();
+        let disk = Disk::new(data_dir);
         metrics.register(|registry| {
             registry.register_collector(Box::new(AlarmCollector(board.clone())));
             registry.register_collector(Box::new(quorum.metrics()));
             registry.register_collector(Box::new(disk.metrics()));
         });
-        let mut witness = metrics.register(WitnessAlarms::register);
+        let witness = metrics.register(WitnessAlarms::register);
         let context = self.context.clone();
-        let restart = restart::watch(context.clone(), self.raft.clone(), board.clone(), data_dir.to_owned());
-        context.tasks.spawn_until_stopped(restart);
-        context.tasks.spawn_until_stopped(async move {
-            loop {
-                let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
-                found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
-                found.extend(disk.causes(self.raft.disk(), self.raft.integrity()));
-                found.extend(stall::causes(&self.raft));
-                found.extend(quotas.causes(&self.raft));
-                found.extend(self.quotas.history_cause(&self.raft));
-                found.extend(self.mirrors.alarm_causes());
-                found.extend(open_files_low());
-                found.extend(neighbours::causes(&self.context, &self.prober, &self.raft));
-                found.extend(clocks::causes(&self.raft));
-                found.extend(open_access(&self.context, &self.auth));
-                found.extend(self.audit.as_ref().and_then(audit_failing));
-                board.update(AlarmSource::Node, found);
-                tokio::time::sleep(INTERVAL).await;
-            }
-        });
+        let inputs = (context.clone(), self.raft.clone(), board.clone(), data_dir.to_owned());
+        context.tasks.spawn_until_stopped(Task::restarting("restart alarms", inputs, |(context, raft, board, dir)| {
+            restart::watch(context, raft, board, dir)
+        }));
+        let state =
+            CheckState { quorum, witness, disk, quotas: QuotaAlarms::default(), panics: PanicAlarms::default() };
+        let inputs = (Arc::new(self), Arc::new(tokio::sync::Mutex::new(state)), board);
+        context.tasks.spawn_until_stopped(Task::restarting("alarms", inputs, |(checks, state, board)| async move {
+            checks.run(&mut *state.lock().await, &board).await;
+        }));
+    }
+
+    async fn run(&self, CheckState { quorum, witness, disk, quotas, panics }: &mut CheckState, board: &Board) {
+        loop {
+            // First, so that this task reports its own panic even if a check panics every time.
+            board.update(AlarmSource::Panics, panics.causes(self.context.tasks.supervisor()));
+            let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
+            found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
+            found.extend(disk.causes(self.raft.disk(), self.raft.integrity()));
+            found.extend(stall::causes(&self.raft));
+            found.extend(quotas.causes(&self.raft));
+            found.extend(self.quotas.history_cause(&self.raft));
+            found.extend(self.mirrors.alarm_causes());
+            found.extend(open_files_low());
+            found.extend(neighbours::causes(&self.context, &self.prober, &self.raft));
+            found.extend(clocks::causes(&self.raft));
+            found.extend(open_access(&self.context, &self.auth));
+            found.extend(self.audit.as_ref().and_then(audit_failing));
+            board.update(AlarmSource::Node, found);
+            tokio::time::sleep(INTERVAL).await;
+        }
     }
 }
 

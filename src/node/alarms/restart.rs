@@ -13,6 +13,7 @@ use super::cause::Cause;
 use super::{AlarmSource, Board, INTERVAL};
 use crate::encryption::{self, Keyring};
 use crate::host;
+use crate::host::tasks::resume_panic;
 use crate::node::context::Context;
 use crate::raft::RaftNode;
 use crate::types::AlarmName;
@@ -24,7 +25,7 @@ pub(super) async fn watch(context: Arc<Context>, raft: RaftNode, board: Board, d
     loop {
         let raft = raft.clone();
         let check = move || (log.first_missing(|| raft.log_files()), log);
-        let Ok((missing, checked)) = host::blocking(check).await else { return };
+        let Some((missing, checked)) = resume_panic(host::blocking(check).await) else { return };
         log = checked;
         context.is_log_missing.store(missing.is_some(), Ordering::Relaxed);
         let causes =

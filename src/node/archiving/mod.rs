@@ -54,13 +54,12 @@ pub(crate) use self::window_requests::{ArchivePoint, ArchiveWindows};
 use super::alarms::{Alarm, AlarmSource, Board};
 use super::peer_call::{PeerRequest, Peers, Route};
 use super::request::WriteError;
-use super::tasks::Tasks;
 use super::verify::Verifier;
 use crate::audit::AuditLog;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::StoreProvider;
 use crate::clock::{self, Instant};
-use crate::host;
+use crate::host::tasks::{Task, Tasks};
 use crate::latest_value;
 use crate::raft::Leader;
 use crate::state::Targets;
@@ -252,13 +251,7 @@ impl Archiving {
         tasks: &Tasks,
         buffer_bytes: Option<usize>,
     ) {
-        let background = tasks.tracker();
-        let stopping = tasks.stopping();
-        let exchanging = self.clone();
-        let stop = stopping.clone();
-        host::spawn(background, async move {
-            stop.run_until_cancelled(status_exchange::run(exchanging)).await;
-        });
+        tasks.spawn_until_stopped(Task::restarting("backup status", self.clone(), status_exchange::run));
         let cluster = self.0.peers.cluster;
         let stores = self.0.stores.clone();
         let name = name.to_owned();
@@ -267,7 +260,10 @@ impl Archiving {
         let context = ArchiverContext { cluster, name, scratch, stores, directories, audit, buffer_bytes };
         let source = RaftSource::new(self.0.peers.raft.clone(), verifier);
         let targets = self.0.targets.subscribe();
-        host::spawn(background, thread::run(source, context, targets, stopping.clone()));
+        let inputs = (source, context, targets, tasks.clone());
+        tasks.spawn(Task::restarting("backup targets", inputs, |(source, context, targets, tasks)| {
+            thread::run(source, context, targets, tasks)
+        }));
     }
 
     /// The targets that this node could archive to, at present.

@@ -22,6 +22,7 @@ use super::{audit, drills, windows};
 use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
+use crate::host::tasks::{Supervisor, Tasks};
 use crate::raft::lower_thread_priority;
 use crate::{host, latest_value};
 
@@ -39,13 +40,11 @@ const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
 /// The current list of backup targets.
 pub(super) type TargetList = latest_value::Receiver<Arc<Vec<Arc<BackupTarget>>>>;
 
-/// Archives to each target while it is in the list, until `stopping` is cancelled. Returns once the threads have ended.
-pub(super) async fn run(
-    source: RaftSource,
-    context: ArchiverContext,
-    mut targets: TargetList,
-    stopping: CancellationToken,
-) {
+/// Archives to each target while it is in the list, until `tasks` stop. Returns once the threads have ended.
+pub(super) async fn run(source: RaftSource, context: ArchiverContext, mut targets: TargetList, tasks: Tasks) {
+    let stopping = tasks.stopping().child_token();
+    // After a panic, the next run starts its own threads.
+    let _stop_threads = stopping.clone().drop_guard();
     let left = drills::folder(&context);
     // An interrupted drill may have left a full snapshot on a slow disk.
     let _ = host::blocking(move || drills::clear(&left)).await;
@@ -73,6 +72,7 @@ pub(super) async fn run(
                     target: Arc::clone(target),
                     context: context.clone(),
                     drill_slot: Arc::clone(&drill_slot),
+                    supervisor: tasks.supervisor().clone(),
                 };
                 threads.extend(work.start(source.clone(), stop));
             }
@@ -98,6 +98,7 @@ struct TargetThread {
     context: ArchiverContext,
     /// Shared by all targets, so that only one drill runs at a time.
     drill_slot: Arc<Semaphore>,
+    supervisor: Supervisor,
 }
 
 impl TargetThread {
@@ -141,7 +142,9 @@ impl TargetThread {
 
     async fn archive_until(&self, source: &Arc<RaftSource>, stop: &CancellationToken) {
         let aborts = TaskTracker::new();
-        let archiving = Box::pin(archive(&self.target, &self.context, source, &self.drill_slot, &aborts));
+        let task = format!("backup {}", self.target.settings.name);
+        let attempt = || Box::pin(archive(&self.target, &self.context, source, &self.drill_slot, &aborts));
+        let archiving = async { while self.supervisor.must_restart(&task, stop, attempt()).await {} };
         stop.run_until_cancelled(archiving).await;
         aborts.close();
         // An upload that is not aborted in time stays in the store, as after a crash.

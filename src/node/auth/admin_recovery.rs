@@ -25,6 +25,7 @@ use crate::audit::{AuditLog, Record};
 use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
+use crate::host::tasks::Task;
 use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::kv::submit::Submitter;
@@ -169,19 +170,21 @@ impl AdminRecovery {
     /// Serves requests until the node stops.
     pub(in crate::node) fn spawn(self, data_dir: PathBuf) {
         let context = self.context.clone();
-        let stopping = self.context.tasks.stopping().clone();
-        context.tasks.spawn(async move {
+        let inputs = (Arc::new(self), data_dir, context.tasks.stopping().clone());
+        context.tasks.spawn(Task::restarting("auth recover", inputs, |(recovery, data_dir, stopping)| async move {
             while stopping.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
                 let data_dir = data_dir.clone();
                 let Ok(Some((files, request))) = host::blocking(move || next_request(&data_dir)).await else {
                     continue;
                 };
-                let Some(result) = stopping.run_until_cancelled(self.handle_recovery(request)).await else { return };
+                let Some(result) = stopping.run_until_cancelled(recovery.handle_recovery(request)).await else {
+                    return;
+                };
                 if let Ok(Err(error)) = host::blocking(move || files.write_result(&result)).await {
                     tracing::warn!(%error, "can't write the result for 'quorate auth recover'");
                 }
             }
-        });
+        }));
     }
 
     /// Carries out a recovery request. Writes an audit record before it can take effect, and another with its outcome.

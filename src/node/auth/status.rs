@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::AuthState;
 use crate::clock::{self, Instant};
+use crate::host::tasks::Task;
 use crate::node::request::{ReadError, UNLOADED};
 use crate::raft::{BarrierError, RaftNode};
 
@@ -179,9 +180,7 @@ impl AuthState {
 
     /// Confirms the authentication status after the start, then keeps the permissions current until the node stops.
     pub(in crate::node) fn spawn_refresh(self: &Arc<Self>, raft: &RaftNode) {
-        let auth = Arc::clone(self);
-        let raft = raft.clone();
-        let work = async move {
+        let work = Task::restarting("permissions", (Arc::clone(self), raft.clone()), |(auth, raft)| async move {
             let timeout = auth.context.timers.leader_silence();
             raft.integrity().loaded().await;
             loop {
@@ -204,7 +203,7 @@ impl AuthState {
                 }
                 tokio::time::sleep(REFRESH_INTERVAL).await;
             }
-        };
+        });
         self.context.tasks.spawn_until_stopped(work);
     }
 }

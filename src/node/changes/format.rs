@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use super::encoded::{EncodedChanges, Encoding, FormatSlot};
 use super::selection::ChangeBatch;
 use crate::host;
+use crate::host::tasks::spawn_for_request;
 use crate::node::ReadError;
 
 /// How a front end encodes changes. The result may depend on nothing but the batch and the slot.
@@ -59,7 +60,7 @@ impl ChangeBatch {
         }
         let batch = self.clone();
         let selections = Arc::clone(&self.selections);
-        let computing = self.selections.tasks.spawn(async move {
+        let computing = spawn_for_request(&self.selections.tasks, async move {
             let _turn = selections.encoder.lock().await;
             match get(&batch) {
                 Some(value) => Ok(value),

@@ -40,8 +40,8 @@ pub(crate) use self::set::{SetUpdate, WatchSet};
 use self::watcher::Start;
 pub use self::watcher::{WatchSpec, Watcher};
 use super::request::ReadError;
-use super::tasks::Tasks;
 use crate::host::page_cache;
+use crate::host::tasks::{Task, Tasks};
 use crate::raft::{AppliedTo, RaftNode};
 use crate::replica::condition::Condition;
 use crate::state::{HistoryHold, StateReader};
@@ -113,9 +113,12 @@ impl Changes {
     pub(super) fn start(tasks: &Tasks, raft: &RaftNode, cache_bytes: usize) -> Self {
         let source = raft.clone();
         let changes = Self::new(move || source.reader(), raft.applied(), tasks.tracker().clone(), cache_bytes);
-        tasks.spawn_until_stopped(changes.clone().dispatch());
-        tasks.spawn_until_stopped(changes.clone().follow_compactions());
-        tasks.spawn_until_stopped(changes.clone().reset_in_quarantine(raft.integrity().subscribe()));
+        tasks.spawn_until_stopped(Task::restarting("watch dispatch", changes.clone(), Self::dispatch));
+        tasks.spawn_until_stopped(Task::restarting("watch history", changes.clone(), Self::follow_compactions));
+        let inputs = (changes.clone(), raft.integrity().subscribe());
+        tasks.spawn_until_stopped(Task::restarting("watch reset", inputs, |(changes, integrity)| {
+            changes.reset_in_quarantine(integrity)
+        }));
         changes
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Changes;
+use crate::host::tasks::resume_panic;
 use crate::state::HistoryHold;
 use crate::types::Revision;
 use crate::{clock, host};
@@ -47,7 +48,7 @@ impl Changes {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 let changes = self.clone();
-                if host::blocking(move || changes.release_history(compacted)).await.is_err() {
+                if resume_panic(host::blocking(move || changes.release_history(compacted)).await).is_none() {
                     return;
                 }
             } else if applied.changed().await.is_err() {

@@ -8,6 +8,7 @@ use super::cursor::{Cursor, ReadyQueue, Ticket};
 use super::index::Registration;
 use super::selection::{Audience, SelectionKey};
 use super::{ChangeBatch, Changes, WatchError};
+use crate::host::tasks::spawn_for_request;
 use crate::node::ReadError;
 use crate::node::request::QUARANTINED;
 use crate::types::{KeyRange, Revision, Selector};
@@ -176,7 +177,7 @@ impl Watcher {
         let loading = self.loading.get_or_insert_with(|| {
             let range = self.registration.range.clone();
             let cursor = Arc::downgrade(&self.cursor);
-            self.changes.0.selections.tasks.spawn(self.changes.clone().load(range, key, cursor))
+            spawn_for_request(&self.changes.0.selections.tasks, self.changes.clone().load(range, key, cursor))
         });
         let loaded = loading.await;
         self.loading = None;

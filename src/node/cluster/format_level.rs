@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use super::probes::Prober;
 use crate::clock::{self, Instant};
+use crate::host::tasks::{Task, Tasks};
 use crate::node::context::Context;
 use crate::node::kv::read::barrier_error;
 use crate::node::kv::submit::Submitter;
 use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::request::WriteError;
-use crate::node::tasks::Tasks;
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
 use crate::state::{Level, Rejection};
@@ -181,8 +181,7 @@ impl FormatLevel {
 /// Records the applied format level in the identity file whenever it rises, so that older versions refuse the
 /// directory.
 pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, local: Arc<LocalIdentity>) {
-    let mut levels = raft.levels();
-    let work = async move {
+    let work = Task::restarting("level marker", (raft.levels(), local), |(mut levels, local)| async move {
         loop {
             let level = *levels.borrow_and_update();
             while let Err(error) = local.mark_level(level) {
@@ -193,6 +192,6 @@ pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, local:
                 return;
             }
         }
-    };
+    });
     tasks.spawn_until_stopped(work);
 }

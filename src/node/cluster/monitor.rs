@@ -16,6 +16,7 @@ use crate::node::kv::submit::Submitter;
 const QUICK_ROUNDS: u64 = 50;
 
 /// The dependencies of the periodic probe task.
+#[derive(Clone)]
 pub(in crate::node) struct Monitor {
     pub(in crate::node) transfers: Transfers,
     pub(in crate::node) level: Arc<FormatLevel>,

@@ -23,6 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const ROUNDS_PER_SURVEY: u64 = 5;
 
 /// The dependencies of the task.
+#[derive(Clone)]
 pub(in crate::node) struct Neighbours {
     pub(in crate::node) context: Arc<Context>,
     pub(in crate::node) prober: Arc<Prober>,

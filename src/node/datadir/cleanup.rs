@@ -4,19 +4,18 @@ use std::path::Path;
 
 use super::quarantine;
 use crate::host;
-use crate::node::tasks::Tasks;
+use crate::host::tasks::{Task, Tasks};
 use crate::raft::RaftNode;
 use crate::types::DesiredRole;
 
 /// Frees the disk space of quarantined state. Runs at every start, because a crash may have interrupted it. Nothing
 /// waits for it, because the state may be large.
 pub(in crate::node) fn remove_quarantined_state(tasks: &Tasks, dir: &Path) {
-    let dir = dir.to_owned();
-    tasks.spawn(async move {
+    tasks.spawn(Task::restarting("quarantine cleanup", dir.to_owned(), |dir| async move {
         if let Ok(Err(error)) = host::blocking(move || quarantine::remove_states(&dir)).await {
             tracing::warn!(%error, "can't remove quarantined state");
         }
-    });
+    }));
 }
 
 /// Removes all quarantine folders but the newest, once this node is a full member again.
@@ -25,10 +24,8 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
         return;
     }
     tracing::warn!(dir = %dir.display(), "corrupt data is quarantined in damaged-*; check the disk, then remove it");
-    let raft = raft.clone();
-    let dir = dir.to_owned();
-    let stopping = tasks.stopping().clone();
-    tasks.spawn(async move {
+    let inputs = (raft.clone(), dir.to_owned(), tasks.stopping().clone());
+    tasks.spawn(Task::restarting("quarantine pruning", inputs, |(raft, dir, stopping)| async move {
         let mut changes = raft.changes();
         let is_member =
             || raft.committed_roster().members.get(&raft.id()).is_some_and(|me| me.wish == DesiredRole::Stay);
@@ -40,5 +37,5 @@ pub(in crate::node) fn prune_quarantine(tasks: &Tasks, dir: &Path, raft: &RaftNo
         if let Ok(Err(error)) = host::blocking(move || quarantine::remove_all_but_newest(&dir)).await {
             tracing::warn!(%error, "can't remove older quarantined data");
         }
-    });
+    }));
 }

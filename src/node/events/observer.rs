@@ -8,9 +8,12 @@ use super::log::EventLog;
 use crate::raft::{Leader, RaftNode, Roster};
 use crate::types::{Member, NodeId};
 
+pub(in crate::node) fn record_start(log: &EventLog, name: &str) {
+    log.record("node_started", None, name, &format!("{name} started, with version {}", env!("CARGO_PKG_VERSION")));
+}
+
 /// Records events until this future is dropped.
 pub(in crate::node) async fn observe(log: Arc<EventLog>, raft: RaftNode, name: String) {
-    log.record("node_started", None, &name, &format!("{name} started, with version {}", env!("CARGO_PKG_VERSION")));
     let mut changes = raft.changes();
     let mut roster = raft.roster();
     let mut leader_term = None;

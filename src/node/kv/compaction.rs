@@ -18,6 +18,7 @@ use super::read::barrier_error;
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::host::tasks::Task;
 use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::peer_call::MessageType;
@@ -218,8 +219,8 @@ impl Compactor {
         data_dir: PathBuf,
     ) {
         let Some(raft) = self.context.started().cloned() else { return };
-        let compactor = Arc::clone(self);
-        let work = async move {
+        let inputs = (Arc::clone(self), raft, submitter, data_dir);
+        let work = Task::restarting("compaction", inputs, move |(compactor, raft, submitter, data_dir)| async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
                 let applied = raft.reader().applied();
@@ -235,7 +236,7 @@ impl Compactor {
                     Err(error) => tracing::debug!(%error, "automatic compaction failed"),
                 }
             }
-        };
+        });
         self.context.tasks.spawn_until_stopped(work);
     }
 }

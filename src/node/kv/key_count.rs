@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::Notify;
 
 use crate::host;
-use crate::node::tasks::Tasks;
+use crate::host::tasks::{Task, Tasks};
 use crate::raft::RaftNode;
 
 /// The pause after a count that failed.
@@ -32,16 +32,22 @@ impl KeyCountCollector {
         let stopping = tasks.stopping().clone();
         let collector = Self { raft: raft.clone(), requests: Arc::clone(&requests) };
         // A stopping node awaits the cancelled count, which keeps the engine open.
-        tasks.spawn(async move {
-            while stopping.run_until_cancelled(requests.notified()).await.is_some() {
-                let reader = raft.reader();
-                let cancel = stopping.clone();
-                if let Ok(Err(error)) = host::blocking(move || reader.count_key_total(|| cancel.is_cancelled())).await {
-                    tracing::warn!(%error, "can't count the keys for the metrics");
-                    stopping.run_until_cancelled(tokio::time::sleep(RETRY_PAUSE)).await;
+        tasks.spawn(Task::restarting(
+            "key count",
+            (raft, requests, stopping),
+            |(raft, requests, stopping)| async move {
+                while stopping.run_until_cancelled(requests.notified()).await.is_some() {
+                    let reader = raft.reader();
+                    let cancel = stopping.clone();
+                    if let Ok(Err(error)) =
+                        host::blocking(move || reader.count_key_total(|| cancel.is_cancelled())).await
+                    {
+                        tracing::warn!(%error, "can't count the keys for the metrics");
+                        stopping.run_until_cancelled(tokio::time::sleep(RETRY_PAUSE)).await;
+                    }
                 }
-            }
-        });
+            },
+        ));
         collector
     }
 }

@@ -30,8 +30,8 @@ use self::rounds::{CALLERS_MAX, PendingQueries};
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::host::tasks::{Task, Tasks};
 use crate::node::peer_call::Address as _;
-use crate::node::tasks::Tasks;
 use crate::raft::{Leader, RaftNode, bulk_pause};
 use crate::rate_limit::RetryGate;
 use crate::state::command::Operation;
@@ -273,7 +273,10 @@ impl LeaseManager {
             renewals: Counter::default(),
             expiries: Counter::default(),
         };
-        tasks.spawn_until_stopped(manager.clone().run_rounds(queue));
+        let inputs = (manager.clone(), Arc::new(tokio::sync::Mutex::new(queue)));
+        tasks.spawn_until_stopped(Task::restarting("lease keepalives", inputs, |(manager, queue)| async move {
+            manager.run_rounds(&mut *queue.lock().await).await;
+        }));
         manager
     }
 
@@ -451,7 +454,7 @@ impl LeaseManager {
                 }
             }
         };
-        tasks.spawn_until_stopped(work);
+        tasks.spawn_until_stopped(Task::critical("lease expiry", work));
     }
 
     async fn revoke_expired(

@@ -21,6 +21,7 @@ use super::read::{barrier_error, read};
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::host::tasks::Task;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
@@ -138,8 +139,8 @@ impl QuotaManager {
     /// members with different settings do not compete, and an operator can change the limit without a restart.
     pub(in crate::node) fn spawn_declaration(self: &Arc<Self>, submitter: Submitter, limit_bytes: u64) {
         self.is_etcds.store(true, Ordering::Relaxed);
-        let manager = Arc::clone(self);
-        self.context.tasks.spawn_until_stopped(async move {
+        let inputs = (Arc::clone(self), submitter);
+        let work = Task::restarting("store quota", inputs, move |(manager, submitter)| async move {
             while let Err(error) = manager.declare(&submitter, limit_bytes).await {
                 if let WriteError::Rejected(_) = error {
                     return tracing::warn!(limit_bytes, %error, "can't set the quota of the store");
@@ -148,6 +149,7 @@ impl QuotaManager {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         });
+        self.context.tasks.spawn_until_stopped(work);
     }
 
     /// The leader's alarm for a history that would have filled etcd's quota. It rejects no write here.
@@ -213,9 +215,8 @@ impl QuotaManager {
 
     /// Spawns the task that counts the existing data of new quotas while this node is the leader.
     pub(in crate::node) fn spawn_counting(self: &Arc<Self>, submitter: Submitter, raft: &RaftNode) {
-        let manager = Arc::clone(self);
-        let raft = raft.clone();
-        let work = async move {
+        let inputs = (Arc::clone(self), raft.clone(), submitter);
+        let work = Task::restarting("quota count", inputs, |(manager, raft, submitter)| async move {
             let mut declared = raft.quotas();
             loop {
                 let quotas = declared.borrow_and_update().clone();
@@ -234,7 +235,7 @@ impl QuotaManager {
                     return;
                 }
             }
-        };
+        });
         self.context.tasks.spawn_until_stopped(work);
     }
 

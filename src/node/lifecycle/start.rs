@@ -10,6 +10,7 @@ use super::config::{NodeConfig, Origin};
 use super::start_error::StartError;
 use crate::audit::AuditLog;
 use crate::host::data_files::VERIFY;
+use crate::host::tasks::Task;
 use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
@@ -121,7 +122,8 @@ impl Node {
         }
         self.spawn_tasks(config, &identity, raft, &running, metrics);
         self.spawn_event_tasks(raft);
-        context.tasks.spawn_until_stopped(neighbours.run(raft.clone()));
+        let survey = Task::restarting("neighbours", (neighbours, raft.clone()), |(others, raft)| others.run(raft));
+        context.tasks.spawn_until_stopped(survey);
         tracing::info!(cluster = identity.cluster.get(), id = identity.id.get(), name = identity.name, "node started");
         Ok(())
     }
@@ -186,14 +188,14 @@ impl Node {
         let context = &self.0.context;
         let events = self.0.events.clone();
         let router = self.0.peer_router.clone();
-        context.tasks.spawn_until_stopped(observer::observe(
-            events.log.clone(),
-            raft.clone(),
-            context.member.name.clone(),
-        ));
-        context.tasks.spawn_until_stopped(async move {
+        observer::record_start(&events.log, &context.member.name);
+        let inputs = (events.log.clone(), raft.clone(), context.member.name.clone());
+        let observe = Task::restarting("events", inputs, |(log, raft, name)| observer::observe(log, raft, name));
+        context.tasks.spawn_until_stopped(observe);
+        let exchange = Task::restarting("event exchange", (events, router), |(events, router)| async move {
             events.run(router.queries.get().expect("the parts are opened first")).await;
         });
+        context.tasks.spawn_until_stopped(exchange);
     }
 
     /// Spawns the background tasks of all parts, and registers their metrics.
@@ -226,7 +228,7 @@ impl Node {
             submitter: submitter.clone(),
             datadir: parts.datadir.clone(),
         };
-        tasks.spawn_until_stopped(monitor.run());
+        tasks.spawn_until_stopped(Task::restarting("member probes", monitor, Monitor::run));
         let sampled = SamplerParts {
             context: context.clone(),
             raft: raft.clone(),

@@ -21,6 +21,7 @@ use super::quorums::majority;
 use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, Membership};
 use crate::clock;
 use crate::host;
+use crate::host::tasks::Task;
 use crate::node::context::Context;
 use crate::node::datadir::advertised::AdvertisedLocation;
 use crate::node::lifecycle::bootstrap::{self, LocalIdentity, Request, Response};
@@ -50,15 +51,16 @@ impl Membership {
     /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved. `others`
     /// holds the peer addresses in this node's configuration.
     pub(in crate::node) fn advertise(&self, context: &Context, here: AdvertisedLocation, others: Vec<String>) {
-        let local = context.local.clone();
         let follows_settings = context.follows_settings;
-        let membership = self.clone();
-        let looking = self.clone();
-        let addresses = others.clone();
-        context.tasks.spawn_until_stopped(async move {
-            membership.publish_location(&local, here, &addresses, follows_settings).await;
+        let inputs = (self.clone(), context.local.clone(), here, others.clone());
+        let publish = Task::restarting("own address", inputs, move |(membership, local, here, others)| async move {
+            membership.publish_location(&local, here, &others, follows_settings).await;
         });
-        context.tasks.spawn_until_stopped(async move { looking.find_moved_members(&others).await });
+        context.tasks.spawn_until_stopped(publish);
+        let find = Task::restarting("moved members", (self.clone(), others), |(membership, others)| async move {
+            membership.find_moved_members(&others).await;
+        });
+        context.tasks.spawn_until_stopped(find);
     }
 
     async fn publish_location(

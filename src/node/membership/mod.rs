@@ -45,6 +45,7 @@ use super::context::{Context, Unreached};
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::{DecodeError, MessageType, PeerRequest, Peers, forwarded_deadline, forwarded_timeout_ms};
 use crate::clock::{self, Instant};
+use crate::host::tasks::Task;
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
@@ -197,15 +198,19 @@ impl Membership {
         let Context { tasks, local, removal, .. } = context;
         let cluster = self.peers.cluster;
         let stopping = tasks.stopping();
-        tasks.spawn(reconciler::reconcile(self.clone(), policy.clone(), stopping.clone()));
-        tasks.spawn(own_entry::follow_own_entry(
-            cluster,
-            self.raft().clone(),
-            local.clone(),
-            context.follows_settings,
-            stopping.clone(),
-        ));
-        tasks.spawn(removal::watch_removal(self.clone(), local.member().clone(), removal.clone(), stopping.clone()));
+        let inputs = (self.clone(), policy.clone(), stopping.clone());
+        tasks.spawn(Task::restarting("membership", inputs, |(membership, policy, stopping)| {
+            reconciler::reconcile(membership, policy, stopping)
+        }));
+        let follows_settings = context.follows_settings;
+        let inputs = (self.raft().clone(), local.clone(), stopping.clone());
+        tasks.spawn(Task::restarting("own membership", inputs, move |(raft, local, stopping)| {
+            own_entry::follow_own_entry(cluster, raft, local, follows_settings, stopping)
+        }));
+        let inputs = (self.clone(), local.member().clone(), removal.clone(), stopping.clone());
+        tasks.spawn(Task::restarting("own removal", inputs, |(membership, me, removal, stopping)| {
+            removal::watch_removal(membership, me, removal, stopping)
+        }));
     }
 
     fn raft(&self) -> &RaftNode {

@@ -1,10 +1,12 @@
 //! The last steps of a start, which need a running Raft: the first membership of a new cluster, or the end of a join.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::rejoin::join_requests;
 use super::search::Search;
 use super::{FirstMembership, PeerWait, Startup};
+use crate::host::tasks::Task;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::requests::JoinRequest;
@@ -24,35 +26,41 @@ impl Startup<'_> {
         let context = self.context.clone();
         let raft = raft.clone();
         let joins = join_requests(self.context, self.config, identity);
-        let mut search = self.search_of(identity);
-        self.context.tasks.spawn_until_stopped(async move {
-            let local = &context.local;
-            let removal = &context.removal;
-            let is_member = || raft.committed_roster().members.contains_key(&raft.id());
-            while !is_member() && removal.get().is_none() {
-                // A node that is known to have been a member only asks whether it still is one.
-                let was_member = local.was_member();
-                let requests = if was_member { &joins[..joins.len().min(1)] } else { &joins[..] };
-                let mut is_removed = false;
-                let refused = match &mut search {
-                    Some(search) if !was_member => Box::pin(search.ask_again()).await.err(),
-                    _ if requests.is_empty() => None,
-                    _ => {
-                        let refused = membership::join(local, &context.transport, requests, None).await.err();
-                        is_removed = matches!(refused, Some(JoinError::Removed(_)));
-                        refused.map(|error| error.to_string())
+        let search = Arc::new(tokio::sync::Mutex::new(self.search_of(identity)));
+        let work = Task::restarting(
+            "join",
+            (context, raft, joins, search),
+            |(context, raft, joins, search)| async move {
+                let mut search = search.lock().await;
+                let local = &context.local;
+                let removal = &context.removal;
+                let is_member = || raft.committed_roster().members.contains_key(&raft.id());
+                while !is_member() && removal.get().is_none() {
+                    // A node that is known to have been a member only asks whether it still is one.
+                    let was_member = local.was_member();
+                    let requests = if was_member { &joins[..joins.len().min(1)] } else { &joins[..] };
+                    let mut is_removed = false;
+                    let refused = match &mut *search {
+                        Some(search) if !was_member => Box::pin(search.ask_again()).await.err(),
+                        _ if requests.is_empty() => None,
+                        _ => {
+                            let refused = membership::join(local, &context.transport, requests, None).await.err();
+                            is_removed = matches!(refused, Some(JoinError::Removed(_)));
+                            refused.map(|error| error.to_string())
+                        }
+                    };
+                    if let Some(error) = refused.filter(|_| !is_member()) {
+                        tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
+                        if was_member && is_removed {
+                            let _ = removal.set(error);
+                        }
                     }
-                };
-                if let Some(error) = refused.filter(|_| !is_member()) {
-                    tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
-                    if was_member && is_removed {
-                        let _ = removal.set(error);
-                    }
+                    tokio::time::sleep(JOIN_PAUSE).await;
                 }
-                tokio::time::sleep(JOIN_PAUSE).await;
-            }
-            local.set_initialized(true);
-        });
+                local.set_initialized(true);
+            },
+        );
+        self.context.tasks.spawn_until_stopped(work);
     }
 
     /// The search for this identity's cluster, if a search has led to the identity.
@@ -91,13 +99,13 @@ impl Startup<'_> {
         }
         let raft = raft.clone();
         // The task ends when Raft stops. A stopped Raft counts as initialized, which is the safe assumption.
-        self.context.tasks.spawn(async move {
+        self.context.tasks.spawn(Task::restarting("bootstrap", (raft, local), |(raft, local)| async move {
             raft.wait_initialized().await;
             local.set_initialized(true);
             if local.awaits_bootstrap() && raft.is_initialized().await.is_ok_and(|is_initialized| is_initialized) {
                 local.end_bootstrap();
             }
-        });
+        }));
         Ok(())
     }
 }

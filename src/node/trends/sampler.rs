@@ -16,6 +16,7 @@ use super::series::{Sample, Traffic};
 use super::warnings::{Fsyncs, Observation, Warnings};
 use super::{STEP, Trends};
 use crate::clock::{self, Instant};
+use crate::host::tasks::{Task, resume_panic};
 use crate::host::{self, DiskSpace};
 use crate::node::alarms::{AlarmSource, Board};
 use crate::node::cluster::probes::Prober;
@@ -89,26 +90,27 @@ impl Sampler {
     }
 
     /// Registers the metrics, and takes a sample in each step until the node stops.
-    pub(in crate::node) fn spawn(mut self, metrics: &Metrics) {
+    pub(in crate::node) fn spawn(self, metrics: &Metrics) {
         let context = self.parts.context.clone();
         let collector = TrendCollector { trends: self.parts.trends.clone(), context: Arc::downgrade(&context) };
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
-        let stopping = context.tasks.stopping().clone();
+        let inputs = (Arc::new(tokio::sync::Mutex::new(self)), context.tasks.stopping().clone());
         // A sample is not cancelled: its blocking thread must release the state store before the node has stopped.
-        context.tasks.spawn(async move {
+        context.tasks.spawn(Task::restarting("trends", inputs, |(sampler, stopping)| async move {
+            let mut sampler = sampler.lock().await;
             let mut steps = tokio::time::interval_at(clock::now() + STEP, STEP);
             steps.set_missed_tick_behavior(MissedTickBehavior::Skip);
             while let Some(due) = stopping.run_until_cancelled(steps.tick()).await {
-                self.step(due).await;
+                sampler.step(due).await;
             }
-        });
+        }));
     }
 
     /// Takes the sample that was due at `due`.
     pub(super) async fn step(&mut self, due: Instant) {
         let raft = self.parts.raft.clone();
         let data_dir = self.parts.data_dir.clone();
-        let Ok(sizes) = host::blocking(move || DiskSizes::read(&raft, &data_dir)).await else { return };
+        let Some(sizes) = resume_panic(host::blocking(move || DiskSizes::read(&raft, &data_dir)).await) else { return };
         let now = clock::now();
         let totals = fsync_totals(&self.parts.raft);
         let (then, before) = std::mem::replace(&mut self.last, (now, totals));

@@ -40,9 +40,9 @@ pub use self::status::{
 use super::alarms::Board;
 use super::cluster::leader_transfer::Transfers;
 use super::peer_call::Peers;
-use super::tasks::Tasks;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::host::tasks::{Task, Tasks};
 use crate::raft::RaftNode;
 use crate::replica::condition::{Action, Condition, Event, Finding};
 use crate::state::LostValues;
@@ -186,11 +186,17 @@ impl Verifier {
 
     /// Compares, scrubs and repairs until the node stops.
     pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks, board: Board, transfers: Transfers) {
-        tasks.spawn_until_stopped(Arc::clone(self).compare_regularly(board));
-        tasks.spawn_until_stopped(Arc::clone(self).report_corruption());
-        tasks.spawn_until_stopped(Arc::clone(self).repair_values());
-        tasks.spawn_until_stopped(Arc::clone(self).work());
-        tasks.spawn_until_stopped(Arc::clone(self).yield_leadership(transfers));
+        for task in [
+            Task::restarting("replica comparison", (Arc::clone(self), board), |(own, board)| {
+                own.compare_regularly(board)
+            }),
+            Task::restarting("corruption reports", Arc::clone(self), Self::report_corruption),
+            Task::restarting("value repair", Arc::clone(self), Self::repair_values),
+            Task::restarting("scrub and repair", Arc::clone(self), Self::work),
+            Task::restarting("quarantined leader", (Arc::clone(self), transfers), |(own, to)| own.yield_leadership(to)),
+        ] {
+            tasks.spawn_until_stopped(task);
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

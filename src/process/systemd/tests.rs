@@ -99,6 +99,18 @@ fn a_runtime_that_waits_for_the_disk_still_feeds_the_watchdog() {
 }
 
 #[test]
+fn a_fatal_failure_stops_feeding_the_watchdog() {
+    let manager = Manager::new();
+    let notifier = manager.notifier(Some(WATCHDOG), || true);
+    let fatal = Fatal::default();
+    notifier.watch_fatal(&fatal);
+    manager.expect("WATCHDOG=1\n");
+    fatal.raise("on purpose");
+    let late = std::iter::from_fn(|| manager.receive(5 * WATCHDOG)).take(100).count();
+    assert!(late < 100, "the watchdog is fed after a fatal failure");
+}
+
+#[test]
 #[cfg(target_os = "linux")]
 fn the_socket_is_an_absolute_path_or_an_abstract_name() {
     use std::os::linux::net::SocketAddrExt as _;

@@ -11,6 +11,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -364,7 +365,8 @@ async fn sync_pending_marks(store: Weak<Inner>) {
     loop {
         tokio::time::sleep(COMMITTED_TICK).await;
         let Some(inner) = store.upgrade() else { return };
-        match inner.flush_due_marks(seen, quiet_ticks) {
+        let flushed = catch_unwind(AssertUnwindSafe(|| inner.flush_due_marks(seen, quiet_ticks)));
+        match flushed.unwrap_or_else(|_| Err(io::Error::other("flushing a mark panicked; see the message above"))) {
             Ok(Some(made)) => {
                 quiet_ticks = if made == seen { quiet_ticks.saturating_add(1) } else { 0 };
                 seen = made;

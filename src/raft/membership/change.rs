@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::quorum::{data_members, is_voter};
 use super::step::MembershipStep;
 use crate::clock::Instant;
+use crate::host::tasks::spawn_for_request;
 use crate::raft::read::grants::Grants;
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LogId, StoredMembership, TypeConfig};
@@ -100,7 +101,7 @@ pub(in crate::raft) async fn change(
     // In a separate task, because cancelling it between two steps would leave a joint membership.
     let changing = raft.clone();
     let grants = grants.clone();
-    let steps = tasks.spawn(async move {
+    let steps = spawn_for_request(tasks, async move {
         // Grants rest on the promises of the present voters.
         let _pause = grants.pause().await;
         let first = changing.change_membership_if(step.clone(), true, after(seen.map(LogId::from))).await;

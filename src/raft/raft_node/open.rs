@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{Inner, RaftNode};
 use crate::clock;
+use crate::host::tasks::{Task, Tasks};
 use crate::host::{self, io_fault};
 use crate::raft::batching::ServingRuntime;
 use crate::raft::collector::RaftCollector;
@@ -43,6 +44,7 @@ use crate::raft::replication::snapshot_transfer::{
 use crate::raft::replication::voter_logs::VoterLogs;
 use crate::raft::rollback::findings::Findings;
 use crate::raft::rollback::lost_entries::AckTracker;
+use crate::raft::runtime::supervised;
 use crate::raft::store::corrupt_log;
 use crate::raft::store::startup::{StartupError, UncheckedState, open_machine};
 use crate::raft::store::state_store::{StateAccess, StateStore};
@@ -54,7 +56,7 @@ use crate::replica::metrics::StateMetrics;
 use crate::replica::preload::Preloader;
 use crate::replica::snapshot_store::{SnapshotStore, SnapshotStoreError};
 use crate::telemetry::Metrics;
-use crate::transport::{BoxFuture, Transport};
+use crate::transport::Transport;
 use crate::types::{ClusterId, NodeId};
 
 /// Why consensus can't start.
@@ -163,8 +165,9 @@ impl RaftNode {
         let refusals = network.refusals.clone();
         let shutdown = store.shutdown.clone();
         let tasks = TaskTracker::new();
+        let background = Tasks::new(tasks.clone(), shutdown.clone(), fatal.supervisor());
         let serving = ServingRuntime::new(serving);
-        let raft = start_openraft(config, network, log.clone(), store).await?;
+        let raft = supervised(fatal.supervisor(), start_openraft(config, network, log.clone(), store)).await?;
 
         let leadership = Leadership::new(me, raft.server_metrics(), findings);
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
@@ -190,12 +193,12 @@ impl RaftNode {
             log_matches: 0.into(),
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
-        tasks.spawn(proposer_loop.run());
-        tasks.spawn(barrier_loop.run());
-        maintenance(config, &server, &barrier, holds, &fatal).spawn(&tasks, &shutdown);
-        idle::spawn(server.log.clone(), server.state.clone(), &tasks, &shutdown);
-        watch_leadership(&leadership, timers, peers, &tasks, &shutdown);
-        let may_campaign = spawn_latency_tasks(&server, serving, &counters);
+        background.spawn(Task::critical("proposer", proposer_loop.run()));
+        background.spawn(Task::critical("read barrier", barrier_loop.run()));
+        maintenance(config, &server, &barrier, holds, &fatal).spawn(&background);
+        idle::spawn(server.log.clone(), server.state.clone(), &background);
+        watch_leadership(&leadership, timers, peers, &background);
+        let may_campaign = spawn_latency_tasks(&server, &background, serving, &counters);
         tasks.close();
         Ok(Self(Arc::new(Inner {
             leader_transfer: leader_transfer(&raft, &leadership, metrics),
@@ -403,7 +406,12 @@ fn read_index_source(
 
 /// Starts the notices of leadership changes, the health checks, early commit, the renewal of read leases and grants,
 /// fast failover and the witness. Returns the flag that allows fast failover to campaign.
-fn spawn_latency_tasks(server: &PeerServer, serving: ServingRuntime, counters: &LatencyMetrics) -> Arc<AtomicBool> {
+fn spawn_latency_tasks(
+    server: &PeerServer,
+    tasks: &Tasks,
+    serving: ServingRuntime,
+    counters: &LatencyMetrics,
+) -> Arc<AtomicBool> {
     let source = &server.read_index;
     let may_campaign = Arc::new(AtomicBool::new(true));
     let failover = Failover {
@@ -418,18 +426,17 @@ fn spawn_latency_tasks(server: &PeerServer, serving: ServingRuntime, counters: &
         may_campaign: may_campaign.clone(),
         elections: counters.fast_elections.clone(),
     };
-    let tasks: [BoxFuture<'static, ()>; 8] = [
-        Box::pin(source.leadership.clone().announce_changes()),
-        Box::pin(health::peer_loop::run(failover.clone())),
-        Box::pin(health::monitor::run(failover.clone(), serving)),
-        Box::pin(source.early_commit.clone().run()),
-        Box::pin(source.clone().renew_lease(server.votes.clone())),
-        Box::pin(source.clone().renew_grant(server.state.clone())),
-        Box::pin(failover.clone().run()),
-        Box::pin(witness::task::run(failover)),
-    ];
-    for task in tasks {
-        host::spawn(&server.tasks, server.shutdown.clone().run_until_cancelled_owned(task));
+    for task in [
+        Task::critical("leadership notices", source.leadership.clone().announce_changes()),
+        Task::critical("health probes", health::peer_loop::run(failover.clone())),
+        Task::critical("health monitor", health::monitor::run(failover.clone(), serving)),
+        Task::critical("early commit", source.early_commit.clone().run()),
+        Task::critical("read lease", source.clone().renew_lease(server.votes.clone())),
+        Task::critical("read grant", source.clone().renew_grant(server.state.clone())),
+        Task::critical("failover", failover.clone().run()),
+        Task::critical("witness", witness::task::run(failover)),
+    ] {
+        tasks.spawn_until_stopped(task);
     }
     may_campaign
 }

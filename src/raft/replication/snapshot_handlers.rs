@@ -11,6 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
 use crate::host;
 use crate::host::background;
+use crate::host::tasks::spawn_for_request;
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::peer::server::PeerServer;
 use crate::raft::rollback::findings::Action;
@@ -147,7 +148,7 @@ impl PeerServer {
         installation: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         let stopped = self.shutdown.clone();
-        let task = self.tasks.spawn(async move {
+        let task = spawn_for_request(&self.tasks, async move {
             tokio::select! {
                 biased;
                 response = installation => response,

@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
+use crate::host::tasks::Task;
 use crate::node::Node;
 use crate::service::ServiceError;
 use crate::service::caller::SessionUse;
@@ -74,7 +75,9 @@ impl SessionExtender {
         if !id.starts_with(SESSION_PREFIX) {
             return None;
         }
-        self.task.call_once(|| self.node.spawn_until_stopped(Arc::clone(self).run()));
+        self.task.call_once(|| {
+            self.node.spawn_until_stopped(Task::restarting("session tokens", Arc::clone(self), Self::run))
+        });
         let is_valid = token.is_valid_at(clock::wall());
         let mut last_uses = self.last_uses.lock();
         if is_valid && !last_uses.contains_key(id) {

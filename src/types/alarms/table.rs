@@ -302,6 +302,14 @@ alarms! {
         description: "The log needs so many files that [no file descriptors are left for \
             clients](../operate/sizing.md#open-files).",
     }
+    TaskPanicked = "task_panicked" {
+        severity: Warning,
+        audience: Administrators,
+        title: "A background task panicked",
+        runbook: "A background task panicked",
+        description: "A background task of this node has panicked in the last hour. The node restarts the task after a \
+            pause. The subject names the task.",
+    }
     OpenAccess = "open_access" {
         severity: Warning,
         audience: Users,

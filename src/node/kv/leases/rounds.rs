@@ -106,7 +106,7 @@ impl LeaseManager {
         results.await.unwrap_or(Err(Refusal::NotLeader))
     }
 
-    pub(super) async fn run_rounds(self, mut callers: mpsc::Receiver<PendingQueries>) {
+    pub(super) async fn run_rounds(self, callers: &mut mpsc::Receiver<PendingQueries>) {
         let mut rounds = FuturesUnordered::new();
         let mut term_of_old_leader = None;
         loop {
@@ -117,7 +117,7 @@ impl LeaseManager {
                 biased;
                 Some(term) = rounds.next() => term_of_old_leader = Option::or(term, term_of_old_leader),
                 first = callers.recv(), if rounds.len() < rounds_max => match first {
-                    Some(first) => rounds.push(self.round(fill_round(first, &mut callers, mode), mode)),
+                    Some(first) => rounds.push(self.round(fill_round(first, callers, mode), mode)),
                     None => return,
                 },
             }

@@ -142,7 +142,42 @@ async fn a_panic_in_raft_is_fatal() {
     let node = cluster.node(cluster.leader().await);
     node.0.raft.external_request(|_state| panic!("as a broken assertion would")).await.unwrap();
     let reason = tokio::time::timeout(TIMEOUT, node.fatal().raised()).await.unwrap();
-    assert_eq!(reason, "Raft stopped: it panicked");
+    assert_eq!(reason, "the task 'raft' panicked; see the message above");
+}
+
+/// A cheap entry is applied in a task of openraft, which nothing awaits.
+#[tokio::test]
+async fn a_panic_in_apply_is_fatal() {
+    use openraft::storage::RaftStateMachine as _;
+
+    use crate::raft::types::{Entry, LogId, Payload};
+
+    if crate::test_support::files::ran_in_child_process() {
+        return;
+    }
+    let cluster = Cluster::start(1).await;
+    let node = cluster.node(1);
+    cluster.write(1, "before").await;
+    let last = LogId::from(node.applied().borrow().position.unwrap());
+    // The state is now one entry ahead of the log, so the next entry fails an assertion.
+    let extra = Entry { log_id: LogId { index: last.index + 1, ..last }, payload: Payload::Blank };
+    let applied = node.0.raft.with_state_machine(move |store: &mut StateStore| {
+        Box::pin(async move { store.apply(futures::stream::iter([Ok((extra, None))])).await })
+    });
+    applied.await.unwrap().unwrap();
+    assert!(cluster.try_write(1, "after").await.is_err());
+    let reason = tokio::time::timeout(TIMEOUT, node.fatal().raised()).await.unwrap();
+    assert_eq!(reason, "the task 'raft' panicked; see the message above");
+}
+
+#[tokio::test]
+async fn raft_stopping_before_its_node_is_fatal() {
+    let cluster = Cluster::start(1).await;
+    let node = cluster.node(1);
+    node.0.raft.shutdown().await.unwrap();
+    let reason = tokio::time::timeout(TIMEOUT, node.fatal().raised()).await.unwrap();
+    assert!(reason.starts_with("Raft stopped"), "{reason}");
+    cluster.stop_all().await;
 }
 
 fn files_of(dir: &std::path::Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {

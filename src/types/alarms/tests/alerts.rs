@@ -62,6 +62,9 @@ fn members() -> Vec<Rule> {
             .description("{{ $labels.subject }} of {{ $labels.cluster }} does not respond on its peer port.")
             .runbook("A member is partitioned")
             .comment("Members have names and targets have addresses, so only their numbers can be compared."),
+        Rule::new("QuorateTaskPanicked", &[TaskPanicked]).current_by("cluster, instance, subject").description(
+            "{{ $labels.instance }} of {{ $labels.cluster }} has restarted the task {{ $labels.subject }}.",
+        ),
     ]
 }
 

@@ -13,7 +13,7 @@ mod sharing;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -289,6 +289,24 @@ fn index_of(name: &str) -> LogIndex {
     LogIndex::new(index.unwrap_or(u64::MAX))
 }
 
+/// The highest log index that a verified snapshot has reached. It never falls, because a file may be found corrupt
+/// after a purge was decided. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct VerifiedIndex(
+    /// The first index that no snapshot has covered.
+    Arc<AtomicU64>,
+);
+
+impl VerifiedIndex {
+    fn note(&self, file: &SnapshotHandle) {
+        self.0.fetch_max(file.meta().position.map_or(0, |last| last.index.next().get()), Ordering::AcqRel);
+    }
+
+    pub(crate) fn covers(&self, index: u64) -> bool {
+        index < self.0.load(Ordering::Acquire)
+    }
+}
+
 /// The directory of snapshot files.
 #[derive(Debug)]
 pub struct SnapshotStore {
@@ -300,6 +318,7 @@ pub struct SnapshotStore {
     /// file can't be read.
     unread: Option<(LogIndex, String)>,
     sharing: Sharing,
+    pub(crate) verified: VerifiedIndex,
     pub(crate) progress: progress::BuildProgress,
     /// Snapshots are timestamped like commands, because point-in-time recovery uses both.
     pub(crate) clocks: Clocks,
@@ -350,9 +369,12 @@ impl SnapshotStore {
         let clocks = Clocks::default();
         let disk = DiskGauge::default();
         let copy_marker = CopyMarker::open(dir).map_err(io)?;
+        // A file was verified before it got its name.
+        let verified = VerifiedIndex::default();
+        files.iter().for_each(|file| verified.note(file));
         let files = Mutex::new(files);
         let progress = progress::BuildProgress::default();
-        Ok(Self { dir: dir.to_owned(), cluster, files, unread, sharing, progress, clocks, disk, copy_marker })
+        Ok(Self { dir: dir.to_owned(), cluster, files, unread, sharing, verified, progress, clocks, disk, copy_marker })
     }
 
     /// Why a snapshot that covers `purged` was skipped, if it may be intact and is unreadable only for this version or
@@ -612,6 +634,7 @@ impl SnapshotStore {
 
     /// Adds a file, and removes the oldest ones that are not in use.
     fn add(&self, handle: &SnapshotHandle) {
+        self.verified.note(handle);
         let mut files = self.files.lock();
         let replaced: Vec<_> = files.extract_if(.., |file| file.path() == handle.path()).collect();
         files.push(handle.clone());

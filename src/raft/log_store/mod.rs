@@ -81,6 +81,7 @@ pub(super) use scrub::LogScrub;
 use crate::encryption;
 use crate::latest_value;
 use crate::raft::types::Entry;
+use crate::replica::snapshot_store::VerifiedIndex;
 use crate::types::{LogIndex, LogPosition, Term};
 use auth_entries::AuthEntries;
 use end_mark::EndMark;
@@ -245,6 +246,8 @@ pub struct LogStore {
     hides_committed: bool,
     /// See [`Self::defer_reads`].
     defers_reads: bool,
+    /// See [`Self::limit_purges`].
+    purge_limit: Option<VerifiedIndex>,
 }
 
 impl fmt::Debug for LogStore {
@@ -334,7 +337,7 @@ impl LogStore {
         };
         let inner = Arc::new(inner);
         let enabling = AuthEntries::default();
-        Ok((Self { inner, enabling, hides_committed: false, defers_reads: false }, lost))
+        Ok((Self { inner, enabling, hides_committed: false, defers_reads: false, purge_limit: None }, lost))
     }
 
     /// Whether the directory had no log. A node must not start if its identity file says that there should be one.
@@ -347,6 +350,11 @@ impl LogStore {
     #[must_use]
     pub fn fatal(&self) -> Fatal {
         self.inner.context.fatal.subscribe()
+    }
+
+    /// Makes this handle panic instead of purging entries that no verified snapshot has covered.
+    pub(super) fn limit_purges(&mut self, verified: VerifiedIndex) {
+        self.purge_limit = Some(verified);
     }
 
     /// The locations of entries in the log's files. It does not keep the log open.

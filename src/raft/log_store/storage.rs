@@ -147,6 +147,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        let is_covered = self.purge_limit.as_ref().is_none_or(|verified| verified.covers(log_id.index));
+        assert!(is_covered, "can't purge the log up to entry {log_id}: no verified snapshot reaches it");
         self.enabling.purge(log_id.index);
         self.inner.purge(log_id.into()).await
     }

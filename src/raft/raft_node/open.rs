@@ -167,7 +167,7 @@ impl RaftNode {
         let tasks = TaskTracker::new();
         let background = Tasks::new(tasks.clone(), shutdown.clone(), fatal.supervisor());
         let serving = ServingRuntime::new(serving);
-        let raft = supervised(fatal.supervisor(), start_openraft(config, network, log.clone(), store)).await?;
+        let raft = supervised(fatal.supervisor(), start_openraft(config, network, log.clone(), store, &state)).await?;
 
         let leadership = Leadership::new(me, raft.server_metrics(), findings);
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
@@ -354,10 +354,12 @@ async fn start_openraft(
     network: NetworkFactory,
     mut log: LogStore,
     mut store: StateStore,
+    state: &StateAccess,
 ) -> Result<openraft::Raft<TypeConfig, StateStore>, OpenError> {
     if !store.replay(&mut log).await.map_err(|error| OpenError::Raft(error.to_string()))? {
         log.skip_replay().await?;
     }
+    log.limit_purges(state.snapshots.verified.clone());
     store.deferred = Some(log.defer_reads());
     let raft_config = Arc::new(config.openraft().map_err(|error| OpenError::Raft(error.to_string()))?);
     let raft = openraft::Raft::new(network.peers.me, raft_config, network, log, store);

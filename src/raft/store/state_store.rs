@@ -62,6 +62,9 @@ pub(in crate::raft) struct StateStore {
     postponed: Option<SnapshotHandle>,
     /// Whether entries were skipped, so that the machine is behind the applied position.
     has_skipped: bool,
+    /// For openraft's test suite, which applies entries out of order.
+    #[cfg(test)]
+    pub(in crate::raft) allows_gaps: bool,
     /// Cancelled when the node stops.
     pub(in crate::raft) shutdown: CancellationToken,
     checkpoint: CheckpointThread,
@@ -108,6 +111,8 @@ impl StateStore {
             generation,
             postponed: None,
             has_skipped: false,
+            #[cfg(test)]
+            allows_gaps: false,
             shutdown: CancellationToken::new(),
             checkpoint,
             throttle: WriteThrottle::default(),
@@ -128,6 +133,7 @@ impl StateStore {
     /// `spent` is the cost of the entries that this task has applied since it last yielded.
     async fn apply_entry(&mut self, entry: &Entry, spent: &mut usize) -> io::Result<ApplyReply> {
         let position = LogPosition::from(entry.log_id);
+        self.assert_is_next(position);
         match &entry.payload {
             EntryPayload::Blank => self.machine.lock().apply_blank(position),
             EntryPayload::Membership(membership) => {
@@ -137,6 +143,16 @@ impl StateStore {
             EntryPayload::Normal(batch) => return self.apply_batch(position, batch, spent).await.map(ApplyReply),
         }
         Ok(ApplyReply::default())
+    }
+
+    /// A skipped or repeated entry would make this replica differ. openraft checks the order only in debug builds.
+    fn assert_is_next(&self, position: LogPosition) {
+        #[cfg(test)]
+        if self.allows_gaps {
+            return;
+        }
+        let next = self.machine.lock().applied().position.map_or(0, |last| last.index.next().get());
+        assert!(position.index.get() == next, "can't apply entry {position}: the state needs index {next} next");
     }
 
     async fn apply_batch(

@@ -188,6 +188,14 @@ impl Checkpointer {
             return Ok(CheckpointReport { records: 0, bytes: 0, applied: Arc::clone(&durable) });
         };
         let applied = &frozen[0].applied;
+        // A restart would apply the entries in between to records that already have their effects.
+        let index = |marker: &Applied| marker.position.map(|position| position.index.get());
+        assert!(
+            index(applied) >= index(&durable),
+            "can't move the applied marker back from index {:?} to {:?}",
+            index(&durable),
+            index(applied)
+        );
         let records = frozen.iter().map(|frozen| frozen.layer.len()).sum();
         let mut bytes = 0;
         if **applied != **durable {
@@ -412,5 +420,24 @@ impl<C: FnMut(Batch) -> Result<(), Error>> BatchWriter<C> {
         self.put(StorageKey::Applied, Bytes::from(applied.encode()))?;
         self.commit()?;
         Ok(self.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{StateConfig, StateMachine};
+    use crate::storage::MemoryEngine;
+    use crate::types::{LogIndex, LogPosition};
+
+    #[test]
+    #[should_panic(expected = "back from index Some(7) to Some(6)")]
+    fn a_checkpoint_never_moves_the_marker_back() {
+        let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+        for index in [7, 7, 6] {
+            machine.apply_blank(LogPosition { index: LogIndex::new(index), ..LogPosition::default() });
+            machine.publish();
+            machine.checkpointer().run().unwrap();
+        }
     }
 }

@@ -165,7 +165,7 @@ async fn a_panic_in_apply_is_fatal() {
         Box::pin(async move { store.apply(futures::stream::iter([Ok((extra, None))])).await })
     });
     applied.await.unwrap().unwrap();
-    assert!(cluster.try_write(1, "after").await.is_err());
+    assert!(node.submit(put("after", "value"), soon(1_000)).await.is_err());
     let reason = tokio::time::timeout(TIMEOUT, node.fatal().raised()).await.unwrap();
     assert_eq!(reason, "the task 'raft' panicked; see the message above");
 }

@@ -171,7 +171,8 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateStore), openraft::StorageError<TypeConfig>> {
         let dir = store_dir().unwrap();
-        let Stores { log, state, .. } = Stores::open(dir.path()).await.unwrap();
+        let Stores { log, mut state, .. } = Stores::open(dir.path()).await.unwrap();
+        state.allows_gaps = true;
         Ok((dir, log, state))
     }
 }
@@ -179,6 +180,38 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
 #[tokio::test]
 async fn openrafts_suite_passes_with_the_real_stores() {
     Suite::test_all(Builder).await.unwrap();
+}
+
+#[tokio::test]
+#[should_panic(expected = "the state needs index 3 next")]
+async fn an_entry_after_a_gap_is_not_applied() {
+    let dir = store_dir().unwrap();
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..5), 2).await;
+    stores.apply(entries(1, 4..5)).await;
+}
+
+#[tokio::test]
+async fn a_purge_ends_at_the_highest_snapshot_that_was_ever_verified() {
+    use futures::FutureExt as _;
+
+    let dir = store_dir().unwrap();
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..10), 5).await;
+    stores.snapshot().await;
+    stores.close().await;
+
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    let snapshots = Arc::clone(&stores.access.snapshots);
+    stores.log.limit_purges(snapshots.verified.clone());
+    stores.log.purge(id(1, 5)).await.unwrap();
+    stores.apply(entries(1, 6..8)).await;
+    stores.snapshot().await;
+    snapshots.newest().unwrap().mark_corrupt(&"on purpose");
+    stores.log.purge(id(1, 7)).await.unwrap();
+    assert!(std::panic::AssertUnwindSafe(stores.log.purge(id(1, 8))).catch_unwind().await.is_err());
+    assert_eq!(stores.log.purged(), Some(id(1, 7).into()));
+    stores.close().await;
 }
 
 /// The temporary file of the first attempt is a symbolic link to `/dev/full`.

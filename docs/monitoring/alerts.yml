@@ -469,7 +469,7 @@ groups:
         annotations:
           summary: A node has no recipients for a backup target.
           description: >-
-            A node of {{ $labels.cluster }} does not archive to {{ $labels.subject }}, or archives in plaintext.
+            A node of {{ $labels.cluster }} does not write to {{ $labels.subject }}, or would write plaintext.
           runbook_url: docs/runbooks.md#a-backup-target-has-no-recipients
 
       - alert: QuorateBackupUntested

@@ -465,7 +465,8 @@ alarms! {
         audience: Administrators,
         title: "A backup target has no recipients",
         runbook: "A backup target has no recipients",
-        description: "This node has no recipient for an encrypted archive, so it does not write to that archive. Or \
-            this node is encrypted, and archives in plaintext to a target without `plaintext = true`.",
+        description: "A target has neither `recipients` nor `plaintext = true`. So this node does not write to it, or \
+            is encrypted and continues a [plaintext archive](../operate/backups.md#plaintext-archives). Or this node \
+            encrypts the archive, and another member would add plaintext to it.",
     }
 }

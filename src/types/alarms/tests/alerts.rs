@@ -227,7 +227,7 @@ fn backups() -> Vec<Rule> {
             .pending("5m")
             .summary("A node has no recipients for a backup target.")
             .description(
-                "A node of {{ $labels.cluster }} does not archive to {{ $labels.subject }}, or archives in plaintext.",
+                "A node of {{ $labels.cluster }} does not write to {{ $labels.subject }}, or would write plaintext.",
             ),
         Rule::new("QuorateBackupUntested", &[BackupDrillFailing, BackupUndrilled, BackupUnverified])
             .by("cluster, subject")

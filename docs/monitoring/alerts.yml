@@ -96,6 +96,15 @@ groups:
           description: >-
             {{ $labels.subject }} of {{ $labels.cluster }} does not respond on its peer port.
           runbook_url: docs/runbooks.md#a-member-is-partitioned
+
+      - alert: QuorateTaskPanicked
+        expr: group by (cluster, instance, subject) (quorate_alarm{name="task_panicked"})
+        labels: {severity: warning}
+        annotations:
+          summary: A background task panicked.
+          description: >-
+            {{ $labels.instance }} of {{ $labels.cluster }} has restarted the task {{ $labels.subject }}.
+          runbook_url: docs/runbooks.md#a-background-task-panicked
       # end
 
       - alert: QuorateMemberWithoutLeader
@@ -835,10 +844,11 @@ groups:
             name!~"value_lost|sync_stuck|sync_files_missing|sync_paused|sync_unconfirmed|sync_switch_failed",
             name!~"disk_low|disk_nearly_full|quota_history|quota_nearly_full|quota_full|disk_filling|quota_filling",
             name!~"log_missing|encryption_key_unavailable|disk_stalled|disk_slow|member_link_slow",
-            name!~"member_lag_growing|open_files_low|open_access|security_differs|certificate_rejected",
-            name!~"certificate_expiring|audit_failing|clock_differs|backup_failing|backup_behind|backup_gap",
-            name!~"backup_lost|backup_broken|backup_mismatch|backup_suspended|backup_unreadable|backup_unverified",
-            name!~"backup_undrilled|backup_damaged|backup_drill_failing|backup_unpruned|backup_plaintext"
+            name!~"member_lag_growing|open_files_low|task_panicked|open_access|security_differs",
+            name!~"certificate_rejected|certificate_expiring|audit_failing|clock_differs|backup_failing",
+            name!~"backup_behind|backup_gap|backup_lost|backup_broken|backup_mismatch|backup_suspended",
+            name!~"backup_unreadable|backup_unverified|backup_undrilled|backup_damaged|backup_drill_failing",
+            name!~"backup_unpruned|backup_plaintext"
           }
         for: 5m
         labels: {severity: warning}

@@ -107,6 +107,9 @@ export const RUNBOOKS = {
   "A node runs out of file descriptors": {
     open_files_low: "A node is running out of file descriptors",
   },
+  "A background task panicked": {
+    task_panicked: "A background task panicked",
+  },
   "Authentication is disabled": {
     open_access: "Authentication is disabled",
   },

@@ -162,7 +162,13 @@ async fn a_panic_in_apply_is_fatal() {
     // The state is now one entry ahead of the log, so the next entry fails an assertion.
     let extra = Entry { log_id: LogId { index: last.index + 1, ..last }, payload: Payload::Blank };
     let applied = node.0.raft.with_state_machine(move |store: &mut StateStore| {
-        Box::pin(async move { store.apply(futures::stream::iter([Ok((extra, None))])).await })
+        Box::pin(async move {
+            // Otherwise the store would look for the entry in the log.
+            let deferred = store.deferred.take();
+            let result = store.apply(futures::stream::iter([Ok((extra, None))])).await;
+            store.deferred = deferred;
+            result
+        })
     });
     applied.await.unwrap().unwrap();
     assert!(node.submit(put("after", "value"), soon(1_000)).await.is_err());

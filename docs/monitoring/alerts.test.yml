@@ -574,13 +574,14 @@ tests:
   - name: a task that panicked is a warning for its node
     interval: 30s
     input_series:
-      - {series: 'quorate_alarm{cluster="a", instance="a1", name="task_panicked", subject="sync events"}', values: 1x40}
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="task_panicked", subject="sync events"}', values: _x4 1x40}
     promql_expr_test:
       - expr: *firing
         eval_time: 11m
         exp_samples:
           - {labels: '{alertname="QuorateTaskPanicked", severity="warning", cluster="a", instance="a1", subject="sync events"}', value: 1}
     alert_rule_test:
+      - {alertname: QuorateTaskPanicked, eval_time: 1m, exp_alerts: []}
       - {alertname: QuorateUnknownAlarm, eval_time: 11m, exp_alerts: []}
 
   - name: a backup target without recipients

@@ -302,6 +302,14 @@ alarms! {
         description: "The log needs so many files that [no file descriptors are left for \
             clients](../operate/sizing.md#open-files).",
     }
+    TaskPanicked = "task_panicked" {
+        severity: Warning,
+        audience: Administrators,
+        title: "A background task panicked",
+        runbook: "A background task panicked",
+        description: "A background task of this node has panicked in the last hour. The node restarts the task after a \
+            pause. The subject names the task.",
+    }
     OpenAccess = "open_access" {
         severity: Warning,
         audience: Users,
@@ -451,5 +459,14 @@ alarms! {
         runbook: "Backup maintenance is overdue",
         description: "Obsolete objects are not being deleted. The last pruning failed, or manifests that the nodes may \
             not delete are piling up.",
+    }
+    BackupPlaintext = "backup_plaintext" {
+        severity: Warning,
+        audience: Administrators,
+        title: "A backup target has no recipients",
+        runbook: "A backup target has no recipients",
+        description: "A target has neither `recipients` nor `plaintext = true`. So this node does not write to it, or \
+            is encrypted and continues a [plaintext archive](../operate/backups.md#plaintext-archives). Or this node \
+            encrypts the archive, and another member would add plaintext to it.",
     }
 }

@@ -107,6 +107,9 @@ export const RUNBOOKS = {
   "A node runs out of file descriptors": {
     open_files_low: "A node is running out of file descriptors",
   },
+  "A background task panicked": {
+    task_panicked: "A background task panicked",
+  },
   "Authentication is disabled": {
     open_access: "Authentication is disabled",
   },
@@ -145,6 +148,9 @@ export const RUNBOOKS = {
     backup_undrilled: "A restore drill is overdue",
     backup_drill_failing: "A restore drill cannot run",
     backup_unpruned: "An archive is not being pruned",
+  },
+  "A backup target has no recipients": {
+    backup_plaintext: "A backup target has no recipients",
   },
   // end
 };

@@ -62,6 +62,9 @@ fn members() -> Vec<Rule> {
             .description("{{ $labels.subject }} of {{ $labels.cluster }} does not respond on its peer port.")
             .runbook("A member is partitioned")
             .comment("Members have names and targets have addresses, so only their numbers can be compared."),
+        Rule::new("QuorateTaskPanicked", &[TaskPanicked]).current_by("cluster, instance, subject").description(
+            "{{ $labels.instance }} of {{ $labels.cluster }} has restarted the task {{ $labels.subject }}.",
+        ),
     ]
 }
 
@@ -219,6 +222,12 @@ fn backups() -> Vec<Rule> {
             .summary("Some nodes do not archive to a backup target.")
             .description(
                 "The backup target {{ $labels.subject }} of {{ $labels.cluster }} has the alarm {{ $labels.name }}.",
+            ),
+        Rule::new("QuorateBackupPlaintext", &[BackupPlaintext])
+            .pending("5m")
+            .summary("A node has no recipients for a backup target.")
+            .description(
+                "A node of {{ $labels.cluster }} does not write to {{ $labels.subject }}, or would write plaintext.",
             ),
         Rule::new("QuorateBackupUntested", &[BackupDrillFailing, BackupUndrilled, BackupUnverified])
             .by("cluster, subject")

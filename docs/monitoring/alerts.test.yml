@@ -571,6 +571,20 @@ tests:
     alert_rule_test:
       - {alertname: QuorateBackupMisconfigured, eval_time: 9m, exp_alerts: []}
 
+  - name: a backup target without recipients
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="backup_plaintext", subject="main"}', values: 1x40}
+      - {series: 'quorate_alarm{cluster="a", instance="a2", name="backup_plaintext", subject="main"}', values: 1x40}
+      - {series: 'quorate_alarm{cluster="b", instance="b1", name="backup_plaintext", subject="main"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="QuorateBackupPlaintext", severity="warning", cluster="a", name="backup_plaintext", subject="main"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateBackupPlaintext, eval_time: 4m, exp_alerts: []}
+
   - name: each untested archive is one warning
     interval: 30s
     input_series:

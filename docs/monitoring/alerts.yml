@@ -462,6 +462,16 @@ groups:
             The backup target {{ $labels.subject }} of {{ $labels.cluster }} has the alarm {{ $labels.name }}.
           runbook_url: docs/runbooks.md#a-backup-target-is-not-used
 
+      - alert: QuorateBackupPlaintext
+        expr: cluster:quorate_alarm:active{name="backup_plaintext"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A node has no recipients for a backup target.
+          description: >-
+            A node of {{ $labels.cluster }} does not archive to {{ $labels.subject }}, or archives in plaintext.
+          runbook_url: docs/runbooks.md#a-backup-target-has-no-recipients
+
       - alert: QuorateBackupUntested
         expr: group by (cluster, subject) (cluster:quorate_alarm:active{name=~"backup_drill_failing|backup_undrilled|backup_unverified"})
         for: 10m
@@ -828,7 +838,7 @@ groups:
             name!~"member_lag_growing|open_files_low|open_access|security_differs|certificate_rejected",
             name!~"certificate_expiring|audit_failing|clock_differs|backup_failing|backup_behind|backup_gap",
             name!~"backup_lost|backup_broken|backup_mismatch|backup_suspended|backup_unreadable|backup_unverified",
-            name!~"backup_undrilled|backup_damaged|backup_drill_failing|backup_unpruned"
+            name!~"backup_undrilled|backup_damaged|backup_drill_failing|backup_unpruned|backup_plaintext"
           }
         for: 5m
         labels: {severity: warning}

@@ -452,4 +452,12 @@ alarms! {
         description: "Obsolete objects are not being deleted. The last pruning failed, or manifests that the nodes may \
             not delete are piling up.",
     }
+    BackupPlaintext = "backup_plaintext" {
+        severity: Warning,
+        audience: Administrators,
+        title: "A backup target has no recipients",
+        runbook: "A backup target has no recipients",
+        description: "This node has no recipient for an encrypted archive, so it does not write to that archive. Or \
+            this node is encrypted, and archives in plaintext to a target without `plaintext = true`.",
+    }
 }

@@ -146,6 +146,9 @@ export const RUNBOOKS = {
     backup_drill_failing: "A restore drill cannot run",
     backup_unpruned: "An archive is not being pruned",
   },
+  "A backup target has no recipients": {
+    backup_plaintext: "A backup target has no recipients",
+  },
   // end
 };
 

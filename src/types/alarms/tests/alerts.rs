@@ -220,6 +220,12 @@ fn backups() -> Vec<Rule> {
             .description(
                 "The backup target {{ $labels.subject }} of {{ $labels.cluster }} has the alarm {{ $labels.name }}.",
             ),
+        Rule::new("QuorateBackupPlaintext", &[BackupPlaintext])
+            .pending("5m")
+            .summary("A node has no recipients for a backup target.")
+            .description(
+                "A node of {{ $labels.cluster }} does not archive to {{ $labels.subject }}, or archives in plaintext.",
+            ),
         Rule::new("QuorateBackupUntested", &[BackupDrillFailing, BackupUndrilled, BackupUnverified])
             .by("cluster, subject")
             .pending("10m")

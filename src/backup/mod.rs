@@ -15,6 +15,7 @@ mod store;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use format::protection;
 pub use format::{catalogue, layout, manifest, marker, report, seal, segment};
 pub use maintain::{copy, maintenance, prune, retention, schedule, trim, verify};
 pub(crate) use restore::{catch_up, mismatches};

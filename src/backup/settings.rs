@@ -24,6 +24,8 @@ pub struct TargetSettings {
     pub credentials: Credentials,
     /// The public keys that objects are encrypted to. Without any, objects are plaintext.
     pub recipients: Recipients,
+    /// Whether the operator has asked for plaintext. There are no recipients then.
+    pub plaintext: bool,
     /// Whether the log is archived.
     pub log: bool,
     /// When full snapshots are uploaded.
@@ -44,6 +46,13 @@ pub struct TargetSettings {
     pub drill: Option<Schedule>,
 }
 
+impl TargetSettings {
+    /// Whether objects would be plaintext although the operator has not asked for that.
+    pub(crate) fn is_plaintext_by_omission(&self) -> bool {
+        self.recipients.is_empty() && !self.plaintext
+    }
+}
+
 impl fmt::Debug for TargetSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let options: Vec<&String> = self.options.keys().collect();
@@ -53,6 +62,7 @@ impl fmt::Debug for TargetSettings {
             .field("options", &options)
             .field("credentials", &self.credentials)
             .field("recipients", &self.recipients)
+            .field("plaintext", &self.plaintext)
             .field("log", &self.log)
             .field("full", &self.full)
             .field("flush_interval", &self.flush_interval)
@@ -70,7 +80,7 @@ impl PartialEq for TargetSettings {
     fn eq(&self, other: &Self) -> bool {
         let plain = |one: &Self| {
             let times = (one.flush_interval, one.merge_interval);
-            (one.log, one.flush_bytes, one.bandwidth, one.durable, times, one.recipients.names())
+            (one.log, one.flush_bytes, one.bandwidth, one.durable, times, one.recipients.names(), one.plaintext)
         };
         (&self.name, &self.url, &self.options, &self.full) == (&other.name, &other.url, &other.options, &other.full)
             && (&self.care, &self.drill, &self.credentials) == (&other.care, &other.drill, &other.credentials)
@@ -91,6 +101,7 @@ impl TargetSettings {
             options: Options::new(),
             credentials: Credentials::default(),
             recipients: Recipients::default(),
+            plaintext: false,
             log: true,
             full: "0 3 * * *".parse().unwrap(),
             flush_interval: Duration::from_secs(1),

@@ -149,6 +149,7 @@ pub struct BackupSettings {
     pub flush_bytes: Option<Size>,
     pub merge_interval: Option<Span>,
     pub recipients: Option<Vec<String>>,
+    pub plaintext: Option<bool>,
     pub options: Option<StoreOptions>,
     pub credentials_file: Option<PathBuf>,
     pub credentials_env: Option<BTreeMap<String, String>>,
@@ -237,14 +238,14 @@ fn convert_blocks<A, B: From<A>>(blocks: Option<Vec<A>>) -> Option<Vec<B>> {
 
 convert! {
     BackupBlock => BackupSettings:
-    name url direction data full flush_interval flush_bytes merge_interval recipients options credentials_file
-    credentials_env bandwidth durable verify verify_level identity_file drill keep prune;
+    name url direction data full flush_interval flush_bytes merge_interval recipients plaintext options
+    credentials_file credentials_env bandwidth durable verify verify_level identity_file drill keep prune;
 }
 
 convert! {
     BackupSettings => BackupBlock:
-    name url direction data full flush_interval flush_bytes merge_interval recipients options credentials_file
-    credentials_env bandwidth durable verify verify_level identity_file drill keep prune;
+    name url direction data full flush_interval flush_bytes merge_interval recipients plaintext options
+    credentials_file credentials_env bandwidth durable verify verify_level identity_file drill keep prune;
 }
 
 convert! {

@@ -113,6 +113,8 @@ pub(crate) struct BackupBlock {
     pub merge_interval: Option<Span>,
     /// The public keys that objects are encrypted to.
     pub recipients: Option<Vec<String>>,
+    /// Asks for a plaintext archive.
+    pub plaintext: Option<bool>,
     /// The store's options.
     pub options: Option<StoreOptions>,
     /// A file with further store options.
@@ -305,6 +307,10 @@ pub(super) fn target_settings(block: &BackupBlock, lookup: Lookup) -> Result<Tar
     let least = FLUSH_INTERVAL_MIN;
     let most = FLUSH_INTERVAL_MAX;
     let recipients = recipients.map_err(|error| wrong(format!("recipients: {error}")))?;
+    let plaintext = block.plaintext.unwrap_or(false);
+    if plaintext && !recipients.is_empty() {
+        return Err(wrong("plaintext is true, but there are recipients; remove one of the two settings".to_owned()));
+    }
     Ok(TargetSettings {
         name: name.to_string(),
         url: block.url.clone(),
@@ -313,6 +319,7 @@ pub(super) fn target_settings(block: &BackupBlock, lookup: Lookup) -> Result<Tar
         care: maintenance(block, !recipients.is_empty()).map_err(wrong)?,
         drill: drill(block, !recipients.is_empty()).map_err(wrong)?,
         recipients,
+        plaintext,
         log: data.contains(&Data::Log),
         full,
         flush_interval: span("flush_interval", block.flush_interval, FLUSH_INTERVAL_DEFAULT, least, most)?,

@@ -221,6 +221,7 @@ fn backup(target: &TargetSettings) -> Value {
         "flush_bytes": size(target.flush_bytes),
         "merge_interval": span(target.merge_interval),
         "recipients": target.recipients.names(),
+        "plaintext": target.plaintext,
         "options": options,
         "credentials_file": target.credentials.file.as_deref().map(path),
         "credentials_env": target.credentials.variables,

@@ -42,6 +42,7 @@ const BACKUP_BLOCK: &str = r#"# Only name and url are required; docs/reference/b
 #name = "main"
 #url = "s3://<BUCKET>/<PREFIX>"
 #recipients = ["<PUBLIC KEY from 'quorate backup keys generate'>"]
+#plaintext = false
 #direction = "out"
 #data = ["log", "full"]
 #full = "0 3 * * *"

@@ -20,7 +20,11 @@ pub(crate) fn resolve(
         let (file, mut warnings) = file.unwrap_or_default();
         let settings = flags.or(file);
         warnings.extend(settings.jwt_claim.as_deref().and_then(jwt_claim_warning));
-        Ok((ResolvedConfig::resolve(settings)?, warnings))
+        let config = ResolvedConfig::resolve(settings)?;
+        if config.encryption_key.is_some() {
+            warnings.extend(config.archive.plaintext_warnings());
+        }
+        Ok((config, warnings))
     });
     resolved.map_err(|error| match unknown {
         [] => Error::from(error),

@@ -128,6 +128,9 @@ pub struct BackupDeclaration {
     /// Public keys that the archive is encrypted to; none means plaintext.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recipients: Option<Vec<String>>,
+    /// Asks for a plaintext archive. Without recipients, an encrypted node or an encrypted archive needs that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plaintext: Option<bool>,
     /// Non-secret settings of the object store, under the cloud provider's names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub options: Option<BTreeMap<String, String>>,

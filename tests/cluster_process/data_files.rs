@@ -51,7 +51,8 @@ fn assert_declared(node: &Member) {
 #[apply(concurrent_test!)]
 async fn a_node_has_only_declared_files_through_snapshots_a_rejoin_and_a_recovery() {
     let key = format!("command:echo {}", "5e".repeat(32));
-    let mut archived = Archived::start("", &["--snapshot-log-bytes", "64KiB", "--encryption-key-from", &key]).await;
+    let mut archived =
+        Archived::start("plaintext = true", &["--snapshot-log-bytes", "64KiB", "--encryption-key-from", &key]).await;
     let cluster = &mut archived.cluster;
     let deadline = Instant::now() + PATIENCE;
     while cluster.nodes.iter().any(|node| files(&node.dir.join("snapshots")).is_empty()) {

@@ -188,7 +188,7 @@ async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_chan
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_is_recovered_from_a_surviving_member_a_snapshot_or_an_archive() {
-    let mut archived = Archived::start("", &[FLAG, &source(1)]).await;
+    let mut archived = Archived::start("plaintext = true", &[FLAG, &source(1)]).await;
     put_secrets(&archived.cluster.nodes[0]).await;
     archived.archived(archived.cluster.converged().await.applied_index.unwrap()).await;
     get(&archived.cluster.nodes[0], "/v1/snapshot").await;

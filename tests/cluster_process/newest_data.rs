@@ -152,7 +152,7 @@ async fn a_readable_archive_wins_over_a_conflicting_tail_and_reveals_an_earlier_
 async fn an_encrypted_survivor_takes_the_snapshot_of_a_configured_archive_whose_log_does_not_reach_it() {
     const SECRET: &str = "Zq7xW2pKv9Lm";
     let key = ["--encryption-key-from", &source(1)];
-    let mut archived = Archived::start("data = ['full']", &key).await;
+    let mut archived = Archived::start("data = ['full']\nplaintext = true", &key).await;
     archived.cluster.nodes[2].kill();
     let node = &archived.cluster.nodes[0];
     run(node, &format!("put {SECRET} {SECRET}")).await;

@@ -381,7 +381,8 @@ async fn the_archiving_node_runs_scheduled_drills_and_cleans_up() {
         Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::cluster_process::encryption::source(1)]))
             .await;
     let store = folder(&cluster, "store");
-    let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms", "drill": "* * * * *"});
+    let block =
+        json!({"name": "main", "url": url(&store), "flush_interval": "100ms", "drill": "* * * * *", "plaintext": true});
     let (status, added) = send(&cluster.nodes[0], "POST", "/v1/backups", &block).await;
     assert_eq!(status, 201, "{added}");
     written_and_archived(&cluster).await;

@@ -149,6 +149,7 @@ fn backup_target(archiving: &Archiving) -> TargetSettings {
         options: BTreeMap::new(),
         credentials: Credentials::default(),
         recipients: Recipients::default(),
+        plaintext: false,
         log: true,
         full: schedule(archiving.full),
         flush_interval: Duration::from_millis(archiving.flush),

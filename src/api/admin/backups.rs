@@ -90,8 +90,8 @@ pub(in crate::api) async fn get_windows(api: &Api, call: &Call) -> Result<Respon
     (status = 200, description = "with dry_run: the result of the test", body = BackupChangeReply),
     (status = 201, description = "the target was added; all members archive to it or are ready to", body = BackupChangeReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, or a \
-        member does not respond", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, a \
+        member does not respond, or the target needs recipients or plaintext", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {

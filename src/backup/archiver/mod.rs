@@ -36,6 +36,7 @@ use self::jobs::JobContext;
 use self::rollback::RollbackCheck;
 use self::worker::{MissingObject, Worker};
 use super::format::catalogue::{Catalogue, CatalogueError};
+use super::format::protection::Protection;
 use super::maintain::required::RequiredObjects;
 use super::settings::TargetSettings;
 use super::store::probe::{self, ProbeError, SKEW_MILLIS_MAX};
@@ -81,6 +82,9 @@ pub enum ArchiveError {
     /// The node can't read the data to archive.
     #[error("this node can't read the data to archive: {0}")]
     Source(#[from] SourceError),
+    /// The archive is encrypted, and this node would add plaintext.
+    #[error("the archive is encrypted, and this node has no recipients for it")]
+    NoRecipients,
 }
 
 /// Why an attempt to archive ended.
@@ -170,6 +174,7 @@ impl<S: LogSource> Archiver<S> {
             if was_broken {
                 self.check_for_rollback(&chain).await?;
             }
+            self.read_protection(&chain).await?;
             self.mark_usable(!*was_archiving);
             loop {
                 let activated = async { active.wait_for(|active| *active).await.is_ok() };
@@ -180,6 +185,7 @@ impl<S: LogSource> Archiver<S> {
                         self.probe_store().await?;
                         chain.refresh(&self.context.repository).await?;
                         self.check_for_loss(&chain).await?;
+                        self.read_protection(&chain).await?;
                         *was_archiving = false;
                         self.mark_usable(true);
                     }
@@ -202,6 +208,16 @@ impl<S: LogSource> Archiver<S> {
             tracing::info!(backup = self.context.settings.name, "another node is now the archiver");
             self.handle.update_status(|status| status.full_under_way = false);
         }
+    }
+
+    /// Publishes whether the archive is encrypted, so that `node` can decide whether this archiver may become active.
+    async fn read_protection(&self, chain: &Catalogue) -> Result<(), CatalogueError> {
+        let JobContext { settings, repository, source, .. } = &*self.context;
+        if settings.is_plaintext_by_omission() {
+            let parent = source.parent_cluster().filter(|_| self.handle.protection().is_none());
+            self.handle.record_protection(Box::pin(Protection::inherited(repository, chain, parent)).await?);
+        }
+        Ok(())
     }
 
     async fn check_for_rollback(&self, chain: &Catalogue) -> Result<(), AttemptError> {

@@ -7,7 +7,7 @@ use crate::backup::format::segment::StateMark;
 use crate::backup::store::transfer::ContentOpener;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
-use crate::types::{LogIndex, LogPosition};
+use crate::types::{ClusterId, LogIndex, LogPosition};
 
 /// The last entry that the node has applied, and its state at that moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,4 +82,14 @@ pub trait LogSource: Send + Sync + 'static {
 
     /// A snapshot that holds at least what is applied now.
     fn snapshot(&self) -> impl Future<Output = Result<SourceSnapshot, SourceError>> + Send;
+
+    /// Whether the node encrypts its data directory.
+    fn is_encrypted_at_rest(&self) -> bool {
+        false
+    }
+
+    /// The cluster from which this one was recovered or restored.
+    fn parent_cluster(&self) -> Option<ClusterId> {
+        None
+    }
 }

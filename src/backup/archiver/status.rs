@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::Notify;
 
+use crate::backup::format::protection::Protection;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::types::{LogIndex, LogPosition, Revision, WallTime};
@@ -141,6 +142,7 @@ pub struct ArchiverHandle {
     /// The cause of the last [`ArchiverStatus::broken`], whose released type has no field for it. It is used only while
     /// `status` is locked.
     broken_cause: Mutex<BrokenCause>,
+    protection: Mutex<Option<Protection>>,
     notify: Notify,
     /// The highest revision that an off-site write is waiting for.
     wanted: AtomicU64,
@@ -165,7 +167,16 @@ impl ArchiverHandle {
         let status = latest_value::Sender::default();
         let notify = Notify::new();
         let broken_cause = Mutex::new(BrokenCause::Unreadable);
-        Self { status, broken_cause, notify, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
+        let protection = Mutex::new(None);
+        Self {
+            status,
+            broken_cause,
+            protection,
+            notify,
+            wanted: AtomicU64::new(0),
+            full_wanted: AtomicBool::new(false),
+            exposure,
+        }
     }
 
     /// Subscribes to the archiver's status.
@@ -185,6 +196,19 @@ impl ArchiverHandle {
         let since = status.broken.take().map_or_else(clock::wall, |broken| broken.since);
         status.broken = Some(ArchiverFailure { since, error });
         *self.broken_cause.lock() = cause;
+    }
+
+    /// How the archive was stored when it was last read. It is known only for a target that is plaintext by omission.
+    pub(crate) fn protection(&self) -> Option<Protection> {
+        *self.protection.lock()
+    }
+
+    /// An archive that was emptied keeps the protection that it had.
+    pub(super) fn record_protection(&self, found: Protection) {
+        let mut known = self.protection.lock();
+        if found != Protection::NoArchive || known.is_none() {
+            *known = Some(found);
+        }
     }
 
     /// Asks for an upload as soon as this revision is applied here, because a write is waiting for it.

@@ -23,6 +23,7 @@ use crate::backup::format::catalogue::{Catalogue, CatalogueError};
 use crate::backup::format::layout::Kind;
 use crate::backup::format::manifest::Object;
 use crate::backup::format::marker;
+use crate::backup::format::protection::Protection;
 use crate::backup::maintain::required::RequiredObjects;
 use crate::clock::{self, Instant};
 use crate::types::{LogPosition, Revision, WallTime};
@@ -154,6 +155,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
 
     /// Archives until something fails.
     pub(super) async fn run(mut self) -> Result<!, ArchiveError> {
+        self.check_protection()?;
         let mut polls = tokio::time::interval(POLL_INTERVAL.min(self.context.settings.flush_interval));
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -181,6 +183,15 @@ impl<'a, S: LogSource> Worker<'a, S> {
             return Err(CatalogueError::Replaced { name }.into());
         }
         self.sync_with_chain();
+        self.check_protection()
+    }
+
+    /// Fails if another node has begun to encrypt the archive since this one was chosen.
+    fn check_protection(&self) -> Result<(), ArchiveError> {
+        if self.context.settings.is_plaintext_by_omission() && Protection::of(&self.chain) == Protection::Encrypted {
+            self.handle.record_protection(Protection::Encrypted);
+            return Err(ArchiveError::NoRecipients);
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@ pub mod layout;
 pub mod manifest;
 pub mod marker;
 pub(super) mod predating;
+pub(crate) mod protection;
 pub mod report;
 pub mod seal;
 pub mod segment;

@@ -85,6 +85,9 @@ pub(in crate::cli) struct Remove {
 /// The flags that `add` and `set` share.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(in crate::cli) struct ChangeArgs {
+    /// Archive in plaintext, even if the nodes or the existing archive are encrypted; the same as plaintext=true
+    #[arg(long)]
+    plaintext: bool,
     /// Test the object store, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -93,15 +96,25 @@ pub(in crate::cli) struct ChangeArgs {
     force: bool,
 }
 
+impl ChangeArgs {
+    /// Adds the setting that a flag stands for.
+    fn complete(self, mut settings: Map<String, Value>) -> Map<String, Value> {
+        if self.plaintext {
+            settings.insert("plaintext".into(), Value::Bool(true));
+        }
+        settings
+    }
+}
+
 impl From<ChangeArgs> for BackupChangeOptions {
-    fn from(ChangeArgs { dry_run, force }: ChangeArgs) -> Self {
+    fn from(ChangeArgs { dry_run, force, .. }: ChangeArgs) -> Self {
         Self { dry_run, force }
     }
 }
 
 impl Add {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let mut block = object(&self.settings, false)?;
+        let mut block = self.how.complete(object(&self.settings, false)?);
         if !self.recipient.is_empty() {
             block.insert("recipients".into(), self.recipient.iter().cloned().map(Value::String).collect());
         }
@@ -113,7 +126,7 @@ impl Add {
 
 impl Set {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let patch = object(&self.settings, true)?;
+        let patch = self.how.complete(object(&self.settings, true)?);
         print(global, &global.client()?.update_backup(&self.name, &patch, self.how.into()).await?.value)
     }
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use super::declared::{IdleReason, IdleTarget};
 use super::messages::ArchivingFailure;
+use super::plaintext::{ADVICE, Verdict};
 use super::target::BackupTarget;
-use crate::backup::archiver::{ArchiveLoss, ArchiverFailure, ArchiverStatus, BrokenCause, Gap};
+use crate::backup::archiver::{ArchiveError, ArchiveLoss, ArchiverFailure, ArchiverStatus, BrokenCause, Gap};
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
@@ -36,14 +37,22 @@ const BEHIND_FLUSHES_MAX: u32 = 10;
 const UNVERIFIED_MAX: Duration = Duration::from_hours(3 * 24);
 const UNDRILLED_MAX: Duration = Duration::from_hours(8 * 24);
 
-/// The current alarm conditions. Each target comes with its RPO, if known, and with the peers that use its name for a
-/// different store. `idle` lists the declared targets that this node does not archive to.
+/// The names of the peers whose settings for a target differ from this node's.
+pub(super) struct DifferingPeers {
+    /// They use its name for a different store.
+    pub(super) other_store: Vec<String>,
+    /// They would archive in plaintext, while this node has recipients.
+    pub(super) plaintext: Vec<String>,
+}
+
+/// The current alarm conditions. Each target comes with its RPO, if known. `idle` lists the declared targets that this
+/// node does not archive to.
 pub(super) fn detect<'a>(
-    targets: impl Iterator<Item = (&'a BackupTarget, Option<Duration>, Vec<String>)>,
+    targets: impl Iterator<Item = (&'a BackupTarget, Option<Duration>, DifferingPeers)>,
     idle: &[(String, IdleTarget)],
 ) -> Causes {
-    let of_targets = targets.flat_map(|(target, rpo, others)| {
-        let causes = causes(target, rpo, &others).into_iter();
+    let of_targets = targets.flat_map(|(target, rpo, peers)| {
+        let causes = causes(target, rpo, &peers.other_store).into_iter().chain(plaintext(target, &peers.plaintext));
         causes.map(|cause| (target.settings.name.clone(), cause))
     });
     let idle_cause = idle.iter().map(|(name, idle)| (name.clone(), idle_cause(idle)));
@@ -57,11 +66,12 @@ fn age(since: WallTime) -> Duration {
 /// The alarm for a store whose requests fail or hang.
 fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
     let trouble = target.failure(status);
-    // A broken archive has its own alarm.
+    // A broken archive and missing recipients have their own alarms.
     let is_broken = |error: &String| status.broken.as_ref().is_some_and(|broken| broken.error == *error);
     if let Some(ArchivingFailure { since, error }) = &trouble
         && age(*since) >= FAILING_GRACE
         && !is_broken(error)
+        && *error != ArchiveError::NoRecipients.to_string()
     {
         return Some(Cause {
             name: AlarmName::BackupFailing,
@@ -77,6 +87,21 @@ fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
         detail: format!("{} has not responded to this node's requests", target.url),
         action: "check that the object store, or the disk mounted at that path, responds",
     })
+}
+
+/// The alarm for an archive that gets, or would get, less protection than the operator has asked for.
+fn plaintext(target: &BackupTarget, plaintext_peers: &[String]) -> Option<Cause> {
+    let (verdict, since) = *target.verdict.borrow();
+    let url = &target.url;
+    let detail = match verdict {
+        // The members apply a change of a declared target at slightly different times.
+        _ if age(since) < FAILING_GRACE => return None,
+        Verdict::Refused(reason) => format!("this node does not write to {url}: {reason}"),
+        Verdict::Tolerated => format!("this node is encrypted, but continues the plaintext archive in {url}"),
+        _ if plaintext_peers.is_empty() => return None,
+        _ => format!("this node encrypts the archive in {url}, but {} would add plaintext", plaintext_peers.join(", ")),
+    };
+    Some(Cause { name: AlarmName::BackupPlaintext, since: None, detail, action: ADVICE })
 }
 
 fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Vec<Cause> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use super::context::ArchiverContext;
+use super::target::BackupTarget;
 use crate::audit::AuditLog;
 use crate::backup::layout::Layout;
 use crate::backup::marker::{self, MarkerError};
@@ -27,13 +28,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const OBJECT_BYTES: usize = 8 * 1024 * 1024;
 
 /// Copies existing and new audit records to the backup target until this future is dropped.
-pub(super) async fn run(context: &ArchiverContext, keys: &Recipients, repository: &Repository) {
+pub(super) async fn run(context: &ArchiverContext, target: &BackupTarget, repository: &Repository) {
     let Some(log) = &context.audit else { return pending().await };
     let folder = Layout::new(context.cluster).audit(&context.name, log.id());
     let mut copied = None;
     let mut last_error = String::new();
-    loop {
-        match copy(log, &folder, keys, repository, &mut copied).await {
+    let mut verdicts = target.verdict.subscribe();
+    // Records have key names, so they are protected like the archive.
+    while verdicts.wait_for(|(verdict, _)| verdict.allows_writes()).await.is_ok() {
+        match copy(log, &folder, &target.settings.recipients, repository, &mut copied).await {
             Ok(()) => last_error.clear(),
             Err(error) if error == last_error => {}
             Err(error) => {

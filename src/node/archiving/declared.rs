@@ -16,13 +16,16 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::plaintext::{self, ADVICE, MemberSettings, Refusal, Verdict};
 use super::status_exchange;
 use super::target::{self, BackupTarget};
 use super::{Archiving, BackupError, BackupTargetStatus};
 use crate::backup::address::normal;
+use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, cluster_of};
 use crate::backup::probe::ProbeResult;
 use crate::backup::probe::{self, SKEW_MILLIS_MAX};
+use crate::backup::protection::Protection;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::redacted;
 use crate::clock::{self, Instant};
@@ -34,6 +37,9 @@ use crate::state::{TargetChange, Targets};
 
 /// The newest format of a declaration.
 const FORMAT: u32 = 1;
+
+/// A setting that is stored beside the block. Release 0.4.0 ignores it there, but rejects a block that has it.
+const PLAINTEXT: &str = "plaintext";
 
 /// The time limit for testing a store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -133,11 +139,16 @@ struct Declaration {
     /// The cluster in which the target was declared, spelled like its folder in the archive.
     cluster: String,
     block: Map<String, Value>,
+    /// The block's [`PLAINTEXT`], only while the declaration is encoded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    plaintext: Option<Value>,
 }
 
 impl Declaration {
     fn encode(&self) -> Bytes {
-        Bytes::from(serde_json::to_vec(self).expect("plain data into a growing vector can't fail"))
+        let mut stored = self.clone();
+        stored.plaintext = stored.block.remove(PLAINTEXT);
+        Bytes::from(serde_json::to_vec(&stored).expect("plain data into a growing vector can't fail"))
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
@@ -152,7 +163,9 @@ impl Declaration {
                 "the declaration has format {format}, but this node reads only up to {FORMAT}; a newer version of Quorate wrote it"
             ));
         }
-        serde_json::from_slice(bytes).map_err(malformed)
+        let mut declaration: Self = serde_json::from_slice(bytes).map_err(malformed)?;
+        declaration.block.extend(declaration.plaintext.take().map(|value| (PLAINTEXT.to_owned(), value)));
+        Ok(declaration)
     }
 
     fn json(&self) -> String {
@@ -280,7 +293,7 @@ impl Archiving {
     fn command(&self, change: BackupChange) -> Result<(TargetChange, Option<Declaration>), BackupError> {
         let declarations = self.0.peers.raft.targets().borrow().clone();
         let of_this_cluster =
-            |block| Declaration { format: FORMAT, cluster: cluster_name(self.0.peers.cluster), block };
+            |block| Declaration { format: FORMAT, cluster: cluster_name(self.0.peers.cluster), block, plaintext: None };
         let (command, declaration) = match change {
             BackupChange::Add(block) => {
                 let name = block.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -290,6 +303,9 @@ impl Archiving {
             BackupChange::Update(name, patch) => {
                 let was = declarations.get(&name).cloned().ok_or_else(|| self.not_declared(&name))?;
                 let mut block = Declaration::decode(&was).map_err(BackupError::Conflict)?.block;
+                if patch.get("recipients").and_then(Value::as_array).is_some_and(|keys| !keys.is_empty()) {
+                    block.remove(PLAINTEXT);
+                }
                 merge(&mut block, patch);
                 if block.get("name").and_then(Value::as_str) != Some(&name) {
                     let reason = "a backup target cannot be renamed; remove it and declare it again".to_owned();
@@ -347,7 +363,6 @@ async fn probe_store(
     deadline: Instant,
 ) -> Result<ProbeResult, String> {
     let begun = clock::now();
-    let time = PROBE_TIMEOUT.min(deadline.saturating_duration_since(begun).saturating_sub(COMMIT_RESERVE));
     let trying = async {
         let options = target::options(settings).await?;
         let repository = target::open(&archiving.0.stores, settings, options).await?;
@@ -361,7 +376,42 @@ async fn probe_store(
             settings.url
         )
     };
-    tokio::time::timeout(time, trying).await.map_err(|_| late())?
+    tokio::time::timeout(time_for_store(deadline), trying).await.map_err(|_| late())?
+}
+
+/// Whether the target's archive is encrypted; `None` if it can't be read in time.
+async fn read_protection(archiving: &Archiving, settings: &TargetSettings, deadline: Instant) -> Option<Protection> {
+    let reading = async {
+        let options = target::options(settings).await.ok()?;
+        let repository = target::open(&archiving.0.stores, settings, options).await.ok()?;
+        let chain = Catalogue::read(&repository, archiving.0.peers.cluster).await.ok()?;
+        Protection::inherited(&repository, &chain, archiving.0.data.parent).await.ok()
+    };
+    tokio::time::timeout(time_for_store(deadline), Box::pin(reading)).await.ok().flatten()
+}
+
+fn time_for_store(deadline: Instant) -> Duration {
+    PROBE_TIMEOUT.min(deadline.saturating_duration_since(clock::now()).saturating_sub(COMMIT_RESERVE))
+}
+
+/// Rejects a target that is plaintext by omission, if the members would stay out of it or if it had recipients.
+/// `found` is `None` if the archive could not be read.
+fn check_plaintext(
+    archiving: &Archiving,
+    settings: &TargetSettings,
+    found: Option<Protection>,
+) -> Result<(), BackupError> {
+    let before = archiving.0.peers.raft.targets().borrow().get(&settings.name).cloned();
+    let before = before.and_then(|declaration| archiving.0.declare.parse_stored(&declaration).ok());
+    // An outage of the store must not prevent other changes to an existing target.
+    let is_same_store = before.as_ref().is_some_and(|before| normal(&before.url) == normal(&settings.url));
+    let archive = found.or((!is_same_store).then_some(Protection::NoArchive));
+    let reason = match plaintext::decide(archive, archiving.0.data.is_encrypted, MemberSettings::default()) {
+        _ if before.is_some_and(|before| !before.recipients.is_empty()) => Refusal::RecipientsRemoved,
+        Verdict::Refused(reason) => reason,
+        Verdict::Undecided | Verdict::Allowed | Verdict::Tolerated => return Ok(()),
+    };
+    Err(BackupError::Conflict(format!("backup target {} is not saved: {reason}; {ADVICE}", settings.name)))
 }
 
 /// The warnings for the operator about an accepted target.
@@ -428,6 +478,11 @@ impl Archiving {
                 Err(why) if !options.force => return Err(BackupError::Unusable(why)),
                 Err(why) => changed.warnings.push(format!("this node cannot use the store at present: {why}")),
             }
+            if settings.is_plaintext_by_omission() {
+                let is_usable = changed.tried.is_some();
+                let found = if is_usable { read_protection(self, &settings, deadline).await } else { None };
+                check_plaintext(self, &settings, found)?;
+            }
             changed.warnings.extend(warnings(&settings, changed.tried.as_ref()));
         }
         if !silent.is_empty() && !options.force {
@@ -474,9 +529,17 @@ mod tests {
     }
 
     #[test]
+    fn plaintext_is_stored_beside_the_block_where_release_0_4_0_ignores_it() {
+        let bytes = br#"{"format":1,"cluster":"0000000000000007","block":{"name":"main"},"plaintext":true}"#;
+        let declaration = Declaration::decode(bytes).unwrap();
+        assert_eq!(Value::Object(declaration.block.clone()), json!({"name": "main", "plaintext": true}));
+        assert_eq!(&declaration.encode()[..], bytes);
+    }
+
+    #[test]
     fn the_declaration_format_is_stable_and_a_newer_format_is_reported() {
         let block = Map::from_iter([("name".to_owned(), json!("main"))]);
-        let declaration = Declaration { format: 1, cluster: cluster_name(ClusterId::new(7)), block };
+        let declaration = Declaration { format: 1, cluster: cluster_name(ClusterId::new(7)), block, plaintext: None };
         let bytes = br#"{"format":1,"cluster":"0000000000000007","block":{"name":"main"}}"#;
         assert_eq!(&declaration.encode()[..], bytes);
         assert_eq!(Declaration::decode(bytes), Ok(declaration));

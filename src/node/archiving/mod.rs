@@ -19,6 +19,7 @@ mod locations;
 mod messages;
 mod metrics;
 mod offsite;
+mod plaintext;
 mod selection;
 mod source;
 mod status_exchange;
@@ -37,6 +38,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::alarms::DifferingPeers;
 use self::context::ArchiverContext;
 use self::declared::IdleTarget;
 pub use self::declared::{BackupChange, BackupChangeOptions, BackupChangeResult, BackupOrigin, DeclarationParser};
@@ -47,7 +49,9 @@ pub use self::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, V
 use self::messages::{PeerStatus, PeerTargetStatus, Request, Response};
 use self::metrics::{ArchiveCollector, Exposure};
 pub use self::offsite::OffsiteRule;
+use self::plaintext::MemberSettings;
 use self::selection::{Candidate, LogNeed};
+pub(super) use self::source::DataProfile;
 use self::source::RaftSource;
 use self::target::BackupTarget;
 pub(crate) use self::window_requests::{ArchivePoint, ArchiveWindows};
@@ -86,6 +90,20 @@ pub struct ArchiveConfig {
     pub stores: StoreProvider,
 }
 
+impl ArchiveConfig {
+    /// The warnings for an encrypted node. Only the store can show whether an archive exists, so they are no errors.
+    pub(crate) fn plaintext_warnings(&self) -> impl Iterator<Item = String> {
+        self.places.iter().filter(|target| target.is_plaintext_by_omission()).map(|target| {
+            format!(
+                "[[backup]] {} has no recipients, so this encrypted node begins no archive there, and only continues a \
+                 plaintext one; {}",
+                target.name,
+                plaintext::ADVICE
+            )
+        })
+    }
+}
+
 /// The off-site backups of one node. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Archiving(Arc<ArchivingState>);
@@ -103,6 +121,7 @@ struct ArchivingState {
     declare: DeclarationParser,
     stores: StoreProvider,
     directories: Directories,
+    data: DataProfile,
     exposure: Exposure,
     offsite: OffsiteRule,
     received: Mutex<BTreeMap<NodeId, ReceivedStatus>>,
@@ -207,6 +226,7 @@ impl Archiving {
         config: &ArchiveConfig,
         peers: Peers,
         directories: Directories,
+        data: DataProfile,
         board: Board,
         metrics: &Metrics,
     ) -> Self {
@@ -222,6 +242,7 @@ impl Archiving {
             declare: config.declare.clone(),
             stores: config.stores.clone(),
             directories,
+            data,
             exposure,
             offsite: config.offsite.clone(),
             received: Mutex::default(),
@@ -265,7 +286,7 @@ impl Archiving {
         let scratch = scratch.to_owned();
         let directories = self.0.directories.clone();
         let context = ArchiverContext { cluster, name, scratch, stores, directories, audit, buffer_bytes };
-        let source = RaftSource::new(self.0.peers.raft.clone(), verifier);
+        let source = RaftSource::new(self.0.peers.raft.clone(), verifier, self.0.data);
         let targets = self.0.targets.subscribe();
         host::spawn(background, thread::run(source, context, targets, stopping.clone()));
     }
@@ -315,6 +336,7 @@ impl Archiving {
     fn own_status(&self) -> PeerStatus {
         // The reported targets must include every declaration up to the reported applied index.
         self.apply_declarations();
+        self.update_verdicts();
         let purged = self.0.peers.raft.log_starts_after();
         let applied = self.0.peers.raft.applied().borrow().position.map_or(0, |position| position.index.get());
         let had_leader_at = self.had_leader_at();
@@ -330,6 +352,37 @@ impl Archiving {
         let wanted = *self.0.wanted.lock();
         let alarms = self.0.board.all();
         PeerStatus { leads: self.0.peers.raft.leads(), applied, wanted, targets, alarms }
+    }
+
+    /// Decides for each target that is plaintext by omission whether this node may write to it.
+    fn update_verdicts(&self) {
+        for target in self.list().iter().filter(|target| target.settings.is_plaintext_by_omission()) {
+            let members = self.member_settings(target);
+            target.set_verdict(plaintext::decide(target.handle.protection(), self.0.data.is_encrypted, members));
+        }
+    }
+
+    /// The last status of a member that is down counts too, because it still has its settings.
+    fn member_settings(&self, target: &BackupTarget) -> MemberSettings {
+        let me = self.0.peers.raft.id();
+        let roster = self.0.peers.raft.roster();
+        let received = self.0.received.lock();
+        let voters = || roster.members.keys().filter(|id| roster.voters.contains(id));
+        let known = voters().filter(|id| **id == me || received.contains_key(id)).count();
+        let mut members =
+            MemberSettings { is_representative: known > 0 && 2 * known >= voters().count(), ..<_>::default() };
+        for status in roster.members.keys().filter_map(|id| received.get(id)) {
+            match status.reported.targets.iter().find(|peer| target.matches(peer)) {
+                Some(peer) if peer.encrypted => {
+                    members.encrypting += 1;
+                    members.can_encrypt |=
+                        status.at.elapsed() < PEER_TIMEOUT && selection::is_eligible(peer, target.open_for());
+                }
+                Some(_) => members.not_encrypting += 1,
+                None => {}
+            }
+        }
+        members
     }
 
     /// When this node last knew of a leader. Each status exchange updates it.
@@ -410,7 +463,8 @@ impl Archiving {
             let settled = self.0.settled.load(Ordering::Relaxed) && self.is_settled(target, received.len());
             // Before the first election nothing is applied. A node chosen then may become the leader, and lose the
             // archiving role in the middle of its first upload.
-            let active = settled && own.applied > 0 && selection::choose(&candidates) == Some(raft.id());
+            let is_chosen = settled && own.applied > 0 && selection::choose(&candidates) == Some(raft.id());
+            let active = is_chosen && target.allows_writes();
             target.active.send_if_modified(|before| std::mem::replace(before, active) != active);
         }
     }
@@ -431,7 +485,8 @@ impl Archiving {
             // Since its start, the cluster may never have reached the store. Nothing newer is archived then.
             let rpo = self.rpo(target).or_else(|| self.fails_everywhere(target).then(|| target.began.elapsed()));
             let rpo = rpo.filter(|_| leads);
-            (&**target, rpo, self.peers_with_other_store(target))
+            let other_store = self.peers_with_other_store(target);
+            (&**target, rpo, DifferingPeers { other_store, plaintext: self.plaintext_peers(target) })
         });
         let idle: Vec<_> = self.0.idle.lock().iter().map(|(name, idle)| (name.clone(), idle.clone())).collect();
         self.0.board.update(AlarmSource::Backups, alarms::detect(targets, &idle));
@@ -452,6 +507,17 @@ impl Archiving {
             received.at.elapsed() < PEER_TIMEOUT && received.reported.targets.iter().any(other)
         });
         elsewhere.filter_map(|(id, _)| members.get(id).map(|member| member.name.clone())).collect()
+    }
+
+    /// The names of the peers that do not stay out of an archive that this node encrypts. They have `plaintext = true`,
+    /// or run a version without that rule.
+    fn plaintext_peers(&self, target: &BackupTarget) -> Vec<String> {
+        if target.settings.recipients.is_empty() {
+            return Vec::new();
+        }
+        let peers = self.peer_statuses(&target.settings.name, target.url_hash);
+        let plaintext = peers.iter().filter(|(.., peer)| peer.healthy && !peer.encrypted);
+        plaintext.filter_map(|(id, ..)| Some(self.0.peers.raft.roster().members.get(id)?.name.clone())).collect()
     }
 
     /// The recovery point objective: the shortest period such that all older writes are known to be archived.
@@ -543,7 +609,10 @@ impl BackupTargetStatus {
     fn merge(&mut self, id: NodeId, age: Duration, reported: &PeerTargetStatus) {
         self.name.clone_from(&reported.name);
         self.url.clone_from(&reported.url);
-        self.encrypted = reported.encrypted;
+        // The settings of a node that stays out of the archive say nothing about it.
+        if self.active.is_none() && (reported.healthy || self.candidates.is_empty()) {
+            self.encrypted = reported.encrypted;
+        }
         self.durable = reported.durable;
         self.candidates.push(id);
         let farther = |one: Option<ArchivedPosition>| one.map(|one| (one.position.index, one.revision));

@@ -12,10 +12,12 @@ use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapsh
 use crate::backup::segment::StateMark;
 use crate::backup::transfer::ContentOpener;
 use crate::clock;
+use crate::encryption;
+use crate::node::datadir::directory::Directory;
 use crate::node::verify::{Confirmation, Verifier};
 use crate::raft::{CommittedError, RaftNode};
 use crate::state::LogEntry;
-use crate::types::{LogIndex, LogPosition};
+use crate::types::{ClusterId, LogIndex, LogPosition};
 
 /// The timeout for creating a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(1);
@@ -24,19 +26,34 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 
+/// The facts about this node's data directory that decide how well its archives must be protected.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::node) struct DataProfile {
+    pub(super) is_encrypted: bool,
+    /// The cluster from which this one was recovered or restored.
+    pub(super) parent: Option<ClusterId>,
+}
+
+impl DataProfile {
+    pub(in crate::node) fn of(directory: &Directory) -> Self {
+        Self { is_encrypted: encryption::keyring_of(directory.path()).is_some(), parent: directory.lineage().parent }
+    }
+}
+
 /// This node's log and snapshots, as the source of an archiver.
 #[derive(Clone)]
 pub(super) struct RaftSource {
     raft: RaftNode,
     verifier: Arc<Verifier>,
+    data: DataProfile,
     /// Calls to other members run here, because a pooled connection must outlive an archiver's runtime.
     runtime: Handle,
 }
 
 impl RaftSource {
     /// Call it in the node's runtime.
-    pub(super) fn new(raft: RaftNode, verifier: Arc<Verifier>) -> Self {
-        Self { raft, verifier, runtime: Handle::current() }
+    pub(super) fn new(raft: RaftNode, verifier: Arc<Verifier>, data: DataProfile) -> Self {
+        Self { raft, verifier, data, runtime: Handle::current() }
     }
 
     /// Waits until a majority confirms this replica's current state hash. That confirms its earlier snapshots too,
@@ -75,6 +92,14 @@ impl LogSource for RaftSource {
 
     fn log_begins_behind(&self) -> Option<LogPosition> {
         self.raft.log_starts_after()
+    }
+
+    fn is_encrypted_at_rest(&self) -> bool {
+        self.data.is_encrypted
+    }
+
+    fn parent_cluster(&self) -> Option<ClusterId> {
+        self.data.parent
     }
 
     fn written_bytes(&self) -> u64 {

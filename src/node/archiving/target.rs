@@ -2,6 +2,7 @@
 //!
 //! Reading the status never waits for the store.
 
+use std::mem::discriminant;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, PeerTargetStatus, VerificationStatus};
+use super::plaintext::{ADVICE, Verdict};
 use super::window_requests::WindowRequests;
 use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
@@ -34,6 +36,8 @@ pub(super) struct BackupTarget {
     pub(super) handle: Arc<ArchiverHandle>,
     /// Whether this node is the one that archives.
     pub(super) active: latest_value::Sender<bool>,
+    /// Whether this node may write to the target without recipients, and since when.
+    pub(super) verdict: latest_value::Sender<(Verdict, WallTime)>,
     /// When this node learned of the target.
     pub(super) began: Instant,
     /// When this node first opened the store.
@@ -52,12 +56,14 @@ pub(super) struct BackupTarget {
 impl BackupTarget {
     /// The archiver records in `exposure` how long entries stayed unarchived.
     pub(super) fn new(settings: TargetSettings, exposure: Histogram) -> Self {
+        let verdict = if settings.is_plaintext_by_omission() { Verdict::Undecided } else { Verdict::Allowed };
         Self {
             url_hash: url_hash(&settings.url),
             url: target::redacted(&settings.url),
             settings,
             handle: Arc::new(ArchiverHandle::new(exposure)),
             active: latest_value::Sender::new(false),
+            verdict: latest_value::Sender::new((verdict, clock::wall())),
             began: clock::now(),
             opened_at: OnceLock::new(),
             health: latest_value::Sender::new(None),
@@ -81,6 +87,39 @@ impl BackupTarget {
     /// Whether `url` refers to this target's object store.
     pub(super) fn is_at(&self, url: &str) -> bool {
         self.url_hash == url_hash(url)
+    }
+
+    /// Logs a verdict that differs from the last one.
+    pub(super) fn set_verdict(&self, verdict: Verdict) {
+        let is_new = self.verdict.send_if_modified(|known| {
+            // A refusal that gets another reason keeps its alarm.
+            if discriminant(&known.0) != discriminant(&verdict) {
+                known.1 = clock::wall();
+            }
+            std::mem::replace(&mut known.0, verdict) != verdict
+        });
+        let backup = &self.settings.name;
+        match verdict {
+            Verdict::Refused(reason) if is_new => {
+                tracing::warn!(backup, url = self.url, %reason, "this node does not write to the backup target; {ADVICE}");
+            }
+            Verdict::Allowed | Verdict::Tolerated if is_new => tracing::warn!(
+                backup,
+                url = self.url,
+                "backups to this target are NOT encrypted: anyone who can read the store can read all data; set recipients"
+            ),
+            _ => {}
+        }
+    }
+
+    pub(super) fn allows_writes(&self) -> bool {
+        self.verdict.borrow().0.allows_writes()
+    }
+
+    /// Why this node stays out of the archive, while it does.
+    pub(super) fn refusal(&self) -> Option<ArchivingFailure> {
+        let (Verdict::Refused(reason), since) = *self.verdict.borrow() else { return None };
+        Some(ArchivingFailure { since, error: format!("{reason}; {ADVICE}") })
     }
 
     pub(super) fn set_drill_failure(&self, why: Option<String>) {
@@ -126,7 +165,7 @@ impl BackupTarget {
     }
 
     pub(super) fn is_healthy(&self, status: &ArchiverStatus) -> bool {
-        status.healthy && self.open_error.lock().is_none()
+        status.healthy && self.open_error.lock().is_none() && self.refusal().is_none()
     }
 
     /// Why this node can't open the store, while that is so.
@@ -177,7 +216,7 @@ impl BackupTarget {
             full_under_way: status.full_under_way || (active && self.handle.is_snapshot_requested()),
             objects: status.objects,
             object_bytes: status.object_bytes,
-            trouble: self.failure(&status),
+            trouble: self.refusal().or_else(|| self.failure(&status)),
             shipped: status.shipped.map(|shipped| shipped.index),
             errors: status.errors,
             held_entries: self.settings.log.then(|| applied.saturating_sub(needed.map_or(0, LogIndex::get))),

@@ -161,13 +161,6 @@ async fn archive(
     drill_slot: &Arc<Semaphore>,
     aborts: &TaskTracker,
 ) {
-    if target.settings.recipients.is_empty() {
-        tracing::warn!(
-            backup = target.settings.name,
-            url = target.url,
-            "backups to this target are NOT encrypted: anyone who can read the store can read all data; set recipients"
-        );
-    }
     loop {
         let Ok((repository, access)) = set_up(target, context).await.inspect_err(|error| {
             if target.open_error().as_ref() != Some(error) {
@@ -205,7 +198,7 @@ async fn archive(
             () = archiver.run(active.clone()) => return,
             () = maintainer.run(active.clone()) => return,
             () = drills::run(target, context, active, drill_slot, &repository) => return,
-            () = audit::run(context, &target.settings.recipients, &repository) => return,
+            () = audit::run(context, target, &repository) => return,
             () = windows::serve(target, context.cluster, &repository, &access.options) => return,
             () = context.directories.until_changed(&repository) => {
                 tracing::info!(backup = target.settings.name, "the backup directory or its record changed; reopening it");

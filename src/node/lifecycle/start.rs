@@ -13,7 +13,7 @@ use crate::host::data_files::VERIFY;
 use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
-use crate::node::archiving::{Archiving, ConfiguredArchives, Directories};
+use crate::node::archiving::{Archiving, ConfiguredArchives, DataProfile, Directories};
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
@@ -155,7 +155,8 @@ impl Node {
             ConfiguredArchives::of(&config.archive).record(&config.data_dir);
             let board = parts.alarms.clone();
             let directories = Directories::new(parts.context.clone(), raft.clone(), self.1.clone());
-            Archiving::new(&config.archive, peers.clone(), directories, board, metrics)
+            let data = DataProfile::of(parts.context.local.directory());
+            Archiving::new(&config.archive, peers.clone(), directories, data, board, metrics)
         });
         let leases = parts
             .leases

@@ -244,13 +244,13 @@ fn restored(repository: &Repository, key: &Path, history: &History) {
 async fn copy_round_trip(url: &str, repository: &Repository, identities: &Identities, history: &History) {
     let folder = format!("file://{}", history.folder.path().join("copy").display());
     let local = target::open(&folder, &Options::new()).unwrap();
-    let copied = copy::copy(repository, &local, CLUSTER, None, "test", |_, _| {}).await.unwrap();
+    let copied = copy::copy(repository, &local, CLUSTER, None, false, "test", |_, _| {}).await.unwrap();
     assert_eq!(copied.objects, 3);
     let back = below(url, "back");
     let (new, public) = Identities::generate();
     let recipients = Recipients::parse(&[public]).unwrap();
     let reseal = copy::ReencryptOptions { identities, recipients: &recipients, scratch: history.folder.path() };
-    copy::copy(&local, &back, CLUSTER, Some(reseal), "test", |_, _| {}).await.unwrap();
+    copy::copy(&local, &back, CLUSTER, Some(reseal), false, "test", |_, _| {}).await.unwrap();
     let report = check(&back, &new, history.folder.path()).await;
     assert_eq!(report.reached.unwrap().1, history.mark());
 }

@@ -18,6 +18,7 @@ use crate::backup::format::catalogue::{Catalogue, CatalogueError};
 use crate::backup::format::layout::{self, Kind};
 use crate::backup::format::manifest::{Object, Sha};
 use crate::backup::format::marker::{self, MarkerError};
+use crate::backup::format::protection::Protection;
 use crate::backup::format::seal::{Identities, Recipients};
 use crate::backup::store::probe::{self, ProbeError};
 use crate::backup::store::repository::{PART_BYTES, Repository, StoreError, part_bytes};
@@ -99,10 +100,18 @@ pub enum CopyError {
     /// An object can't be stored.
     #[error(transparent)]
     Put(#[from] StoreDataError),
+    /// The copy is encrypted, and would get plaintext objects.
+    #[error("the copy in {url} is encrypted, but {objects} new objects would be plaintext")]
+    Plaintext {
+        /// The URL of the destination.
+        url: String,
+        /// The number of such objects.
+        objects: usize,
+    },
 }
 
 /// Copies the archive of a cluster. `by` is recorded as the author in the copy's manifests. `progress` receives the
-/// summary so far and the total bytes to copy.
+/// summary so far and the total bytes to copy. An encrypted copy gets plaintext objects only with `allows_plaintext`.
 ///
 /// # Errors
 /// [`CopyError`]; what was copied until then stays, and need not be copied again.
@@ -111,6 +120,7 @@ pub async fn copy(
     to: &Repository,
     cluster: ClusterId,
     reseal: Option<ReencryptOptions<'_>>,
+    allows_plaintext: bool,
     by: &str,
     progress: impl Fn(CopySummary, u64),
 ) -> Result<CopySummary, CopyError> {
@@ -124,6 +134,11 @@ pub async fn copy(
     let present: BTreeSet<ContentId> = target.objects().map(ContentId::of).collect();
     let mut missing: Vec<&Object> =
         source.objects().filter(|object| !present.contains(&ContentId::of(object))).collect();
+    let stays_plaintext = |name: &str| reseal.map_or(!layout::is_encrypted(name), |keys| keys.recipients.is_empty());
+    let objects = missing.iter().filter(|object| stays_plaintext(&object.name)).count();
+    if objects > 0 && !allows_plaintext && Protection::of(&target) == Protection::Encrypted {
+        return Err(CopyError::Plaintext { url: to.url().to_owned(), objects });
+    }
     // Copy each snapshot before the log after it, so that an interrupted copy can be restored.
     missing.sort_by_key(|object| (object.last.index, object.kind == Kind::Log));
     let mut done = CopySummary { present: present.len() as u64, ..CopySummary::default() };

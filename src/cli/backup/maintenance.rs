@@ -208,6 +208,9 @@ pub(in crate::cli) struct Copy {
     /// Encrypt the copy to this public key (age1…); can be repeated
     #[arg(long, value_name = "KEY")]
     recipient: Vec<String>,
+    /// Copy plaintext objects as they are, although the destination is encrypted so far
+    #[arg(long, conflicts_with = "recipient")]
+    plaintext: bool,
     #[command(flatten)]
     store: StoreArgs,
     /// Like --store-option, for the destination
@@ -246,7 +249,7 @@ impl Copy {
             bar.set_length(bytes_total);
             bar.set_position(done.bytes);
         };
-        let copied = copy::copy(&from, &to, cluster, reseal, COPIER, seen).await;
+        let copied = copy::copy(&from, &to, cluster, reseal, self.plaintext, COPIER, seen).await;
         bar.finish_and_clear();
         let copied = copied.map_err(|error| copy_failure(&from, &to, &error))?;
         fields::print(
@@ -273,6 +276,9 @@ fn copy_failure(from: &Repository, to: &Repository, error: &CopyError) -> Error 
         | CopyError::Put(StoreDataError::Store(error))
         | CopyError::Target(ProbeError::Store { source: error, .. }) => store_failure(to, error),
         CopyError::Target(ProbeError::Marker(error)) => marker_failure(to, error),
+        CopyError::Plaintext { .. } => {
+            Error::refused(format!("{error}; nothing was copied. Give --recipient, or allow that with --plaintext"))
+        }
         CopyError::Put(StoreDataError::Local(_)) => Error::usage(format!(
             "{error}; temporary files go to --scratch, or else to the system's temporary directory"
         )),

@@ -26,13 +26,14 @@ async fn a_copy_restores_the_same_state_as_the_original() {
     let (to, _) = Faults::repository();
     let (archive, sample) = Archive::filled(Faults::repository().0, recipients).await;
     let reported_total = Cell::new(0);
-    let done =
-        copy(&archive.repository, &to, CLUSTER, None, "test", |_, total| reported_total.set(total)).await.unwrap();
+    let done = copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, total| reported_total.set(total))
+        .await
+        .unwrap();
     assert_eq!((done.objects, done.bytes, done.present), (6, reported_total.get(), 0));
     let original = check(&archive.repository, &identities, &sample).await;
     let copied = check(&to, &identities, &sample).await;
     assert_eq!((copied.reached, copied.runs), (original.reached, original.runs), "object names are the same too");
-    let again = copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
+    let again = copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.unwrap();
     assert_eq!((again.objects, again.present), (0, 6));
 }
 
@@ -44,7 +45,7 @@ async fn a_reencrypted_copy_opens_only_with_the_new_keys() {
     let mut archive = archive;
     let (to, _) = Faults::repository();
     let reseal = Some(ReencryptOptions { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
-    assert_eq!(copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.unwrap().objects, 6);
+    assert_eq!(copy(&archive.repository, &to, CLUSTER, reseal, false, "test", |_, _| {}).await.unwrap().objects, 6);
     let original = check(&archive.repository, &old, &sample).await;
     assert_eq!(check(&to, &new, &sample).await.reached, original.reached);
     let scope = VerifyOptions { level: Level::Content, identities: &old, scratch: sample.folder.path() };
@@ -54,7 +55,7 @@ async fn a_reencrypted_copy_opens_only_with_the_new_keys() {
     sample.grow(5);
     sample.archive_log(&mut archive, 70..=74).await;
     let reseal = Some(ReencryptOptions { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
-    assert_eq!(copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.unwrap().objects, 1);
+    assert_eq!(copy(&archive.repository, &to, CLUSTER, reseal, false, "test", |_, _| {}).await.unwrap().objects, 1);
     assert_eq!(check(&to, &new, &sample).await.reached.unwrap().0.index.get(), 74);
 }
 
@@ -73,12 +74,12 @@ async fn an_interrupted_copy_resumes_with_the_missing_objects() {
             faults.set(Fault::Unavailable);
         }
     };
-    let error = copy(&archive.repository, &to, CLUSTER, None, "test", interrupt).await.unwrap_err();
+    let error = copy(&archive.repository, &to, CLUSTER, None, false, "test", interrupt).await.unwrap_err();
     assert!(matches!(error, CopyError::TargetCatalogue(_) | CopyError::TargetStore(_)), "{error}");
     faults.clear();
     let partial = check(&to, &Identities::default(), &sample).await;
     assert!(partial.reached.is_some(), "the partial copy is restorable");
-    let done = copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
+    let done = copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.unwrap();
     assert_eq!((done.objects, done.present), (10, 16));
     assert_eq!(check(&to, &Identities::default(), &sample).await.reached.unwrap().0, sample.entries[109].position);
 }
@@ -88,7 +89,7 @@ async fn merged_segments_replace_their_parts_and_other_objects_of_the_copy_are_k
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let mut archive = archive;
     let (to, _) = Faults::repository();
-    copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
+    copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.unwrap();
     let oldest = archive.catalogue.fulls()[0].name.clone();
     let previous = Some(sample.entries[29].position);
     let entries = sample.entries[30..].to_vec();
@@ -98,7 +99,7 @@ async fn merged_segments_replace_their_parts_and_other_objects_of_the_copy_are_k
     let mut drops: Vec<String> = archive.catalogue.segments().iter().map(|piece| piece.name.clone()).collect();
     drops.push(oldest.clone());
     archive.catalogue.append(&archive.repository, "n1", vec![merged.clone()], drops).await.unwrap();
-    assert_eq!(copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap().objects, 1);
+    assert_eq!(copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.unwrap().objects, 1);
     let target = Catalogue::read(&to, CLUSTER).await.unwrap();
     assert_eq!(target.segments().iter().map(|piece| &piece.name).collect::<Vec<_>>(), [&merged.name]);
     assert!(target.object(&oldest).is_some());
@@ -110,7 +111,7 @@ async fn a_corrupt_object_is_not_copied() {
     let (to, _) = Faults::repository();
     let (archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     faults.set(Fault::Flip(".log.zst"));
-    let error = copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap_err();
+    let error = copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.unwrap_err();
     assert!(matches!(error, CopyError::Fetch(FetchError::Damaged { .. })), "{error}");
     assert_eq!(Catalogue::read(&to, CLUSTER).await.unwrap().segments(), Vec::<&Object>::new());
 }
@@ -134,10 +135,10 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
     archive.catalogue.append(&archive.repository, "n1", vec![large.clone()], vec![]).await.unwrap();
     let (to, faults) = Faults::repository();
     faults.set(Fault::FailParts(2));
-    assert!(copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.is_err());
+    assert!(copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.is_err());
     faults.clear();
     assert!(matches!(to.head(&large.name).await, Err(StoreError::Missing { .. })));
-    copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
+    copy(&archive.repository, &to, CLUSTER, None, false, "test", |_, _| {}).await.unwrap();
     assert_eq!(to.get(&large.name, content.len()).await.unwrap(), content);
     // Simulate a copy that was interrupted before it wrote the manifest: the uploaded object is reused.
     let now = clock::wall();
@@ -195,13 +196,13 @@ async fn a_copy_killed_at_any_point_is_restorable_and_resumable() {
         while !done {
             let (to, faults) = Faults::repository();
             faults.set(Fault::KilledAfter(killed_after));
-            done = copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.is_ok();
+            done = copy(&archive.repository, &to, CLUSTER, reseal, false, "test", |_, _| {}).await.is_ok();
             faults.clear();
             let listed = Catalogue::read(&to, CLUSTER).await.unwrap();
             if listed.head().is_some() {
                 check(&to, &keys.0, &sample).await;
             }
-            copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.unwrap();
+            copy(&archive.repository, &to, CLUSTER, reseal, false, "test", |_, _| {}).await.unwrap();
             assert_eq!(check(&to, &keys.0, &sample).await.reached.unwrap().0, sample.entries[69].position);
             killed_after += 1;
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::archive::replay::ArchiveSource;
 use super::catalogues;
 use super::error::Error;
-use super::files::key::{Encryption, KeyOptions};
+use super::files::key::{Encryption, KeyOptions, check_plaintext_restore};
 use super::observer::Observer;
 use super::warnings::{warn_of_clock, warn_of_mismatches};
 use crate::backup::catalogue::Catalogue;
@@ -67,6 +67,8 @@ pub(crate) struct NewNode {
     pub(crate) data_dir: PathBuf,
     pub(crate) member: Member,
     pub(crate) key: KeyOptions,
+    /// Whether the data of an encrypted cluster may be restored without a key.
+    pub(crate) allows_plaintext: bool,
 }
 
 /// What the new member's directory turns out to hold.
@@ -93,8 +95,16 @@ pub(crate) struct Outcome {
 }
 
 impl<'a> Destination<'a> {
-    pub(crate) fn open(node: &'a NewNode, plan: &Plan, observer: &dyn Observer) -> Result<Self, Error> {
+    pub(crate) fn open(
+        node: &'a NewNode,
+        archive: &Catalogue,
+        plan: &Plan,
+        observer: &dyn Observer,
+    ) -> Result<Self, Error> {
         let encryption = node.key.unlock(&[], Some(&node.data_dir))?;
+        if !encryption.is_enabled() && !node.allows_plaintext {
+            check_plaintext_restore(archive)?;
+        }
         match RestoreDirectory::open(&node.data_dir)? {
             Restorable::Empty(directory) => Ok(Self::Empty(Box::new(EmptyDirectory { node, directory, encryption }))),
             Restorable::Unfinished(unfinished) => {

@@ -268,6 +268,7 @@ impl<S: LogSource> Worker<'_, S> {
         let author = &self.context.author;
         let adds = vec![stored.object.clone()];
         let required: Vec<String> = self.full_name.iter().chain([&stored.object.name]).cloned().collect();
+        self.chain.is_encrypted_at_rest = self.context.source.is_encrypted_at_rest();
         Ok(self.chain.append_beside(repository, author, adds, drops, &required).await?)
     }
 

@@ -66,6 +66,8 @@ pub struct Catalogue {
     /// The number of the newest base manifest, or else of the first manifest. In an empty archive, one less than the
     /// number that the first manifest will get.
     begin: u64,
+    /// [`Manifest::encrypted_at_rest`] of the newest manifest, and of the next one that is appended.
+    pub(crate) is_encrypted_at_rest: bool,
 }
 
 /// Why the chain can't be read or continued.
@@ -152,7 +154,7 @@ impl Catalogue {
     /// The catalogue of a cluster that has archived nothing.
     #[must_use]
     pub fn empty(cluster: ClusterId) -> Self {
-        Self { cluster, head: None, objects: BTreeMap::new(), began: None, begin: 0 }
+        Self { cluster, head: None, objects: BTreeMap::new(), began: None, begin: 0, is_encrypted_at_rest: false }
     }
 
     /// A catalogue of these objects, without a manifest chain.
@@ -422,6 +424,7 @@ impl Catalogue {
             previous: self.head.map(|head| head.sha256),
             written_at: clock::wall().get(),
             written_by: author.to_owned(),
+            encrypted_at_rest: self.is_encrypted_at_rest,
             began: began.map(WallTime::get),
             adds,
             drops,
@@ -462,6 +465,7 @@ impl Catalogue {
             self.begin = seq;
         }
         self.began = manifest.began.map(WallTime::new).or(self.began);
+        self.is_encrypted_at_rest = manifest.encrypted_at_rest;
         self.head = Some(Head { seq, sha256, written_at: manifest.written_at });
         Ok(())
     }

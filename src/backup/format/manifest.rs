@@ -137,6 +137,9 @@ pub struct Manifest {
     pub written_at: u64,
     /// The name of the node that wrote it, or of a command.
     pub written_by: String,
+    /// Whether the node that last archived encrypts its data directory, so that a restore does not omit that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted_at_rest: bool,
     /// When the archive's first object was stored, by the store's clock, in milliseconds since the epoch. Older
     /// unlisted objects do not belong to this archive. Set in the first manifest and in those with a `base`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -245,6 +248,7 @@ mod tests {
             previous: Some(Sha::of(b"first")),
             written_at: 1_700_000_000_000,
             written_by: "n1".into(),
+            encrypted_at_rest: false,
             began: None,
             adds: vec![object("a")],
             drops: vec!["b".into()],

@@ -93,6 +93,9 @@ pub(in crate::cli) struct Restore {
     salvage: bool,
     #[command(flatten)]
     encryption: EncryptionArg,
+    /// Allow a plaintext data directory, although the archived cluster was encrypted at rest
+    #[arg(long)]
+    plaintext: bool,
     #[command(flatten)]
     subtree: PrefixArgs,
     #[command(flatten)]
@@ -142,7 +145,7 @@ impl Restore {
             let encrypts = self.encryption.options().source()?.is_some();
             return interruptible(self.subtree.run(global, source, &plan, after_change, asks, encrypts)).await;
         };
-        let directory = match Destination::open(&node, &plan, &Console)? {
+        let directory = match Destination::open(&node, &catalogue, &plan, &Console)? {
             Destination::Empty(directory) => directory,
             Destination::Finished(created) => {
                 return print(global, Vec::new(), recover::result(&created), &created, &node);
@@ -238,7 +241,7 @@ impl Restore {
             ));
         };
         let member = configured::first_member(&key, name, peer_addr, self.client_url.clone(), &Console);
-        Ok(NewNode { data_dir: data_dir.clone(), member, key })
+        Ok(NewNode { data_dir: data_dir.clone(), member, key, allows_plaintext: self.plaintext })
     }
 
     /// Prints what a restore would do.

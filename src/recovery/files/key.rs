@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::backup::catalogue::Catalogue;
 use crate::config::{KeyFrom, NodeSettings, secret_file};
 use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};
@@ -95,6 +96,18 @@ impl Encryption {
         let Some((dir, masters)) = &self.0 else { return Ok(()) };
         Ok(node::unlock_held(dir, masters).map(drop)?)
     }
+}
+
+/// Refuses to restore the archive of an encrypted cluster without a key.
+pub(in crate::recovery) fn check_plaintext_restore(archive: &Catalogue) -> Result<(), Error> {
+    if !archive.is_encrypted_at_rest {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "cluster {} was encrypted at rest, but there is no key for the new directory; nothing was changed. Give a key \
+         as for 'serve' (encryption_key_from), or allow a plaintext directory with --plaintext",
+        archive.cluster()
+    )))
 }
 
 fn key_missing(path: &Path) -> Error {

@@ -22,6 +22,7 @@ use crate::recovery::archive::comparison::{ArchiveAccess, Archives};
 use crate::recovery::archive::source::{self, Wanted};
 use crate::recovery::build::BuiltRecovery;
 use crate::recovery::error::Error;
+use crate::recovery::files::key::check_plaintext_restore;
 use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// What the operator has asked for.
@@ -31,6 +32,8 @@ pub(crate) struct Request {
     pub(crate) cluster: Option<String>,
     pub(crate) witness: WitnessChoice,
     pub(crate) may_salvage: bool,
+    /// Whether the archive of an encrypted cluster may be restored on a node without a key.
+    pub(crate) allows_plaintext: bool,
     pub(crate) access: ArchiveAccess,
 }
 
@@ -301,6 +304,9 @@ impl Run<'_> {
             self.nodes.check_none_newer(plan.cluster, end)?;
         }
         found.check_key()?;
+        if !site.has_key() && !self.request.allows_plaintext {
+            check_plaintext_restore(&found.catalogue)?;
+        }
         let source = Source::Archive {
             name: found.name.clone(),
             point,

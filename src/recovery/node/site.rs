@@ -101,6 +101,10 @@ impl<'a> Site<'a> {
         Self { data_dir: dir.to_owned(), member, is_rehearsal: true, service: None, ..self }
     }
 
+    pub(super) const fn has_key(&self) -> bool {
+        self.key.is_some()
+    }
+
     /// Makes an encrypted directory readable. Changes nothing and takes no lock, so the node may be running.
     pub(super) fn unlock(&self) -> Result<(), Error> {
         let Some(source) = self.key.as_ref().filter(|_| self.data_dir.join(KEYRING).is_file()) else { return Ok(()) };

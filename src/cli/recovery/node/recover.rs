@@ -67,6 +67,9 @@ pub(in crate::cli) struct Recover {
     /// Proceed although some values are corrupt: delete their keys, and list them
     #[arg(long)]
     salvage: bool,
+    /// Allow a plaintext data directory, although the archived cluster was encrypted at rest
+    #[arg(long)]
+    plaintext: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -105,6 +108,7 @@ impl Recover {
             cluster: self.cluster.id().map(str::to_owned),
             witness,
             may_salvage: self.salvage,
+            allows_plaintext: self.plaintext,
             access: ArchiveAccess {
                 given: self.archive.clone(),
                 ignored: self.ignore_archive.clone(),

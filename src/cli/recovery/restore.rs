@@ -142,8 +142,7 @@ impl Restore {
             observer: &Console,
         };
         let Some(node) = node else {
-            let encrypts = self.encryption.options().source()?.is_some();
-            return interruptible(self.subtree.run(global, source, &plan, after_change, asks, encrypts)).await;
+            return interruptible(self.subtree.run(global, source, &plan, after_change, asks)).await;
         };
         let directory = match Destination::open(&node, &catalogue, &plan, &Console)? {
             Destination::Empty(directory) => directory,

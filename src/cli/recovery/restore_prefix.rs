@@ -76,7 +76,6 @@ impl PrefixArgs {
         plan: &Plan,
         after_change: Option<Plan>,
         asks: bool,
-        encrypts: bool,
     ) -> Result<(), Failure> {
         let prefix = KeyRange::prefix(self.prefix.clone().unwrap_or_default().into_encoded_bytes());
         let prefix = prefix.map_err(|error| Failure::usage(error.to_string()))?;
@@ -91,7 +90,6 @@ impl PrefixArgs {
             replace: self.replace,
             new_leases: self.new_leases,
             scratch: self.scratch.as_ref(),
-            encrypts,
         };
         let mut restore = Box::pin(PrefixRestore::plan(client, source, &request)).await?;
         let route =

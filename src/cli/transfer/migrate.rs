@@ -17,7 +17,6 @@ use crate::cli::support::fields;
 use crate::cli::support::progress::Console;
 use crate::cli::{Failure, terminal};
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::encryption::{self, Keyring};
 use crate::migrate::Error;
 use crate::migrate::cluster::{
     EtcdDirectory, LiveMigration, Migrated, Migration, MigrationEvent, SnapshotInput, StoppedMember,
@@ -252,10 +251,6 @@ impl Migrate {
             )));
         };
         key.begin()?;
-        if self.check {
-            // An interrupted check leaves nothing readable in the temporary directory.
-            encryption::unlock(dir, Keyring::ephemeral());
-        }
         let builder = ClusterBuilder::new(directory).map_err(Error::from)?;
         let migration = Migration::new(builder, member, !self.without_users, self.bump_revision);
         Ok(if self.check { migration.only_check() } else { migration })

@@ -20,7 +20,7 @@ use crate::cli::support::fields;
 use crate::cli::support::progress::Console;
 use crate::cli::support::prompt::ask;
 use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs, with_configured_store};
-use crate::encryption::{self, DataFile, Keyring};
+use crate::encryption::DataFile;
 use crate::etcd::{Measurement, NativeSnapshot, SnapshotStream, differences};
 use crate::recovery::files::scratch::scratch;
 use crate::recovery::files::snapshot::ReadableSnapshot;
@@ -74,7 +74,6 @@ impl ToEtcd {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let output = self.file.as_deref().filter(|_| !self.check).map(OutputFile::create).transpose()?;
         let folder = scratch(self.scratch.as_ref())?;
-        encryption::unlock(folder.path(), Keyring::ephemeral());
         let (machine, cluster) = Box::pin(self.load(global, folder.path())).await?;
         let applied = machine.applied().clone();
         let path = folder.path().join("snapshot");

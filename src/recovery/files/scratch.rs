@@ -1,4 +1,4 @@
-//! Temporary directories for restored and decrypted data: private to the user, and removed when dropped.
+//! Temporary directories for restored data: private to the user, encrypted, and removed when dropped.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -42,8 +42,8 @@ impl Drop for Scratch {
     }
 }
 
-/// Creates a temporary directory that only this user can access. Inside an encrypted data directory, where nodes run
-/// their drills, it gets a key that exists only in this process.
+/// Creates a temporary directory that only this user can access. Its key exists only in this process, so nothing
+/// stays readable after a kill, or in the disk's free blocks.
 pub(crate) fn scratch(parent: Option<&PathBuf>) -> Result<Scratch, Error> {
     let mut builder = tempfile::Builder::new();
     let builder = builder.prefix("quorate-restore-").permissions(Permissions::from_mode(0o700));
@@ -51,9 +51,7 @@ pub(crate) fn scratch(parent: Option<&PathBuf>) -> Result<Scratch, Error> {
         Some(parent) => builder.tempdir_in(parent),
         None => builder.tempdir(),
     };
-    if let Ok(folder) = &made
-        && encryption::directory_of(folder.path()).is_some()
-    {
+    if let Ok(folder) = &made {
         encryption::unlock(folder.path(), Keyring::ephemeral());
     }
     made.map(Scratch).map_err(|error| {

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use super::scratch::{Scratch, scratch};
-use crate::encryption::{self, Keyring};
 use crate::migrate::cluster::{convert_snapshot, needs_conversion};
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
@@ -23,8 +22,6 @@ impl ReadableSnapshot {
         }
         let unwritable = |_| Error::usage("can't create a temporary directory; set TMPDIR to a writable one");
         let folder = scratch(parent).map_err(unwritable)?;
-        // An interrupted command leaves nothing readable there.
-        encryption::unlock(folder.path(), Keyring::ephemeral());
         let hint = if parent.is_none() { "; TMPDIR chooses the location" } else { "" };
         observer.note(&format!("converting {} in {}{hint}", file.display(), folder.path().display()));
         let (path, migrated) = Box::pin(convert_snapshot(file, folder.path())).await?;

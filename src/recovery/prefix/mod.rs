@@ -26,7 +26,6 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::Plan;
 use crate::backup::rebuild::ReplaySummary;
 use crate::client::Client;
-use crate::encryption::{self, Keyring};
 use crate::state::StateMachine;
 use crate::types::KeyRange;
 
@@ -44,8 +43,6 @@ pub(crate) struct Request<'a> {
     pub(crate) new_leases: bool,
     /// The parent of the temporary directory.
     pub(crate) scratch: Option<&'a PathBuf>,
-    /// Whether the temporary files are encrypted.
-    pub(crate) encrypts: bool,
 }
 
 /// The writes of a restore.
@@ -76,9 +73,6 @@ impl PrefixRestore {
         writer.count(prefix).await?;
 
         let folder = scratch(request.scratch)?;
-        if request.encrypts {
-            encryption::unlock(folder.path(), Keyring::ephemeral());
-        }
         let (machine, reached, mut mismatches) = source.build_state(plan, folder.path(), "old").await?;
         let view = machine.reader().view();
         let scanned = prefix.clone();

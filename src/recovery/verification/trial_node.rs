@@ -161,7 +161,11 @@ async fn check_reads(client: &Client, made: &Recovered) -> Result<usize, Error> 
             found => found?.value,
         };
         if found.is_none_or(|found| (found.value, found.mod_revision) != (record.value.clone(), record.mod_revision)) {
-            return Err(mismatch(&format!("returns different values for {key} in a get and in a listing")));
+            // The finding goes into a plaintext report, so it names no key.
+            let revision = record.mod_revision;
+            return Err(mismatch(&format!(
+                "returns a key of revision {revision} differently in a get and in a listing"
+            )));
         }
     }
     Ok(page.items.len())

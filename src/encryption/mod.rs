@@ -14,9 +14,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use parking_lot::RwLock;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use cipher::NotAuthentic;
 pub(crate) use file::is_encrypted_file;
@@ -29,9 +30,23 @@ static UNLOCKED: RwLock<BTreeMap<PathBuf, Arc<Keyring>>> = RwLock::new(BTreeMap:
 
 /// Registers the keyring of a directory. From now on, all data under it is encrypted with these keys.
 pub fn unlock(dir: &Path, keyring: Keyring) -> Arc<Keyring> {
+    static CORE_DUMPS: Once = Once::new();
+    CORE_DUMPS.call_once(disable_core_dumps);
     let keyring = Arc::new(keyring);
     UNLOCKED.write().insert(absolute(dir), Arc::clone(&keyring));
     keyring
+}
+
+/// A core dump would hold the keys and the cached data. An operator can undo both steps on the running process.
+fn disable_core_dumps() {
+    if let Err(error) = setrlimit(Resource::Core, Rlimit { current: Some(0), ..getrlimit(Resource::Core) }) {
+        tracing::warn!(%error, "can't disable core dumps");
+    }
+    // Linux ignores the limit if it pipes the dump to a program. This leaves the memory out of such a dump.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = std::fs::write("/proc/self/coredump_filter", "0") {
+        tracing::debug!(%error, "can't exclude the memory from core dumps");
+    }
 }
 
 /// The keyring of the nearest unlocked directory that contains `path`; `None` if the path is not encrypted.

@@ -60,6 +60,7 @@ mod operator;
 #[cfg(target_os = "linux")]
 mod partitions;
 mod peers;
+mod plaintext;
 mod probes;
 mod process;
 mod rebuilding;

@@ -64,6 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn files_in_a_scratch_directory_are_encrypted() {
+        let folder = scratch(None).unwrap();
+        let path = folder.path().join("object");
+        std::io::Write::write_all(&mut encryption::DataFile::create(&path).unwrap(), b"secret").unwrap();
+        assert!(encryption::is_encrypted_file(&path));
+    }
+
+    #[test]
     fn only_the_owner_can_access_a_scratch_directory() {
         assert_eq!(scratch(None).unwrap().path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
     }

@@ -128,3 +128,19 @@ async fn only_one_of_two_concurrent_first_snapshots_is_added_to_a_manifest() {
         assert_eq!(worker.shipped, Some(position(&node, 9)), "the log continues after the other snapshot");
     }
 }
+
+#[tokio::test]
+async fn plaintext_is_not_listed_after_another_node_has_begun_to_encrypt() {
+    let node = Node::new();
+    let repository = memory();
+    let handle = ArchiverHandle::default();
+    let mut worker = worker(&node, &repository, &handle).await;
+    let recipients = Recipients::parse(&[Identities::generate().1]).unwrap();
+    Running::start(&node, &repository, TargetSettings { recipients, ..settings() }, "n3").archived(29).await;
+    let upload =
+        LogUpload { after: worker.shipped, upto: node.reached().unwrap(), at: clock::now(), is_confirmed: None };
+    let uploaded = worker.context.ship(upload).await.unwrap();
+    assert!(matches!(worker.finish(uploaded).await, Err(ArchiveError::NoRecipients)));
+    let chain = Catalogue::read(&repository, CLUSTER).await.unwrap();
+    assert_eq!((Protection::of(&chain), handle.protection()), (Protection::Encrypted, Some(Protection::Encrypted)));
+}

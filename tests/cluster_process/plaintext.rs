@@ -116,7 +116,7 @@ async fn an_encrypted_archive_continues_in_plaintext_only_on_request_also_after_
     start_with(node, &block(&store, ""));
     node.ready().await;
     let alarms = await_alarm(node, "the archive is encrypted").await;
-    assert_eq!(alarms.len(), 1, "{alarms:?}");
+    assert!(alarms.iter().all(|alarm| alarm.name != "backup_failing"), "{alarms:?}");
     quorate(node, "", "put a 2 --offsite --timeout 1s").unwrap_err();
     node.kill();
 

@@ -5,7 +5,7 @@ at 4
 operator
 cluster=$(cluster_id)
 mkdir second
-quorate backup add second "file://$SITE/second"
+quorate backup add second "file://$SITE/second" --plaintext
 eventually says 'target second has no retention' quorate doctor
 quorate backup set second keep.window=7d
 eventually lacks 'no retention' quorate doctor

@@ -62,6 +62,7 @@ mod operator;
 #[cfg(target_os = "linux")]
 mod partitions;
 mod peers;
+mod plaintext;
 mod probes;
 mod process;
 #[cfg(target_os = "linux")]

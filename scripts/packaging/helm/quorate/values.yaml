@@ -60,7 +60,12 @@ tls:
   # Also accepts plaintext. Use it only while you move a running cluster to TLS.
   optional: false
 
+# The chart needs one of auth.setupSecret, auth.jwt, tls.clientAuth and auth.allowAnonymous.
 auth:
+  # true: while authentication is disabled, every pod that reaches a member can read, write and administer the cluster.
+  # false: such clients are rejected. If it is null they are rejected too, but a member with the data of an open cluster
+  # of release 0.4.0 refuses to start.
+  allowAnonymous: null
   # Key "secret": the token that admin requests need until authentication is enabled.
   setupSecret: ""
   jwt:

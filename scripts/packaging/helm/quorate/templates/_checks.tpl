@@ -6,7 +6,7 @@
   "advertise_client_url" "clusterDomain" "advertise_peer_addr" "clusterDomain"
   "tls_cert" "tls.enabled" "tls_key" "tls.enabled" "tls_ca" "tls.caSecret" "tls_client_ca" "tls.clientAuth" "tls_optional" "tls.optional"
   "jwt_keys" "auth.jwt" "jwt_issuer" "auth.jwt" "jwt_audience" "auth.jwt" "jwt_claim" "auth.jwt"
-  "setup_secret_file" "auth.setupSecret" "backup" "backup.targets" -}}
+  "setup_secret_file" "auth.setupSecret" "allow_anonymous" "auth.allowAnonymous" "backup" "backup.targets" -}}
 {{- range $key, $_ := .Values.config -}}
   {{- with get $owners $key -}}
     {{- fail (printf "config.%s is managed by the chart; remove it, and see the value %s" $key .) -}}
@@ -32,6 +32,20 @@
   {{- if and (or .keysSecret .issuer .audience) (not (and .keysSecret .issuer .audience)) -}}
     {{- fail "auth.jwt needs all of keysSecret, issuer and audience" -}}
   {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Rejects values that do not say who can use the cluster. With tls.optional, a client needs no certificate. */}}
+{{- define "quorate.checkAccess" -}}
+{{- $auth := .Values.auth -}}
+{{- $needsCertificate := and .Values.tls.clientAuth (not .Values.tls.optional) -}}
+{{- if not (or $auth.setupSecret $auth.jwt.keysSecret $needsCertificate (kindIs "bool" $auth.allowAnonymous)) -}}
+  {{- fail (join "\n" (list
+    "the values do not say who can use the cluster; set one of these (see \"Choosing who has access\" in docs/operate/kubernetes.md):"
+    "  auth.setupSecret=SECRET     for authentication"
+    "  tls.clientAuth=true         for client certificates; needs tls.enabled=true and tls.optional=false"
+    "  auth.allowAnonymous=true    every pod can read, write and administer the cluster, as by default in release 0.4.0"
+    "  auth.allowAnonymous=false   if authentication was enabled without a setup secret, or will be")) -}}
 {{- end -}}
 {{- end -}}
 

@@ -1,4 +1,5 @@
 {{- include "quorate.checkValues" . }}
+{{- include "quorate.checkAccess" . }}
 {{- include "quorate.checkScaleDown" . }}
 {{- $name := include "quorate.name" . }}
 {{- $host := printf "$(QUORATE_NAME).%s" (include "quorate.domain" .) }}
@@ -123,6 +124,11 @@ spec:
             {{- if $tls.clientAuth }}
             - name: QUORATE_TLS_CLIENT_CA
               value: {{ ternary "$(QUORATE_TLS_CA)" "/etc/quorate/client-ca/ca.crt" (empty $tls.clientCaSecret) }}
+            {{- end }}
+            {{- if kindIs "bool" .Values.auth.allowAnonymous }}
+            # Not in the configuration file: release 0.4.0 ignores this variable, but would reject the key.
+            - name: QUORATE_ALLOW_ANONYMOUS
+              value: {{ .Values.auth.allowAnonymous | quote }}
             {{- end }}
             # For client commands in "kubectl exec".
             - name: QUORATE_ENDPOINT

@@ -12,6 +12,7 @@ from cluster import ROOT, run
 from lib.checks import WAIT_SECONDS, expect
 
 PACKAGING = ROOT / "scripts" / "packaging"
+BUILD = ("build", "--quiet", "--force-rm", "--network=none")
 
 
 def docker(*arguments: object, check: bool = True) -> str:
@@ -62,15 +63,20 @@ class Docker:
 
     def make_image(self, quorate: Path, base: str | None = None) -> str:
         """The image that `scripts/release --base local` would make of this program."""
-        base, runtime, image = base or self.debian_image("base"), self.image_name("runtime"), self.image_name("test")
+        base, runtime = base or self.debian_image("base"), self.image_name("runtime")
+        with tempfile.TemporaryDirectory() as context:
+            docker(*BUILD, "--target=runtime", f"--build-arg=BASE={base}", "--tag", runtime, "--file", ROOT / "scripts/Dockerfile", context)
+        return self.add_program(runtime, quorate, "test")
+
+    def add_program(self, runtime: str, quorate: Path, tag: str) -> str:
+        """The image `runtime` with this program, which replaces any that it has."""
+        image = self.image_name(tag)
         with tempfile.TemporaryDirectory() as folder:
             context = Path(folder)
-            build = ("build", "--quiet", "--force-rm", "--network=none")
-            docker(*build, "--target=runtime", f"--build-arg=BASE={base}", "--tag", runtime, "--file", ROOT / "scripts/Dockerfile", context)
             for name in ("bin", "licenses"):
                 (context / name).mkdir()
             shutil.copy(quorate, context / "bin" / "quorate")
-            docker(*build, f"--build-arg=RUNTIME={runtime}", "--tag", image, "--file", PACKAGING / "release.Dockerfile", context)
+            docker(*BUILD, f"--build-arg=RUNTIME={runtime}", "--tag", image, "--file", PACKAGING / "release.Dockerfile", context)
         return image
 
     def volume(self, suffix: str, image: str, group: int) -> str:

@@ -15,6 +15,7 @@ from lib.checks import WAIT_SECONDS, expect, expect_equal
 CHART = ROOT / "scripts" / "packaging" / "helm" / "quorate"
 MANUAL = ROOT / "docs" / "operate" / "kubernetes.md"
 
+ANONYMOUS: dict[str, Any] = {"auth": {"allowAnonymous": True}}
 # Takes the branches of the templates that the defaults do not take.
 EVERYTHING: dict[str, Any] = {
     "replicas": 9,
@@ -65,6 +66,7 @@ EVERYTHING: dict[str, Any] = {
     "listenAddress": "[::]",
 }
 NOTHING: dict[str, Any] = {
+    "auth": {"allowAnonymous": False},
     "replicas": 1,
     "spread": {"zones": "none", "nodes": "none"},
     "podDisruptionBudget": {"enabled": False},
@@ -72,7 +74,24 @@ NOTHING: dict[str, Any] = {
     "serviceAccount": {"name": "default"},
     "shutdownDelaySeconds": 0,
 }
-VARIANTS: dict[str, dict[str, Any]] = {"defaults": {}, "everything": EVERYTHING, "nothing": NOTHING, "maintenance": {"maintenance": True}}
+VARIANTS: dict[str, dict[str, Any]] = {
+    "defaults": ANONYMOUS,
+    "everything": EVERYTHING,
+    "nothing": NOTHING,
+    "maintenance": ANONYMOUS | {"maintenance": True},
+}
+
+# Each choice of who has access, and the QUORATE_ALLOW_ANONYMOUS that it gives. An implied "false" would let a member of an
+# open cluster of 0.4.0 start, and reject its clients.
+ACCESS_CHOICES = {
+    "auth.allowAnonymous=true": ["true"],
+    "auth.allowAnonymous=false": ["false"],
+    "auth.setupSecret=a": [],
+    "auth.setupSecret=a,auth.allowAnonymous=true": ["true"],
+    "auth.jwt.keysSecret=a,auth.jwt.issuer=b,auth.jwt.audience=c": [],
+    "tls.enabled=true,tls.clientAuth=true": [],
+}
+NO_ACCESS_CHOICE = ("replicas=3", "auth.allowAnonymous=null", "tls.enabled=true", "tls.enabled=true,tls.clientAuth=true,tls.optional=true")
 
 # Each value, and what the error must contain.
 REJECTED = {
@@ -88,6 +107,8 @@ REJECTED = {
     "backup.targets[0].name=a,backup.targets[0].url=/a,backup.targets[0].options.allow_http=true": "allow_http",
     "config.log-format=json": "log-format",
     "config.initial_cluster=a=b:1": "config.initial_cluster is managed by the chart",
+    "config.allow_anonymous=true": "see the value auth.allowAnonymous",
+    "auth.allowAnonymous=yes": "allowAnonymous",
     "encryption.keySecret=a,config.encryption_key_from=env:A": "are both set",
     "tls.clientAuth=true": "tls.clientAuth needs tls.enabled=true",
     "tls.issuerRef.name=ca": "tls.issuerRef.name needs tls.enabled=true",
@@ -102,7 +123,7 @@ def manual_blocks(language: str) -> list[str]:
 
 
 def run(program: Path) -> None:
-    """`helm lint`, invalid values, the configuration file, and the versions"""
+    """`helm lint`, invalid values, the choice of who has access, the configuration file, and the versions"""
     with tempfile.TemporaryDirectory() as home:
 
         def helm(*arguments: object, values: str = "{}") -> subprocess.CompletedProcess[str]:
@@ -118,6 +139,8 @@ def run(program: Path) -> None:
 
         examples = manual_blocks("yaml")
         expect(examples, f"{MANUAL.name} has no examples of values")
+        # The first example is a whole file. The others are additions to one.
+        examples[1:] = [text if text.startswith("auth:") else f"{text}auth: {{allowAnonymous: false}}\n" for text in examples[1:]]
         for values in [*map(json.dumps, VARIANTS.values()), *examples]:
             done = helm("lint", "--strict", CHART, values=values)
             expect(done.returncode == 0, f"helm lint failed with {values}: {done.stdout}{done.stderr}")
@@ -125,9 +148,19 @@ def run(program: Path) -> None:
             render("statefulset", values)
 
         for value, words in REJECTED.items():
-            done = helm("template", "quorate", CHART, "--set", value)
+            done = helm("template", "quorate", CHART, "--set", value, values=json.dumps(ANONYMOUS))
             error = done.stderr.partition("Error:")[2]
             expect(done.returncode != 0 and words in error, f"--set {value} must fail with '{words}', but gave: {done.stderr}")
+
+        for value in NO_ACCESS_CHOICE:
+            done = helm("template", "quorate", CHART, "--set", value)
+            names_choices = all(name in done.stderr for name in ("auth.setupSecret", "tls.clientAuth", "auth.allowAnonymous"))
+            expect(done.returncode != 0 and names_choices, f"--set {value} must fail and name the choices, but gave: {done.stderr}")
+        for value, variable in ACCESS_CHOICES.items():
+            done = helm("template", "quorate", CHART, "--set", value)
+            expect(done.returncode == 0, f"--set {value} failed: {done.stderr}")
+            expect_equal(re.findall(r'name: QUORATE_ALLOW_ANONYMOUS\s+value: "(.*)"', done.stdout), variable, f"the variable with {value}")
+            expect("allow_anonymous" not in done.stdout, f"--set {value} writes a key that release 0.4.0 rejects")
 
         text = render("configmaps", json.dumps(EVERYTHING)).partition("quorate.toml: |\n")[2].partition("---")[0]
         wanted = EVERYTHING["config"] | {"backup": EVERYTHING["backup"]["targets"]}

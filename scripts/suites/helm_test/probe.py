@@ -12,11 +12,11 @@ def port_number(container: Any, name: str) -> int:
     return int(number)
 
 
-def get(address: str, port: int, path: str, timeout: float = 10) -> tuple[int, str]:
+def get(address: str, port: int, path: str, timeout: float = 10, token: str | None = None) -> tuple[int, str]:
     """The status and body of a plaintext request. The status is 0 if there was no response."""
     connection = http.client.HTTPConnection(address, port, timeout=timeout)
     try:
-        connection.request("GET", path)
+        connection.request("GET", path, headers={"Authorization": f"Bearer {token}"} if token else {})
         response = connection.getresponse()
         return response.status, response.read().decode(errors="replace")
     except (OSError, http.client.HTTPException) as error:

@@ -52,8 +52,10 @@ def result_of(child: "subprocess.Popen[str]") -> tuple[str, str] | None:
 
 
 class Release:
-    def __init__(self, kubelet: Kubelet, image: str) -> None:
+    def __init__(self, kubelet: Kubelet, image: str, old_image: str | None) -> None:
         self.kubelet, self.plane, self.lab, self.image = kubelet, kubelet.plane, kubelet.plane.lab, image
+        # The image of release 0.4.0, for the upgrades.
+        self.old_image = old_image
         self.folder = self.lab.files / kubelet.namespace
         self.folder.mkdir()
         self.written: dict[str, str] = {}

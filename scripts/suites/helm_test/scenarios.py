@@ -12,13 +12,16 @@ from lib.checks import expect, expect_equal, expect_status
 from suites.etcd_clients.kubernetes import collection
 
 from . import probe
-from .chart import VARIANTS
+from .chart import ANONYMOUS, VARIANTS
 from .control_plane import NODES
 from .issuer import Issuer
 from .release import Release
 
 MONITORING = ROOT / "docs" / "monitoring"
 ALL_PODS = "--selector app.kubernetes.io/instance=quorate"
+SETUP_SECRET: dict[str, Any] = {"auth": {"setupSecret": "quorate-setup"}}
+# Words of the manual's two blocks for scaling up.
+JOIN, ADD = "replicas=5 --wait", "member add"
 
 
 def accepted(release: Release) -> None:
@@ -32,7 +35,7 @@ def accepted(release: Release) -> None:
         if name == "everything":
             expect_monitoring_files(items)
     # The check above can fail.
-    release.expect_failure(f'helm template quorate "$CHART" --set securityContext.allowPrivilegeEscalation=true | {apply}', "restricted")
+    release.expect_failure(f'helm template quorate "$CHART" --values values.yaml --set securityContext.allowPrivilegeEscalation=true | {apply}', "restricted")
 
 
 def expect_monitoring_files(items: list[Any]) -> None:
@@ -90,6 +93,30 @@ def scale(release: Release, words: str, count: int) -> Any:
     return view
 
 
+def scale_up_by_adding(release: Release, waiting: list[str]) -> Any:
+    """Scales to 5. These pods must wait, and log the command, until the manual's block adds them."""
+    release.lab.step(f"{', '.join(waiting)} must wait to be added")
+    release.shell('helm upgrade quorate "$CHART" --reuse-values --set replicas=5')
+
+    def has_logged(pod: str) -> bool:
+        worker = release.kubelet.pods().get(pod)
+        address = f"{pod}.quorate-peers.{release.kubelet.namespace}.svc.cluster.local:7481"
+        expect(pod not in release.kubelet.ready(), f"{pod} has joined, although it was not added")
+        return worker is not None and f"quorate member add {pod} --peer-addr {address}" in worker.log.read_text()
+
+    release.kubelet.wait_until("the pods log the command that adds them", lambda: all(map(has_logged, waiting)))
+    members = ids(release.kubelet.wait_until("the members are listed", release.cluster))
+    expect(members.keys().isdisjoint(waiting), f"a pod that was not added is a member: {members}")
+    return scale(release, ADD, 5)
+
+
+def expect_outside_read(release: Release, status: int, words: str = "", token: str | None = None) -> None:
+    """Reads a key from each ready member, as a client at another address."""
+    for pod in release.kubelet.ready():
+        found, body = probe.get(release.kubelet.pods()[pod].address, 7480, "/v1/kv/test/installed/0", token=token)
+        expect(found == status and words in body, f"a read from {pod} must get {status} {words}, but got {found}: {body[:300]}")
+
+
 def scale_down(release: Release) -> None:
     release.expect_failure('helm upgrade quorate "$CHART" --reuse-values --set replicas=3', "quorate-3, which is still a member")
     scale(release, "member remove", 3)
@@ -139,16 +166,17 @@ def lose_quorum(release: Release, pods: list[str], message: str) -> None:
 
 
 def plaintext(release: Release) -> None:
-    """with bootstrap=true: zones, eviction, lost volumes, scaling, and recovery after the first three of five volumes are lost"""
-    expect_spread(release, install(release, {}), [1, 1, 1])
+    """anonymous clients and bootstrap=true: zones, eviction, lost volumes, scaling, and recovery after the first three of five volumes are lost"""
+    expect_spread(release, install(release, ANONYMOUS), [1, 1, 1])
     expect_equal([pod.exits for pod in release.kubelet.pods().values()], [0] * 3, "restarts during the bootstrap")
     release.write("installed")
+    expect_outside_read(release, 200)
     evict(release)
     lose_volume(release, "quorate-0", 3)
-    scale(release, "replicas=5", 5)
+    scale(release, JOIN, 5)
     lose_volume(release, "quorate-4", 5)
     scale_down(release)
-    old = scale(release, "replicas=5", 5)
+    old = scale_up_by_adding(release, ["quorate-3", "quorate-4"])
     lose_quorum(release, ["quorate-0", "quorate-1", "quorate-2"], "Rejoining needs a majority")
     scale_down_to_empty_pods = 'helm upgrade quorate "$CHART" --reuse-values --set replicas=3'
     release.expect_failure(scale_down_to_empty_pods, "a second, empty cluster")
@@ -156,6 +184,35 @@ def plaintext(release: Release) -> None:
     release.follow_manual("maintenance=true")
     release.expect_failure(scale_down_to_empty_pods, "a second, empty cluster")
     expect("last_log" in release.follow_manual("/var/lib/quorate/data\n", POD="quorate-3"), "the report has no last_log")
+    release.follow_manual("--as-new-cluster", POD="quorate-3")
+    release.follow_manual("maintenance=false")
+    expect(release.wait_for_voters(5)["cluster_id"] != old["cluster_id"], "the recovered cluster has the old id")
+    release.expect_data()
+
+
+def authenticated(release: Release) -> None:
+    """a setup secret without TLS: protected mode, a lost volume, scaling with `member add`, and a recovery"""
+    release.follow_manual("> setup.secret")
+    install(release, SETUP_SECRET)
+    release.follow_manual("--set bootstrap=false")
+    release.write("installed")
+    expect_outside_read(release, 403, "protected_mode")
+    expect("quorate_raft_is_leader" in probe.get(release.kubelet.pods()["quorate-0"].address, 7482, "/metrics")[1], "the scrape failed")
+    release.lab.step("a pod joins with the setup secret")
+    release.shell('helm upgrade quorate "$CHART" --reuse-values --set replicas=4 --wait')
+    release.wait_for_voters(4)
+
+    release.lab.step("enabling authentication")
+    release.follow_manual("auth enable")
+    expect_outside_read(release, 200, token=(release.folder / "root.token").read_text().strip())
+    expect_outside_read(release, 401)
+    lose_volume(release, "quorate-1", 4)
+    scale_up_by_adding(release, ["quorate-4"])
+    scale_down(release)
+    old = scale_up_by_adding(release, ["quorate-3", "quorate-4"])
+
+    release.lab.step("recovering from quorate-3: the former members need no `member add`")
+    release.follow_manual("maintenance=true")
     release.follow_manual("--as-new-cluster", POD="quorate-3")
     release.follow_manual("maintenance=false")
     expect(release.wait_for_voters(5)["cluster_id"] != old["cluster_id"], "the recovered cluster has the old id")
@@ -227,7 +284,9 @@ def secure(release: Release) -> None:
     release.write("installed")
 
     lose_volume(release, "quorate-0", 3)
-    expect_spread(release, scale(release, "replicas=5", 5), [1, 2, 2])
+    expect_spread(release, scale(release, JOIN, 5), [1, 2, 2])
+    scale_down(release)
+    scale_up_by_adding(release, ["quorate-3", "quorate-4"])
     scale_down(release)
 
     release.lab.step("renewing the certificates")
@@ -267,7 +326,7 @@ def encrypt(release: Release) -> None:
 
 def updates(release: Release) -> None:
     """a misspelt and a valid setting, a move to TLS without cert-manager, a reinstallation, and a move to encryption"""
-    before = ids(install(release, {}))
+    before = ids(install(release, ANONYMOUS))
     release.write("installed")
     release.lab.step("a misspelt setting")
     release.shell('helm upgrade quorate "$CHART" --reuse-values --set config.log_fromat=json')
@@ -276,7 +335,7 @@ def updates(release: Release) -> None:
     release.wait_for_voters(3)
     release.lab.step("changing a setting")
     changed = {"config": {"rtt": "100ms", "log_format": "json", "connections_max": 1_000}}
-    release.write_values(changed)
+    release.write_values(ANONYMOUS | changed)
     roll(release, "--for=condition=Ready --timeout")
     expect('"node started"' in release.kubelet.pods()["quorate-0"].log.read_text(), "the log is not JSON")
     release.lab.step("moving to TLS")

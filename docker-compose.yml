@@ -6,9 +6,12 @@
 #     curl http://127.0.0.1:7480/v1/cluster
 #     docker compose down                               (--volumes also deletes the data)
 #
-# This example enables neither TLS nor authentication, so it publishes its ports on loopback only. docs/operate/security.md
-# shows how to enable both. On a machine without an image registry, scripts/compose-smoke shows how to build the image
-# from local files.
+# This example enables neither TLS nor authentication and allows anonymous clients, so it publishes its ports on loopback
+# only. Keep the 127.0.0.1 in `ports`, and store nothing secret: Docker before version 28 lets a machine in the same
+# network segment route to such ports, and a web page can reach them by DNS rebinding. docs/operate/security.md shows how
+# to enable TLS and authentication.
+#
+# On a machine without an image registry, scripts/compose-smoke shows how to build the image from local files.
 
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate:latest}
@@ -36,6 +39,8 @@ x-node: &node
 x-environment: &environment
   QUORATE_DATA_DIR: /var/lib/quorate
   QUORATE_CLIENT_ADDR: 0.0.0.0:7480
+  # A client of a published port arrives from the network's gateway, so the node would not take it for a local one.
+  QUORATE_ALLOW_ANONYMOUS: "true"
   QUORATE_PEER_ADDR: 0.0.0.0:7481
   QUORATE_INITIAL_CLUSTER: n1=n1.wan:7481,n2=n2.wan:7481,n3=n3.wan:7481,n4=n4.wan:7481,n5=n5.wan:7481
 

@@ -83,7 +83,9 @@ bootstrap() {
         [ "$node" = n3 ] || refused "$node" "curl -fsS https://$node.example:7480/readyz" 503
     done
     for node in "${NODES[@]}"; do ready "$node"; done
-    token=$(attempt n1 'quorate auth enable' 2>/dev/null)
+    say "until authentication is enabled, a node serves only its own machine"
+    prints n2 'curl -sS https://n1.example:7480/v1/kv/greeting' protected_mode
+    token=$(attempt n1 'quorate auth enable --endpoint https://n1.example:7480' 2>/dev/null)
     variables+=("QUORATE_TOKEN=$token")
     write bootstrap
     prints n1 'systemctl show --value --property StatusText quorate' '[a-z]'

@@ -20,6 +20,8 @@ class Group:
 
     def __init__(self, bench, lab):
         self.bench, self.lab = bench, lab
+        # The names that `member remove` has barred.
+        self.removed = set()
 
     def members(self):
         """The members by name, as the leader sees them."""
@@ -53,6 +55,9 @@ class Group:
         node.joins = ["--join", ",".join(f"{self.lab.nodes[peer].address}:{PEER_PORT}" for peer in peers)]
         node.joins += ["--replaces", replaces] if replaces else []
         self.lab.start(name)
+        if name in self.removed:
+            self.command("member", "add", name, "--peer-addr", f"{node.address}:{PEER_PORT}", *node.joins[2:])
+            self.removed.remove(name)
 
     def settled(self, wanted):
         """Waits until exactly these are voters; one that ended is started again, as a supervisor would."""
@@ -121,6 +126,7 @@ def change(bench, lab, group):
             started.wait(COMMAND_SECONDS_MAX)
     if kind == "remove":
         group.command("member", "remove", old)
+        group.removed.add(old)
     group.settled(wanted)
     if old in members - wanted:
         group.gone(old)

@@ -12,6 +12,7 @@ import time
 from cluster import Failure
 from faultlib import NAMESPACES, Row, Skip
 from faultlib.lab import PEER_PORT, SMALL_FILES
+from lib.launcher import ALLOW_ANONYMOUS
 from links import Links, caller_by_process
 from spaces import Spaces, free_network, let_go
 
@@ -50,6 +51,7 @@ def spaced_lab(bench, count, start=True):
     lab = bench.lab(count, flags=SMALL_FILES, addresses=list(spaces.addresses.values()))
     for name, node in lab.nodes.items():
         node.prefix = spaces.inside(name)
+        node.env |= ALLOW_ANONYMOUS
     if start:
         lab.start()
         lab.ready()

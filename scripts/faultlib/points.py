@@ -10,6 +10,7 @@ import signal
 import time
 
 from faultlib import Row
+from faultlib.admission import Admission
 from faultlib.damage import START_SECONDS_MAX, becomes_voter, comes_up, out_of_the_way
 from faultlib.disks import shimmed_lab, waits_for
 from faultlib.lab import PEER_PORT, Violation
@@ -57,11 +58,12 @@ def stop_one(bench, lab, shims):
     node, shim, leads = lab.nodes[name], shims[name], lab.leader() == name
     others = [other for other in lab.names() if other != name]
     begin(lab, name, others, course, lambda: shim.stop(place, kind, at, behind, seconds))
+    admission = Admission(lab, name, others) if course == "joining" else None
     waits_for(lambda: shim.get("stopped") > 0 or not node.running(), REACHED_SECONDS_MAX)
     shim.go_on()
     stopped = time.monotonic()
     if shim.get("stopped") == 0 and node.running():
-        back(lab, name, others, course, done)
+        back(lab, name, others, admission, done)
         return set()
     if shim.get("stopped") == 0:
         raise Violation(f"{name}, {done}: ended before it came there: {node.said(1500)}")
@@ -77,7 +79,7 @@ def stop_one(bench, lab, shims):
         bench.away(lab, lab.serves_again(stopped, others))
         time.sleep(max(0.0, stopped + seconds - time.monotonic()))
     began = time.monotonic()
-    back(lab, name, others, course, done)
+    back(lab, name, others, admission, done)
     bench.back(time.monotonic() - began)
     bench.trial(**{course: 1, place: 1, kind: 1, point[-2]: 1, point[-1]: 1, "leader": int(leads and course == "load")})
     return {point}
@@ -97,11 +99,12 @@ def begin(lab, name, others, course, arm):
     return lab.start(name)
 
 
-def back(lab, name, others, course, done):
+def back(lab, name, others, admission, done):
     """The node must serve, whatever it was in the middle of, and have its vote again."""
     if comes_up(lab, name, done, START_SECONDS_MAX) is not True:
         raise Violation(f"{name}, {done}: does not start again: {lab.nodes[name].said(1500)}")
-    if course == "joining":
+    if admission:
+        admission.wait()
         becomes_voter(lab, name, others)
 
 

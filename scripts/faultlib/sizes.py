@@ -9,6 +9,7 @@ import time
 
 from cluster import ROOT, Failure, Quorate, say
 from faultlib import Row
+from faultlib.admission import Admission
 from faultlib.damage import becomes_voter, out_of_the_way
 from faultlib.lab import PEER_PORT, Violation
 
@@ -107,6 +108,7 @@ def install(bench, lab):
     node.joins = ["--join", ",".join(f"{lab.nodes[other].address}:{PEER_PORT}" for other in others)]
     began = time.monotonic()
     lab.start("n3")
+    Admission(lab, "n3", others).wait()
     lab.ready("n3", seconds=REBUILD_SECONDS_MAX * 2)
     becomes_voter(lab, "n3", others)
     whole = "installing a snapshot" in node.said_since_start()

@@ -32,6 +32,8 @@ PROBE_SECONDS_MAX = 5
 CONNECTION_ERRORS = (OSError, http.client.HTTPException)
 # For an etcd that Quorate is compared with.
 ETCD_FLAGS = ("--initial-cluster-token", "bench", "--quota-backend-bytes", 8 << 30, "--log-level", "error")
+# For a node whose clients are in another network namespace. A variable, because releases up to 0.4.0 reject the flag.
+ALLOW_ANONYMOUS = {"QUORATE_ALLOW_ANONYMOUS": "true"}
 
 
 def clean_environment() -> dict[str, str]:

@@ -15,6 +15,7 @@ from links import Links, caller_by_process
 
 from lib.clients import ERRORS, Address, Client, Gateway, Grpc, Http, RequestFailed
 from lib.launcher import (
+    ALLOW_ANONYMOUS,
     EtcdLauncher,
     Node,
     QuorateLauncher,
@@ -135,6 +136,8 @@ class Cluster:
         node = self.launcher.add(member.name, f"{member.host}:{CLIENT_PORT}", f"{member.host}:{PEER_PORT}")
         node.advertised_peer = f"{member.host}:{member.advertised_port}"
         node.flags, node.wrapper = self.store.flags(member), member.prefix
+        if member.prefix:
+            node.environment |= ALLOW_ANONYMOUS
         return node
 
     def process(self, member: Member) -> "subprocess.Popen[bytes]":

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster import NODES, Failure, Processes
-from lib.launcher import Launcher, Node, etcd_flags, quorate_command
+from lib.launcher import ALLOW_ANONYMOUS, Launcher, Node, etcd_flags, quorate_command
 from lib.waiting import Waiter
 from spaces import run
 
@@ -55,6 +55,9 @@ class Lab(Launcher):
             node.listen_client = f"0.0.0.0:{CLIENT_PORT}"
             node.advertised_client = f"{host_name(name)}:{CLIENT_PORT}"
             node.data = self.mount(name, 8192) / "data"
+            # etcd mode must serve these clients without the setting, as etcd does.
+            if system is System.SERVE:
+                node.environment |= ALLOW_ANONYMOUS
             self.move(name, name)
 
     def command(self, node: Node) -> list[object]:

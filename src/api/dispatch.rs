@@ -24,8 +24,8 @@ use super::request_log;
 use super::response::problem::{Failure, HttpError};
 use super::routes::Route;
 use crate::clock::{self, Instant};
-use crate::net::GaugeGuard;
-use crate::service::{ClientConnection, Credentials, LockError, OverloadReason, Sender, ServiceError, Trust};
+use crate::net::{ClientConnection, GaugeGuard, Trust};
+use crate::service::{Credentials, LockError, OverloadReason, Sender, ServiceError};
 use crate::telemetry::stages::{self, Stage};
 
 /// The HTTP front end as the listener sees it.
@@ -55,6 +55,12 @@ impl FrontEnd {
     /// The credentials in `Authorization`, or else those of the client certificate.
     pub(crate) fn credentials(head: &Parts) -> Credentials {
         credentials::of(head).unwrap_or_else(|invalid| Credentials::Malformed(invalid.detail))
+    }
+
+    /// Where a request in HTTP comes from, for protected mode.
+    pub(crate) fn sender(trust: Trust, head: &Parts) -> Sender<'_> {
+        let authority = || head.uri.authority().map(|authority| authority.as_str().as_bytes());
+        Sender::of_http(trust, head.headers.get(http::header::HOST).map(http::HeaderValue::as_bytes).or_else(authority))
     }
 
     /// Serves a request from `client`.
@@ -183,7 +189,7 @@ impl Api {
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
         let kind = route.kind(&call.head.method);
-        let sender = Sender::of_http(trust, &call.head);
+        let sender = FrontEnd::sender(trust, &call.head);
         let admitted = self.service().admitter.admit(kind, &mut call.caller, credentials, sender, deadline).await;
         if route == Route::Metrics && ops::is_open_scrape(self, call) {
             let authorized = admitted.map_err(Failure::from).and_then(|_| ops::get_metrics(self, call));

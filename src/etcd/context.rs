@@ -13,7 +13,8 @@ use tonic::Code;
 use super::error::Error;
 use super::methods::Method;
 use super::metrics::{Metrics, code_name};
-use crate::service::{Credentials, EventThrottle, OverloadReason, Service, ServiceError};
+use crate::net::Trust;
+use crate::service::{Credentials, EventThrottle, OverloadReason, Sender, Service, ServiceError};
 
 /// What this front end shares with the HTTP front end.
 pub(crate) struct Settings {
@@ -22,6 +23,8 @@ pub(crate) struct Settings {
     pub(crate) body_timeout: Duration,
     /// Reads the credentials of a request that has no token in etcd's form.
     pub(crate) http_credentials: fn(&Parts) -> Credentials,
+    /// Tells where a request to the JSON gateway comes from.
+    pub(crate) http_sender: fn(Trust, &Parts) -> Sender<'_>,
     pub(crate) in_flight: Gauge,
     /// Counts a request that was rejected because of overload.
     pub(crate) count_overload: Arc<dyn Fn(OverloadReason) + Send + Sync>,

@@ -29,11 +29,10 @@ use super::outcome::{CallRecord, OpenStream};
 use super::reader::{MessageReader, Protocol};
 use super::{json, metadata};
 use crate::clock::{self, Instant};
-use crate::net::GaugeGuard;
+use crate::net::{ClientConnection, GaugeGuard, Trust};
 use crate::node;
 use crate::service::{
-    Caller, ClientConnection, Credentials, Permit, RequestKind, RequestTimer, Sender, Service, TIMEOUT_MAX,
-    TimedRequest, Trust,
+    Caller, Credentials, Permit, RequestKind, RequestTimer, Sender, Service, TIMEOUT_MAX, TimedRequest,
 };
 use crate::telemetry::stages::{self, Stage};
 
@@ -226,7 +225,7 @@ impl Dispatcher {
         let service = self.service();
         let sender = match options.protocol {
             Protocol::Grpc => Sender::of_grpc(options.trust),
-            Protocol::Gateway => Sender::of_http(options.trust, &head),
+            Protocol::Gateway => (self.0.settings.http_sender)(options.trust, &head),
         };
         loop {
             let deadline = self.deadline(options);

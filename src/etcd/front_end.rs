@@ -14,7 +14,8 @@ use super::error::Error;
 use super::methods::Method;
 use super::metrics::Metrics;
 use super::{gateway, grpc, table};
-use crate::service::{ClientConnection, EventThrottle, OverloadReason, RequestKind, Service};
+use crate::net::ClientConnection;
+use crate::service::{EventThrottle, OverloadReason, RequestKind, Service};
 
 /// etcd's API as the listener sees it. Cloning it is cheap.
 #[derive(Clone)]

@@ -21,7 +21,7 @@ use super::json_writer::{JsonWriter, load_descriptors};
 use super::methods::{Messages, Method};
 use super::reader::Protocol;
 use super::{VERSION, json, table};
-use crate::service::ClientConnection;
+use crate::net::ClientConnection;
 
 const VERSION_PATH: &str = "/version";
 

@@ -22,7 +22,8 @@ use super::framing::PREFIX_BYTES;
 use super::methods::Messages;
 use super::reader::Protocol;
 use super::table;
-use crate::service::{ClientConnection, polling_ahead};
+use crate::net::ClientConnection;
+use crate::service::polling_ahead;
 
 pub(super) const CONTENT: &str = "application/grpc";
 

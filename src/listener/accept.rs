@@ -34,10 +34,9 @@ use crate::api::{
 use crate::etcd;
 use crate::host::tasks::{Supervisor, Task, Tasks, spawn_for_request};
 use crate::net::{
-    self, Accepted, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Listeners, Sweeper, TrackedConnection,
-    WhenWoken,
+    self, Accepted, ActiveRequest, Activity, ClientConnection, ExceededLimit, GaugeGuard, Limiter, Listeners, Sweeper,
+    TrackedConnection, Trust, WhenWoken,
 };
-use crate::service::{ClientConnection, Trust};
 use crate::tls::{NodeTls, Stream};
 
 /// The time limit for receiving and answering the one request on a spare slot.

@@ -28,8 +28,7 @@ pub use self::probes::ProbeListener;
 pub(crate) use self::probes::ProbeThread;
 use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
-use crate::net::Listeners;
-use crate::service::ClientConnection;
+use crate::net::{ClientConnection, Listeners};
 use crate::tls::NodeTls;
 use crate::{console, etcd};
 
@@ -58,6 +57,7 @@ pub(crate) async fn serve_front_ends(
         value_bytes_max: api.config().value_bytes_max,
         body_timeout: api.config().body_timeout,
         http_credentials: FrontEnd::credentials,
+        http_sender: FrontEnd::sender,
         in_flight: api.metrics().in_flight.clone(),
         count_overload: Arc::new({
             let api = api.clone();

@@ -4,6 +4,7 @@
 //! Connections are limited in total, per address and by the file limit of the process.
 
 mod activity;
+mod client;
 pub(crate) mod http_resolver;
 mod limiter;
 mod listener;
@@ -14,6 +15,7 @@ mod unix;
 mod when_woken;
 
 pub(crate) use activity::{ActiveRequest, Activity, Sweeper, TrackedConnection};
+pub(crate) use client::{ClientConnection, Trust};
 pub(crate) use limiter::{Limiter, Permit};
 pub(crate) use listener::{
     Accepted, Listeners, Schemes, limit_unsent, listen, listen_on_all_addresses, listen_preferring_ipv4,

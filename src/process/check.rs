@@ -12,10 +12,9 @@ use super::logs::init_logs;
 use super::member::{member_config, member_config_with_secrets};
 use super::serve::raise_file_limit;
 use crate::config::{ResolvedConfig, secret_file};
-use crate::net::Schemes;
 use crate::node::{self, AccessPolicy};
 use crate::recovery::Error;
-use crate::server::{MemberConfig, ServerError};
+use crate::server::{MemberConfig, Schemes, ServerError};
 
 /// Everything on this machine that would keep the node from starting.
 pub(crate) fn problems(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Error> {

@@ -54,6 +54,7 @@ use crate::host;
 use crate::host::runtime_thread::RuntimeThread;
 use crate::host::tasks::{Task, Tasks};
 use crate::listener::ProbeThread;
+pub(crate) use crate::net::Schemes;
 use crate::net::{self, Listeners};
 use crate::node::{self, Node, NodeOptions};
 use crate::service::{Service, ServiceOptions};

@@ -76,7 +76,7 @@ pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
 pub(crate) use monitoring::SettingValues;
 pub(crate) use overload::{OverloadReason, Permit};
-pub(crate) use protected_mode::{ClientConnection, ProtectedMode, Sender, Trust, Untrusted};
+pub(crate) use protected_mode::{ProtectedMode, Sender, Untrusted};
 pub(crate) use quotas::SetQuota;
 pub(crate) use request::{Freshness, Request, Write};
 pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};

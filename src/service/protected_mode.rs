@@ -3,28 +3,9 @@
 //! Those are callers with a client certificate or the setup secret, and callers on this machine. A browser on this
 //! machine is no such caller if it acts for a foreign page (DNS rebinding), which its `Host` header shows.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
-use http::header::HOST;
-use http::request::Parts;
-
-/// What a connection proves about its client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trust {
-    /// It has a verified client certificate, or no web page can have opened it from this machine under a foreign name.
-    Proven,
-    /// It is plaintext TCP from this machine.
-    LocalPlaintext,
-    /// It comes from another machine, without a certificate.
-    Remote,
-}
-
-/// The client at the other end of a connection.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ClientConnection {
-    pub(crate) ip: IpAddr,
-    pub(crate) trust: Trust,
-}
+use crate::net::Trust;
 
 /// Where a request comes from, as far as protected mode depends on it.
 #[derive(Debug, Clone, Copy)]
@@ -36,13 +17,12 @@ pub(crate) enum Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    pub(crate) fn of_http(trust: Trust, head: &'a Parts) -> Self {
+    pub(crate) fn of_http(trust: Trust, host: Option<&'a [u8]>) -> Self {
         if trust != Trust::LocalPlaintext {
             return Self::of_grpc(trust);
         }
-        let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
         // Browsers always send a host.
-        head.headers.get(HOST).map(http::HeaderValue::as_bytes).or(authority).map_or(Self::Trusted, Self::Local)
+        host.map_or(Self::Trusted, Self::Local)
     }
 
     /// Browsers don't speak plaintext HTTP/2, so the authority of a gRPC call is not checked.

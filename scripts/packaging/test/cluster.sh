@@ -108,7 +108,7 @@ sandbox() {
     say "a backup directory is allowed as the manual says, and a drill runs in the sandbox"
     for node in "${NODES[@]}"; do
         on "$node" "$(manual ReadWritePaths)"
-        on "$node" 'printf "%s\n" "[[backup]]" "name = \"main\"" "url = \"/srv/backup\"" "drill = \"* * * * *\"" >>/etc/quorate.toml
+        on "$node" 'printf "%s\n" "[[backup]]" "name = \"main\"" "url = \"/srv/backup\"" "plaintext = true" "drill = \"* * * * *\"" >>/etc/quorate.toml
             systemctl restart quorate'
         ready "$node"
     done

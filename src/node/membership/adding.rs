@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use super::admission::{self, Applicant, Requester, Rules};
 use super::conflict::was_removed;
-use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve};
-use super::unstarted::waiting_for;
+use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve, waiting_for};
 use super::{ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;

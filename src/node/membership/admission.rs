@@ -4,8 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::conflict::not_admitted;
-use super::plan::{MemberRef, NewMember, name_of};
-use super::unstarted::waiting_for;
+use super::plan::{MemberRef, NewMember, name_of, waiting_for};
 use crate::raft::Roster;
 use crate::types::{DesiredRole, FormerMember, Member};
 

@@ -372,7 +372,7 @@ impl Membership {
         let me = self.raft().id();
         let mut cut_off = None;
         let (id, plan) = match (change, admitted) {
-            (_, Some((new, probed))) => match unstarted::waiting_for(&roster, &new) {
+            (_, Some((new, probed))) => match plan::waiting_for(&roster, &new) {
                 Some(id) => return self.start_member(&roster, id, &new, probed, options, deadline).await,
                 None => match self.adding(&roster, &new, probed, options, deadline).await? {
                     AddPlan::Already(id, plan) => (Some(id), plan),

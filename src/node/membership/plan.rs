@@ -406,6 +406,16 @@ pub(super) fn has_leftover_replaces(
     follows_recovery && named.is_none_or(|(id, _)| reachable.contains(id))
 }
 
+/// The unstarted member whose place the joining node `new` would take. A node that asks for its own place, and
+/// so never joins unless it is listed, takes it too.
+pub(super) fn waiting_for(roster: &Roster, new: &NewMember) -> Option<NodeId> {
+    let waits = |member: &Member| member.is_unstarted() && member.peer_addr == new.peer_addr;
+    let found = roster.members.iter().find(|(_, member)| waits(member));
+    found
+        .filter(|_| !new.name.is_empty() && !new.is_witness() && (new.replaces.is_none() || new.is_rejoining()))
+        .map(|(id, _)| *id)
+}
+
 /// The ids that a node had before it lost its data: the members with its name and address, or only with its name if it
 /// asks to rejoin. There are several if it lost its data again while rejoining.
 pub(super) fn former_ids(roster: &Roster, new: &NewMember) -> BTreeSet<NodeId> {

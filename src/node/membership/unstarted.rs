@@ -14,16 +14,6 @@ use crate::raft::Roster;
 use crate::state::{Level, Rejection};
 use crate::types::{DesiredRole, Member, NodeId};
 
-/// The unstarted member whose place the joining node `new` would take. A node that asks for its own place, and
-/// so never joins unless it is listed, takes it too.
-pub(super) fn waiting_for(roster: &Roster, new: &NewMember) -> Option<NodeId> {
-    let waits = |member: &Member| member.is_unstarted() && member.peer_addr == new.peer_addr;
-    let found = roster.members.iter().find(|(_, member)| waits(member));
-    found
-        .filter(|_| !new.name.is_empty() && !new.is_witness() && (new.replaces.is_none() || new.is_rejoining()))
-        .map(|(id, _)| *id)
-}
-
 impl Membership {
     /// Plans the addition of an unstarted member, and reserves its id.
     pub(super) async fn add_unstarted(

@@ -204,10 +204,13 @@ impl Batch {
         let candidates = commands.filter(move |(kind, bytes)| {
             (*kind == users_kind || *kind == KIND_OF_LEVEL_NINE) && bytes.len() <= COMMAND_BYTES_MAX
         });
-        candidates.filter_map(|(_, bytes)| match postcard::from_bytes::<Command>(bytes).ok()?.operation {
-            Operation::Users(crate::state::UserChange::TurnOff) => Some(false),
-            Operation::Users(change) => change.enables_auth().then_some(true),
-            _ => None,
+        candidates.filter_map(|(_, bytes)| {
+            let Operation::Users(change) = postcard::from_bytes::<Command>(bytes).ok()?.operation else { return None };
+            if matches!(change, crate::state::UserChange::TurnOff) {
+                Some(false)
+            } else {
+                change.enables_auth().then_some(true)
+            }
         })
     }
 

@@ -135,7 +135,7 @@ async fn a_restored_cluster_admits_its_former_members_and_keeps_a_removed_name_b
     await_voters(first, "", &["n1", "n2"]).await;
     let root = quorate(first, "", "auth enable").unwrap();
     run(first, &root, "put last 1 --durability offsite").await;
-    [&mut *first, &mut former, &mut removed].map(wipe);
+    [&mut *first, &mut former, &mut removed].into_iter().for_each(wipe);
 
     let restore = format!("restore --from {archive} --data-dir n1 --name n1 --peer-addr {} --yes", first.peer_addr);
     quorate(first, "", &restore).unwrap();

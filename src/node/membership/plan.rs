@@ -457,7 +457,8 @@ fn not_a_member(roster: &Roster, new: &NewMember) -> Refusal {
     let names = roster.members.values().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
     Refusal::Conflict(format!(
         "{name} is no longer a member, so it does not rejoin automatically; to add it again, start it with --join and \
-         an empty directory, and see its log. In etcd mode, first run 'etcdctl member add' for {peer_addr}. The members are {names}"
+         an empty directory, and see its log. In etcd mode, first run 'etcdctl member add' for {peer_addr}. The \
+         members are {names}"
     ))
 }
 

@@ -47,8 +47,9 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
             let cluster = membership.peers.cluster;
             let why = format!(
                 "it was removed from cluster {cluster}, and its id {} is never reused; stop it, and to add the \
-                 machine again start it with --join and an empty directory, and run 'quorate member add'. In etcd mode, run 'etcdctl member add', use the \
-                 flags that it prints, and empty all of --data-dir, not only its folder 'member'",
+                 machine again start it with --join and an empty directory, and run 'quorate member add'. In etcd \
+                 mode, run 'etcdctl member add', use the flags that it prints, and empty all of --data-dir, not only \
+                 its folder 'member'",
                 raft.id()
             );
             tracing::error!(why, "this node was removed from the cluster");

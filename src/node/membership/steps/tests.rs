@@ -143,6 +143,7 @@ fn an_unreachable_member_is_removed_only_if_the_policy_allows_it_and_enough_vote
         (DesiredRole::Leave, &ids(&[1, 2, 3])),
         "a learner does not count towards voters_min"
     );
+    assert_eq!(*step.members[&id(4)].former, [FormerMember::returning(&roster().members[&id(4)])]);
     assert_eq!(next_step(&roster(), &with(3, silent(100)), &policy(3)), None, "two voters are below the floor");
     let step = next_step(&roster(), &with(3, silent(100)), &policy(2)).unwrap();
     assert_eq!((step.members[&id(3)].wish, step.voters), (DesiredRole::Leave, ids(&[1, 2])));

@@ -149,9 +149,17 @@ class PodWorker:
             if (ready := readiness.has_passed and not readiness.has_failed) != self.is_ready:
                 self.report(ready)
             if time.monotonic() > files_updated + FILE_UPDATE_SECONDS:
-                self.kubelet.containers.update_files(self.pod)
+                self.refresh_files()
                 files_updated = time.monotonic()
             time.sleep(TICK_SECONDS)
+
+    def refresh_files(self) -> None:
+        """A running pod keeps the files of a deleted ConfigMap. `helm uninstall` deletes that before the pod."""
+        try:
+            self.kubelet.containers.update_files(self.pod)
+        except HttpError as error:
+            if error.status != 404:
+                raise
 
     def terminate(self, child: "subprocess.Popen[bytes]") -> None:
         if hook := self.spec.get("lifecycle", {}).get("preStop"):

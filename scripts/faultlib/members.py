@@ -20,7 +20,7 @@ class Group:
 
     def __init__(self, bench, lab):
         self.bench, self.lab = bench, lab
-        # The names that `member remove` has barred.
+        # The names that a removal or a replacement has barred.
         self.removed = set()
 
     def members(self):
@@ -126,9 +126,9 @@ def change(bench, lab, group):
             started.wait(COMMAND_SECONDS_MAX)
     if kind == "remove":
         group.command("member", "remove", old)
-        group.removed.add(old)
     group.settled(wanted)
     if old in members - wanted:
+        group.removed.add(old)
         group.gone(old)
     lab.ready(*wanted)
     bench.back(time.monotonic() - began)

@@ -322,10 +322,10 @@ pub(crate) struct NodeSettings {
     #[arg(help_heading = "Security")]
     pub jwt_claim: Option<String>,
     /// Serve anonymous clients on other machines while authentication is disabled. Anyone who reaches this node can
-    /// then read and change everything, and add members [default: false]
+    /// then read and change everything, and add members
     ///
-    /// Without it, such a node serves keys and admin requests only on its own machine, and to clients with a certificate
-    /// (protected mode). Use the same value on every node
+    /// Without it, or with false, such a node serves keys and admin requests only on its own machine, and to clients
+    /// with a certificate (protected mode). Use the same value on every node
     #[arg(long, env = "QUORATE_ALLOW_ANONYMOUS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Security")]
     pub allow_anonymous: Option<bool>,

@@ -26,7 +26,7 @@ use super::store::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock;
 use crate::host;
-use crate::host::tasks::{Task, Tasks};
+use crate::host::tasks::{Task, Tasks, resume_panic};
 use crate::replica::fatal::Fatal;
 use crate::replica::policy::{Decisions, Policy, SnapshotDecision};
 use crate::replica::retention::{self, Follower};
@@ -117,7 +117,7 @@ impl StorageKeeper {
         let mut was_short = false;
         loop {
             ticks.tick().await;
-            let Ok(sizes) = self.measure().await else { continue };
+            let Some(sizes) = resume_panic(self.measure().await) else { continue };
             if !std::mem::replace(&mut was_short, sizes.is_short) && sizes.is_short {
                 log_usage(&sizes);
             }

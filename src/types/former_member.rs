@@ -48,6 +48,14 @@ impl FormerMember {
     }
 }
 
+impl Member {
+    /// Its entry once `successor` votes in its place. That bars its name, unless it has only rejoined under a new id.
+    pub(crate) fn replaced_by(self, successor: &str) -> Self {
+        let former = if self.name == successor { Arc::default() } else { [FormerMember::barred(&self)].into() };
+        Self { wish: DesiredRole::Leave, former, ..self }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -44,7 +44,7 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerMember {
     pub(crate) name: String,
-    /// The peer address at which it may return. `None` if an operator has removed it, which bars its name.
+    /// The peer address at which it may return. `None` if an operator has removed or replaced it, which bars its name.
     pub(crate) returns_at: Option<String>,
 }
 

@@ -123,6 +123,7 @@ async fn a_restored_cluster_admits_its_former_members_and_keeps_a_removed_name_b
     let mut cluster = alone(&[]).await;
     cluster.start_all().await;
     let archive = format!("file://{}/archive", cluster.dir.path().display());
+    std::fs::create_dir(cluster.dir.path().join("archive")).unwrap();
     run(&cluster.nodes[0], "", &format!("backup add main {archive}")).await;
     run(&cluster.nodes[0], "", "put first 1 --durability offsite").await;
     // These changes reach the archive only in its log.
@@ -159,4 +160,18 @@ async fn a_node_without_a_key_joins_encrypted_voters_only_by_force() {
     assert!(error.contains("--encryption-key-from"), "{error}");
     run(first, "", &command).await;
     await_voters(&cluster.nodes[2], "", &["n1", "n2", "n3"]).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_bootstrap_waits_until_all_initial_members_have_a_key_if_one_has() {
+    let mut cluster = Cluster::prepare(&Settings::flags(&["--encryption-key-from", &source(1)])).await;
+    let flags = std::mem::take(&mut cluster.nodes[2].settings.flags);
+    cluster.nodes.iter_mut().for_each(Member::start);
+    await_log(&cluster.nodes[0], "n3 to have --encryption-key-from").await;
+    let node = &mut cluster.nodes[2];
+    assert!(!node.dir.join("identity").exists());
+    node.kill();
+    node.settings.flags = flags;
+    node.start();
+    cluster.ready().await;
 }

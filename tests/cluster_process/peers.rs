@@ -11,6 +11,7 @@ use quorate::tls::ClientTls;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster_process::admission::{run, start_refused};
 use crate::cluster_process::bundle::quorate;
 use crate::cluster_process::membership::{admin_request, await_members, votes};
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files};
@@ -242,10 +243,12 @@ async fn a_replacement_with_a_stale_list_replaces_once_and_then_keeps_its_own_ro
     wipe(&mut cluster.nodes[1]);
     let mut n4 = cluster.later("n4", &[]);
     set_peers(&mut n4, &[&address(), &cluster.nodes[1].peer_addr, &cluster.nodes[2].peer_addr], &["--replaces", "n2"]);
+    n4.settings.flags.push(format!("--setup-secret-file={}", cluster.dir.path().join("setup.secret").display()));
     n4.start();
     await_members(&cluster.nodes[0], "the replacement", |members| are_voters(members, &["n1", "n3", "n4"])).await;
 
-    cluster.nodes[1].start();
+    let command = start_refused(&mut cluster.nodes[1], "or has replaced it").await;
+    run(&cluster.nodes[0], &secret(), &command).await;
     let all = ["n1", "n2", "n3", "n4"];
     await_members(&cluster.nodes[0], "n2 as a new member", |members| are_voters(members, &all)).await;
     let old = n4.status().await.unwrap().id;

@@ -44,7 +44,7 @@ async fn another_machine_gets_only_probes_and_monitoring_until_anonymous_clients
     let target = format!(r#"{{"name":"loot","url":"file://{}/loot"}}"#, cluster.dir.path().display());
     let node = &mut cluster.nodes[0];
     quorate(node, "", "put secret 1").unwrap();
-    quorate(node, "", "quota set hidden/ --keys 1").unwrap();
+    quorate(node, "", "quota set hidden/ 1MiB").unwrap();
     for (method, path, body) in [
         ("GET", "/v1/kv/secret", ""),
         ("PUT", "/v1/kv/planted", "1"),
@@ -129,7 +129,7 @@ async fn authentication_is_disabled_only_once_every_exposed_member_has_the_setti
     quorate(&cluster.nodes[0], "", "put later 1").unwrap();
     let events = watch.text().await.unwrap();
     assert!(
-        events.contains("unauthenticated") && !events.contains("later"),
+        events.contains("authentication required") && !events.contains("later"),
         "the watch of another machine ends: {events}"
     );
 }

@@ -1,5 +1,6 @@
 //! Members compare their security settings.
 
+use crate::cluster_process::admission::{run, start_refused};
 use crate::cluster_process::operator::quorate;
 use crate::cluster_process::second_cluster::await_alarm;
 use crate::cluster_process::setup::alone;
@@ -12,7 +13,8 @@ async fn a_member_without_the_encryption_key_is_reported_until_it_is_removed() {
     first.settings.flags = vec!["--encryption-key-from=env:DATA_KEY".to_owned()];
     first.settings.env = vec![("DATA_KEY".to_owned(), hex::encode(rand::random::<[u8; 32]>()))];
     first.start();
-    plaintext.start();
+    let command = start_refused(&mut plaintext, "it has no key").await;
+    run(first, "", &command).await;
     plaintext.ready().await;
 
     let difference = "encryption_key_from is set on n1, but not on n2";

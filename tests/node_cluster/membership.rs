@@ -71,6 +71,15 @@ impl Group {
         Ok(())
     }
 
+    /// Starts a node whose name was removed, and adds it as an operator would.
+    async fn add_again(&mut self, config: NodeConfig, listener: TcpListener, votes: bool) {
+        let (name, peer_addr) = (config.member.name.clone(), config.member.peer_addr.clone());
+        let starting = tokio::spawn(start(config, listener));
+        let add = Change::Add(NewMember { name: name.clone(), peer_addr, votes, ..NewMember::default() });
+        until("the node to be added", || async { self.change("n1", add.clone(), PLAIN).await.is_ok() }).await;
+        self.nodes.insert(name, starting.await.unwrap().map_err(|error| error.to_string()).unwrap());
+    }
+
     async fn stop(&mut self, name: &str) {
         self.nodes.remove(name).expect("it runs").stop().await;
     }
@@ -195,10 +204,11 @@ async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_an
     assert!(why.contains("it was removed from cluster"), "{why}");
     assert!(matches!(put(&gone, "k", "v").await, Err(WriteError::NotReady(_))));
 
-    // A removed member can't reuse its data directory. With an empty directory, it joins under a new id.
+    // A removed member can't reuse its data directory. With an empty directory, it is added under a new id.
     group.stop("n4").await;
     group.erase("n4").await;
-    group.join("n4", false).await.unwrap();
+    let (config, listener) = (group.joining("n4", &group.first["n4"], false), rebind(&group.first["n4"]).await);
+    group.add_again(config, listener, false).await;
     group.await_roles("n1", &["n1", "n2", "n3"], &["n4"]).await;
     assert!(group.id("n4").await > id);
     group.finish().await;
@@ -291,7 +301,7 @@ async fn a_member_removed_while_it_was_down_learns_of_its_removal_after_a_restar
 
 /// The removed node is still in its own `--initial-cluster`, and an empty directory has no record of the removal.
 #[apply(concurrent_test!)]
-async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
+async fn a_removed_initial_member_can_be_added_again_once_its_directory_is_empty() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let id = group.id("n3").await;
     group.change("n1", Change::Remove(id), PLAIN).await.unwrap();
@@ -300,8 +310,8 @@ async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
     group.erase("n3").await;
     let mut config = config(group.dir.path(), "n3", &group.first);
     config.member.zone = "dc3".into();
-    let node = start(config, rebind(&group.first["n3"]).await).await.map_err(|error| error.to_string()).unwrap();
-    group.nodes.insert("n3".into(), node);
+    let listener = rebind(&group.first["n3"]).await;
+    group.add_again(config, listener, true).await;
     group.await_roles("n1", &["n1", "n2", "n3"], &[]).await;
     assert_ne!(group.id("n3").await, id);
     assert_eq!(group.node("n3").status().member.zone, "dc3", "it comes with its own settings");

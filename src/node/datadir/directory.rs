@@ -1,7 +1,8 @@
 //! The lock and the identity file of a data directory.
 //!
 //! The identity file has the cluster, the member id, the name and the `lineage`. It is framed (magic "QIDN"),
-//! checksummed and fsynced. A final byte 1 says that no client relies on a release without protected mode. `host::data_files` lists the other files.
+//! checksummed and fsynced. A final byte 1 says that no client relies on a release without protected mode.
+//! `host::data_files` lists the other files.
 //!
 //! Two processes never share a directory. A directory that belongs to another node name, or has lost its log, is
 //! refused.
@@ -251,6 +252,18 @@ impl Directory {
     /// Whether the member was created with protected mode, or has run in it.
     pub(in crate::node) fn knows_protected_mode(&self) -> bool {
         self.knows_protected_mode.load(Ordering::Relaxed)
+    }
+
+    /// Writes into `folder` the identity that a recovery gives this member. Its clients stay the same, so a directory
+    /// that does not know protected mode yet passes that on.
+    pub(in crate::node) fn write_recovered_identity(
+        &self,
+        folder: &Path,
+        identity: &Identity,
+        lineage: Lineage,
+    ) -> Result<(), DirectoryError> {
+        let is_marked = !matches!(self.read_identity_file(), Ok(Some((.., false))));
+        write_identity_file(folder, Level::FIRST, &(identity, lineage, is_marked))
     }
 
     /// Records in the identity file that the member runs in protected mode.

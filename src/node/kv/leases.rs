@@ -30,7 +30,7 @@ use self::rounds::{CALLERS_MAX, PendingQueries};
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::host::tasks::{Task, Tasks};
+use crate::host::tasks::{Task, Tasks, resume_panic};
 use crate::node::peer_call::Address as _;
 use crate::raft::{Leader, RaftNode, bulk_pause};
 use crate::rate_limit::RetryGate;
@@ -385,7 +385,8 @@ impl LeaseManager {
                     leases.extend(page);
                 }
             });
-            let leases = reading.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            let leases =
+                resume_panic(reading.await).ok_or("the node is stopping")?.map_err(|error| error.to_string())?;
             if !raft.leads() || raft.term() != term {
                 return Ok(None);
             }

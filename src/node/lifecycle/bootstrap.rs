@@ -207,7 +207,7 @@ async fn attempt_once(
 ) -> Result<Attempt, BootstrapError> {
     let me = &local.member.name;
     let others: Vec<(&String, &String)> = first_members.iter().filter(|(name, _)| *name != me).collect();
-    let answers = probe_initial_members(local, &**transport, &others).await?;
+    let (answers, lacking_key) = probe_initial_members(local, &**transport, &others).await?;
 
     let mut members = BTreeMap::from([(me.clone(), local.member.clone())]);
     let mut cluster = local.identity().map(|identity| identity.cluster);
@@ -240,6 +240,11 @@ async fn attempt_once(
         }
         members.insert(member.name.clone(), member);
     }
+    // Once a member has an identity, its directory can't be encrypted any more.
+    if cluster.is_none() {
+        let describe = |name| format!("{name} to have --encryption-key-from, like the other initial members");
+        waiting.extend(lacking_key.iter().map(describe));
+    }
     if !waiting.is_empty() {
         return Ok(Attempt::Waiting(waiting.join("; ")));
     }
@@ -253,12 +258,13 @@ async fn attempt_once(
     }
 }
 
-/// Asks the other initial members, given by name and address. Fails if this node must not bootstrap with them.
+/// Asks the other initial members, given by name and address. Fails if this node must not bootstrap with them. Also
+/// returns the members that have no encryption key although another has one.
 async fn probe_initial_members(
     local: &LocalIdentity,
     transport: &dyn Transport,
     others: &[(&String, &String)],
-) -> Result<Vec<Result<Response, String>>, BootstrapError> {
+) -> Result<(Vec<Result<Response, String>>, Vec<String>), BootstrapError> {
     let replies =
         join_all(others.iter().map(|(_, address)| ask_with_profile(transport, address, &Request::Probe, None))).await;
     let mut profiles = Vec::new();
@@ -269,12 +275,16 @@ async fn probe_initial_members(
             response
         }));
     }
+    let me = &local.member.name;
+    let own = local.profile();
     if local.identity().is_none() {
-        let me = &local.member.name;
-        token::check(&local.profile(), &profiles).map_err(|why| BootstrapError::NotTaken { name: me.clone(), why })?;
+        token::check(&own, &profiles).map_err(|why| BootstrapError::NotTaken { name: me.clone(), why })?;
         check_not_bootstrapped(me, others.iter().map(|(name, _)| *name).zip(&answers))?;
     }
-    Ok(answers)
+    let all = || profiles.iter().map(|(name, profile)| (*name, profile)).chain([(me.as_str(), &own)]);
+    let with_key = |has_key| all().filter(move |(_, profile)| profile.settings.security.encrypts() == Some(has_key));
+    let is_encrypted = with_key(true).next().is_some();
+    Ok((answers, with_key(false).filter(|_| is_encrypted).map(|(name, _)| name.to_owned()).collect()))
 }
 
 /// Assigns the identities. The coordinator does this once all initial members have responded.

@@ -25,9 +25,10 @@ pub enum StartError {
     /// Protected mode would refuse clients that an earlier release has served.
     #[error(
         "authentication is disabled, and this release would refuse the clients on other machines that the previous one \
-         served; the node was not started. To go on serving them, set allow_anonymous: use the variable \
-         QUORATE_ALLOW_ANONYMOUS=true, which the previous release ignores after a downgrade. To serve only this machine, \
-         set it to false. Or enable authentication before the upgrade"
+         served, so it does not start. To go on serving them, set allow_anonymous: use the variable \
+         QUORATE_ALLOW_ANONYMOUS=true, which the previous release ignores after a downgrade. Set it to false to serve \
+         only this machine, or if authentication was enabled while this node was down. Or enable authentication before \
+         the upgrade"
     )]
     WouldLockOut,
     /// The local data is corrupt or missing, and the node could not rejoin.

@@ -87,15 +87,15 @@ impl Obstacle {
             false => own.clone(),
         };
         let why = match self {
-            Self::Barred => "an operator has removed this name from the cluster",
+            Self::Barred => "an operator has removed this name from the cluster, or has replaced it",
             Self::NotAdded => "no operator has added it",
             Self::NoCredentials => "it has no member's certificate, and the cluster is not open to it",
             Self::NoKey => {
                 return not_admitted(
                     name,
                     &format!(
-                        "all voters encrypt their data, and it has no key; start it with --encryption-key-from. To let it store \
-                     the data in plaintext, run '{own} --force'"
+                        "all voters encrypt their data, and it has no key; start it with --encryption-key-from. To let \
+                         it store the data in plaintext, run '{own} --force'"
                     ),
                 );
             }

@@ -166,7 +166,7 @@ impl Plan {
 
     /// Records how the member `id` has left, if this plan removes it and it has a name.
     pub(super) fn record_departure(&mut self, id: NodeId, record: fn(&Member) -> FormerMember) {
-        let Some(record) = self.members.get(&id).map(record) else { return };
+        let Some(record) = self.members.get(&id).filter(|member| !member.is_unstarted()).map(record) else { return };
         if FormerMember::find(&self.members, &record.name) != Some(&record) {
             self.members.entry(id).and_modify(|member| member.former = [record].into());
         }
@@ -203,7 +203,7 @@ impl Plan {
         let mut voters = plan.voters;
         if voters.contains(&id) {
             voters.remove(&old);
-            members.entry(old).and_modify(|old| old.wish = DesiredRole::Leave);
+            members.entry(old).and_modify(|old| *old = old.clone().replaced_by(&new.name));
         } else {
             members.entry(id).and_modify(|member| member.wish = DesiredRole::Vote { replaces: Some(old) });
         }

@@ -157,7 +157,7 @@ fn promote(roster: &Roster, view: &LeaderView) -> Option<Step> {
         let mut why = format!("{} (member {id}) has caught up and votes", member.name);
         if let Some((old, leaving)) = replaces.and_then(|old| roster.members.get_key_value(&old)) {
             voters.remove(old);
-            members.insert(*old, Member { wish: DesiredRole::Leave, ..leaving.clone() });
+            members.insert(*old, leaving.clone().replaced_by(&member.name));
             why = format!("{why} in place of {} (member {old})", leaving.name);
         }
         if is_quorum(&voters, &view.reachable()) {

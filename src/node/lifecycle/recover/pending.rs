@@ -7,13 +7,12 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary, Step};
 use crate::backup::stage::StageError;
-use crate::node::datadir::directory::{Directory, Identity, write_identity};
+use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};
 use crate::raft::{
     self, DataSource, InitialMember, LogConfig, Recovered, RecoveredState, RevisionBump, SalvageReport, Survey,
 };
-use crate::state::Level;
 use crate::state::{LogContent, LogEntry};
 use crate::types::{ClusterId, LogIndex, Member, Term};
 
@@ -113,12 +112,12 @@ impl<'a> PendingRecovery<'a> {
         state: RecoveredState,
         raise: RevisionBump,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
-        let Self { parent, term, log, founder, preparation, folder, .. } = self;
+        let Self { directory, parent, term, log, founder, preparation, folder } = self;
         let lineage = Lineage::restored(parent, state.machine.applied().position);
         let made = state.finish(term, &founder, raise, &folder.0, log).await?;
         let identity =
             Identity { cluster: founder.cluster, id: founder.id, name: founder.member.name.clone(), has_log: true };
-        write_identity(&folder.0, &identity, Level::FIRST, lineage)?;
+        directory.write_recovered_identity(&folder.0, &identity, lineage)?;
         Ok((founder, made, preparation.complete()?))
     }
 }

@@ -19,7 +19,7 @@ use crate::state::Level;
 use crate::telemetry::Metrics;
 use crate::test_support::files::store_dir;
 use crate::transport::memory::Network;
-use crate::types::Key;
+use crate::types::{FormerMember, Key};
 
 const NEW: ClusterId = ClusterId::new(8);
 
@@ -70,7 +70,8 @@ async fn assert_serves(dir: &Path, recovered: &Recovered, last: u64) {
     assert!(outcome.is_ok());
     assert_eq!(node.reader().applied().revision, recovered.revision.next());
     let status = node.status();
-    assert_eq!(status.members(), [(NodeId::new(3), member(3), true)]);
+    let former = [1, 2].map(|id| FormerMember::returning(&member(id))).into();
+    assert_eq!(status.members(), [(NodeId::new(3), Member { former, ..member(3) }, true)]);
     // The leader's blank entry directly follows the recovery's membership entry, in a later term.
     assert_eq!(status.last_log_index(), Some(recovered.position.index.get() + 2));
     assert!(status.term() > recovered.position.term);

@@ -76,7 +76,7 @@ impl SessionExtender {
             return None;
         }
         self.task.call_once(|| {
-            self.node.spawn_until_stopped(Task::restarting("session tokens", Arc::clone(self), Self::run))
+            self.node.spawn_until_stopped(Task::restarting("session tokens", Arc::clone(self), Self::run));
         });
         let is_valid = token.is_valid_at(clock::wall());
         let mut last_uses = self.last_uses.lock();

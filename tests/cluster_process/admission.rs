@@ -125,7 +125,7 @@ async fn a_restored_cluster_admits_its_former_members_and_keeps_a_removed_name_b
     let archive = format!("file://{}/archive", cluster.dir.path().display());
     std::fs::create_dir(cluster.dir.path().join("archive")).unwrap();
     run(&cluster.nodes[0], "", &format!("backup add main {archive}")).await;
-    run(&cluster.nodes[0], "", "put first 1 --durability offsite").await;
+    run(&cluster.nodes[0], "", "put first 1 --offsite").await;
     // These changes reach the archive only in its log.
     let (mut former, mut removed) = (cluster.later("n2", &[]), cluster.later("n3", &[]));
     former.start();
@@ -135,7 +135,7 @@ async fn a_restored_cluster_admits_its_former_members_and_keeps_a_removed_name_b
     run(first, "", "member remove n3").await;
     await_voters(first, "", &["n1", "n2"]).await;
     let root = quorate(first, "", "auth enable").unwrap();
-    run(first, &root, "put last 1 --durability offsite").await;
+    run(first, &root, "put last 1 --offsite").await;
     [&mut *first, &mut former, &mut removed].into_iter().for_each(wipe);
 
     let restore = format!("restore --from {archive} --data-dir n1 --name n1 --peer-addr {} --yes", first.peer_addr);

@@ -71,12 +71,12 @@ impl Group {
         Ok(())
     }
 
-    /// Starts a node whose name was removed, and adds it as an operator would.
+    /// Starts a node whose name was removed or replaced, and adds it as an operator would.
     async fn add_again(&mut self, config: NodeConfig, listener: TcpListener, votes: bool) {
         let (name, peer_addr) = (config.member.name.clone(), config.member.peer_addr.clone());
         let starting = tokio::spawn(start(config, listener));
         let add = Change::Add(NewMember { name: name.clone(), peer_addr, votes, ..NewMember::default() });
-        until("the node to be added", || async { self.change("n1", add.clone(), PLAIN).await.is_ok() }).await;
+        until("the node to be added", || async { self.change("n2", add.clone(), PLAIN).await.is_ok() }).await;
         self.nodes.insert(name, starting.await.unwrap().map_err(|error| error.to_string()).unwrap());
     }
 
@@ -475,9 +475,10 @@ async fn a_node_that_rejoins_without_its_disk_replaces_only_its_previous_member_
     let node = start(config.clone(), listener).await.map_err(|error| error.to_string()).unwrap();
     group.nodes.insert("n4".into(), node);
     group.await_roles("n2", &["n2", "n3", "n4"], &[]).await;
-    // The machine that n4 replaced is repaired and joins again.
+    // The machine that n4 replaced is repaired and added again.
     group.erase("n1").await;
-    group.join("n1", true).await.unwrap();
+    let (again, listener) = (group.joining("n1", &group.first["n1"], true), rebind(&group.first["n1"]).await);
+    group.add_again(again, listener, true).await;
     group.await_roles("n2", &["n1", "n2", "n3", "n4"], &[]).await;
     let (repaired, old) = (group.id("n1").await, group.id("n4").await);
     let zone = MemberPatch { zone: Some("dc4".into()), ..MemberPatch::default() };

@@ -131,7 +131,8 @@ impl StorageKeeper {
             }
             if policy.reserves_catch_up && !is_marked {
                 let log_dir = log_dir.clone();
-                is_marked = host::blocking(move || mark_catch_up_reserve(&log_dir)).await.unwrap_or(false);
+                is_marked =
+                    resume_panic(host::blocking(move || mark_catch_up_reserve(&log_dir)).await).unwrap_or(false);
             }
         }
     }
@@ -205,13 +206,13 @@ impl StorageKeeper {
         if !remove.is_empty() {
             let snapshots = Arc::clone(snapshots);
             // A panic is already logged.
-            let _ = host::blocking(move || snapshots.remove_older(&remove)).await;
+            resume_panic(host::blocking(move || snapshots.remove_older(&remove)).await);
         }
         if shrinks_state {
             // The first reopening releases the free pages, so that the second can move the last pages into them.
             let reader = self.state.reader();
             let shrink = move || (0..2).try_for_each(|_| reader.drop_engine_caches());
-            if let Ok(Err(error)) = host::blocking(shrink).await {
+            if let Some(Err(error)) = resume_panic(host::blocking(shrink).await) {
                 tracing::warn!(%error, "can't shrink the state store");
             }
         }

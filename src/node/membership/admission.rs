@@ -43,6 +43,7 @@ pub(super) struct Rules {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Barred,
+    BeingReplaced,
     NotAdded,
     NoCredentials,
     NoKey,
@@ -56,10 +57,18 @@ pub(super) fn admit(roster: &Roster, applicant: Applicant<'_>, rules: Rules) -> 
     let former = FormerMember::find(&roster.members, &new.name).map(|former| former.returns_at.as_ref());
     let is_returning =
         namesakes().any(|member| member.peer_addr == new.peer_addr) || former == Some(Some(&new.peer_addr));
+    let replaces_it = |member: &Member| match member.wish {
+        DesiredRole::Vote { replaces: Some(old) } if member.name != new.name => {
+            roster.members.get(&old).is_some_and(|old| old.name == new.name)
+        }
+        _ => false,
+    };
     match requester {
         Requester::Operator => {}
         _ if waiting_for(roster, new).is_some() => {}
         _ if former == Some(None) => return Err(Obstacle::Barred),
+        // Under a new id, it would escape its replacement.
+        _ if roster.members.values().any(replaces_it) => return Err(Obstacle::BeingReplaced),
         _ if is_returning || has_id => {}
         _ if rules.needs_member_add && namesakes().next().is_none() => return Err(Obstacle::NotAdded),
         Requester::Certified => {}
@@ -88,6 +97,7 @@ impl Obstacle {
         };
         let why = match self {
             Self::Barred => "an operator has removed this name from the cluster, or has replaced it",
+            Self::BeingReplaced => "a learner is replacing it, until an operator removes that learner",
             Self::NotAdded => "no operator has added it",
             Self::NoCredentials => "it has no member's certificate, and the cluster is not open to it",
             Self::NoKey => {
@@ -106,7 +116,7 @@ impl Obstacle {
 
 #[cfg(test)]
 mod tests {
-    use super::Obstacle::{Barred, NoCredentials, NoKey, NotAdded};
+    use super::Obstacle::{Barred, BeingReplaced, NoCredentials, NoKey, NotAdded};
     use super::Requester::{Certified, Operator, Stranger, TrustedWithoutAuth};
     use super::*;
     use crate::types::NodeId;
@@ -122,6 +132,8 @@ mod tests {
             Member { former, ..member("voter") },
             Member { wish: DesiredRole::Leave, ..member("replaced") },
             Member::unstarted(NodeId::new(3), "added:1".into(), DesiredRole::Stay),
+            member("lost"),
+            Member { wish: DesiredRole::Vote { replaces: Some(NodeId::new(4)) }, ..member("successor") },
         ];
         let members = (1..).map(NodeId::new).zip(members).collect();
         Roster { position: None, committed: true, members, voters: [NodeId::new(1)].into(), leaving_voters: None }
@@ -155,6 +167,7 @@ mod tests {
             ("silent", "silent", ETCD, [None; 4]),
             ("silent", "other", AUTH, needs_certificate),
             ("replaced", "replaced", AUTH, needs_certificate),
+            ("lost", "lost", OPEN, needs_operator(BeingReplaced)),
             ("removed", "removed", OPEN, needs_operator(Barred)),
             ("removed", "other", OPEN, needs_operator(Barred)),
             ("removed", "added", ETCD, [None; 4]),

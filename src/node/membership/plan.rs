@@ -402,8 +402,9 @@ pub(super) fn has_leftover_replaces(
     // The count covers a node that joined the old cluster after the recovered data ends.
     let follows_recovery =
         former.is_some_and(|former| former.names.contains(&new.name) || voters.count() < former.voters);
+    let is_returning = FormerMember::find(&roster.members, &new.name).is_some_and(|was| was.returns_at.is_some());
     let named = roster.members.iter().find(|(_, member)| member.name == *name);
-    follows_recovery && named.is_none_or(|(id, _)| reachable.contains(id))
+    (follows_recovery || is_returning) && named.is_none_or(|(id, _)| reachable.contains(id))
 }
 
 /// The unstarted member whose place the joining node `new` would take. A node that asks for its own place, and

@@ -9,6 +9,7 @@ use quorate::api::model::MemberInfo;
 use quorate::codec::framed;
 
 use super::{are_voters, await_file, await_reason, cluster_id};
+use crate::cluster_process::admission::run;
 use crate::cluster_process::membership::{admin_request, await_members};
 use crate::cluster_process::process::{Cluster, Member, Settings, files};
 use crate::cluster_process::rebuilding::flip;
@@ -131,6 +132,8 @@ async fn a_corrupt_or_removed_member_follows_a_request_for_its_own_cluster_even_
     cluster.nodes[2].kill();
     request_join(&cluster.nodes[2], id, &cluster.nodes[0]);
     cluster.nodes[2].start();
+    await_reason(&cluster.nodes[2], "an operator has removed this name").await;
+    run(&cluster.nodes[0], "", &format!("member add n3 --peer-addr {}", cluster.nodes[2].peer_addr)).await;
     let is_back = |members: &[MemberInfo]| are_voters(members, &["n1", "n2", "n3"]);
     await_members(&cluster.nodes[0], "n3 as a new member", is_back).await;
     await_file(&cluster.nodes[2], "before-recovery-2/identity", true).await;

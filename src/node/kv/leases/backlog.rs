@@ -6,6 +6,7 @@
 use super::LeaseManager;
 use crate::clock;
 use crate::host;
+use crate::host::tasks::resume_panic;
 use crate::types::{InternalRevision, Term};
 
 /// The number of changes applied to the lease table before the task yields.
@@ -22,7 +23,8 @@ impl LeaseManager {
         let Some((term, after)) = self.backlog_start() else { return };
         let reader = self.raft.reader();
         let to = reader.internal_revision();
-        let Ok(Ok(changes)) = host::blocking(move || reader.lease_changes(after, to)).await else { return };
+        let changes = host::blocking(move || reader.lease_changes(after, to)).await;
+        let Some(Ok(changes)) = resume_panic(changes) else { return };
         let mut steps = changes.chunks(STEP_CHANGES);
         loop {
             {

@@ -5,6 +5,7 @@
 
 use super::LeaseManager;
 use crate::host;
+use crate::host::tasks::resume_panic;
 use crate::state::{Level, StateView};
 use crate::storage::Error;
 use crate::types::LeaseId;
@@ -36,7 +37,7 @@ impl LeaseManager {
         let all = leases.to_vec();
         let together = host::blocking(move || count_together(&reader.view(), &all)).await;
         // A disk error is ignored here, because applying the command will report it.
-        let together = together.ok().and_then(Result::ok).unwrap_or(1);
+        let together = resume_panic(together).and_then(Result::ok).unwrap_or(1);
         leases[..together].iter().map(|lease| vec![*lease]).collect()
     }
 }

@@ -95,6 +95,12 @@ fn a_leftover_replaces_is_ignored_and_an_intended_one_applies() {
     assert!(!is_leftover("n3", &[1, 2, 3], &["n1", "n2", "n3"]), "a planned replacement");
     assert!(!is_leftover("n3", &[1, 2], &["n4"]), "a failed member");
     assert!(!is_leftover("n4", &[1, 2, 3], &["n4"]), "a removed node must not rejoin by itself");
+
+    let mut roster = roster(&[1, 2, 3], &[1, 2, 3]);
+    let silent = FormerMember::returning(&Member { name: "n4".into(), ..Member::default() });
+    roster.members.values_mut().next().unwrap().former = [silent].into();
+    let new = NewMember { name: "n4".into(), replaces: Some(MemberRef::Name("n3".into())), ..<_>::default() };
+    assert!(has_leftover_replaces(&roster, &new, &ids(&[1, 2, 3]), None), "n4 returns after an automatic removal");
 }
 
 #[test]

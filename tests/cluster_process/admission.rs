@@ -128,8 +128,10 @@ async fn a_restored_cluster_admits_its_former_members_and_keeps_a_removed_name_b
     run(&cluster.nodes[0], "", "put first 1 --offsite").await;
     // These changes reach the archive only in its log.
     let (mut former, mut removed) = (cluster.later("n2", &[]), cluster.later("n3", &[]));
-    former.start();
+    // The others must take over the archive from a removed node that keeps running.
     removed.start();
+    await_log(&removed, "this node is now the archiver").await;
+    former.start();
     let first = &mut cluster.nodes[0];
     await_voters(first, "", &["n1", "n2", "n3"]).await;
     run(first, "", "member remove n3").await;

@@ -439,6 +439,7 @@ impl Archiving {
             // Unarchived entries may soon be purged, so they do not wait for the flush interval.
             self.request_upload(raft.reader().applied().revision);
         }
+        let members = raft.roster().members;
         // A target has no status only if the targets have just changed, which triggers another selection.
         let own_status_of = |target: &BackupTarget| own.targets.iter().find(|reported| target.matches(reported));
         for (target, reported) in targets.iter().filter_map(|target| Some((target, own_status_of(target)?))) {
@@ -452,7 +453,9 @@ impl Archiving {
             };
             let mut candidates = vec![candidate(raft.id(), own.leads, own.applied, reported)];
             let received = self.peer_statuses(&reported.name, reported.url_hash);
-            candidates.extend(received.iter().map(|(id, _, leads, applied, peer)| Candidate {
+            // A removed node that still runs keeps reporting, but gets no entries to archive.
+            let of_members = received.iter().filter(|(id, ..)| members.contains_key(id));
+            candidates.extend(of_members.map(|(id, _, leads, applied, peer)| Candidate {
                 healthy: selection::is_eligible(peer, target.open_for()),
                 ..candidate(*id, *leads, *applied, peer)
             }));

@@ -23,7 +23,7 @@ pub(crate) struct Settings {
     pub(crate) body_timeout: Duration,
     /// Reads the credentials of a request that has no token in etcd's form.
     pub(crate) http_credentials: fn(&Parts) -> Credentials,
-    /// Tells where a request to the JSON gateway comes from.
+    /// Returns the sender of a request to the JSON gateway.
     pub(crate) http_sender: fn(Trust, &Parts) -> Sender<'_>,
     pub(crate) in_flight: Gauge,
     /// Counts a request that was rejected because of overload.

@@ -293,7 +293,7 @@ impl Node {
         self.requires_auth() && !self.users().auth_enabled()
     }
 
-    /// The responding members that would refuse their clients without authentication, although nobody has chosen that.
+    /// The responding members that would refuse their clients without authentication, although no operator chose that.
     pub(crate) async fn members_that_would_lock_out(&self, deadline: Instant) -> Vec<String> {
         self.0.auth.members_that_would_lock_out(deadline).await
     }

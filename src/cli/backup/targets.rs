@@ -97,7 +97,7 @@ pub(in crate::cli) struct ChangeArgs {
 }
 
 impl ChangeArgs {
-    /// Adds the setting that a flag stands for.
+    /// Adds the setting `plaintext` if its flag is given.
     fn complete(self, mut settings: Map<String, Value>) -> Map<String, Value> {
         if self.plaintext {
             settings.insert("plaintext".into(), Value::Bool(true));

@@ -1,8 +1,8 @@
 //! The lock and the identity file of a data directory.
 //!
 //! The identity file has the cluster, the member id, the name and the `lineage`. It is framed (magic "QIDN"),
-//! checksummed and fsynced. A final byte 1 says that no client relies on a release without protected mode.
-//! `host::data_files` lists the other files.
+//! checksummed and fsynced. A byte 1 after them says that no client relies on a release without protected mode, and
+//! the tail of the lineage comes last. `host::data_files` lists the other files.
 //!
 //! Two processes never share a directory. A directory that belongs to another node name, or has lost its log, is
 //! refused.
@@ -200,8 +200,10 @@ impl Directory {
             (true, Some(_)) | (false, None) => {}
         }
         let (identity, rest) = postcard::take_from_bytes(body).map_err(|_| malformed(FrameError::Body))?;
-        let (lineage, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        Ok(Some((identity, Level::new(level), lineage, postcard::from_bytes(rest).unwrap_or_default())))
+        let (lineage, rest) = postcard::take_from_bytes::<Lineage>(rest).unwrap_or_default();
+        let (is_marked, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let lineage = lineage.with_tail(postcard::from_bytes(rest).unwrap_or_default());
+        Ok(Some((identity, Level::new(level), lineage, is_marked)))
     }
 
     /// Returns the identity, unless its log is gone.
@@ -327,7 +329,7 @@ pub(in crate::node) fn write_identity(
 }
 
 fn write_identity_file(folder: &Path, level: Level, body: &(&Identity, Lineage, bool)) -> Result<(), DirectoryError> {
-    let body = postcard::to_stdvec(body).expect("plain data into a growing vector can't fail");
+    let body = postcard::to_stdvec(&(body, body.1.tail())).expect("plain data into a growing vector can't fail");
     let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
     files::write_file(folder, IDENTITY.name, &framed::seal(MAGIC, version, &body))
 }

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::sha256::Sha256;
-use crate::types::{ClusterId, LogPosition};
+use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// The origin of a cluster, as one member knows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,12 +16,33 @@ pub(in crate::node) struct Lineage {
     pub(in crate::node) parent_end: Option<LogPosition>,
     pub(in crate::node) token: Option<TokenDigest>,
     pub(in crate::node) phase: Phase,
+    /// Whether the recovery was no rehearsal, and found no serving majority of the parent.
+    #[serde(skip)]
+    pub(in crate::node) replaces_parent: bool,
+    /// The parent's revision at `parent_end`.
+    #[serde(skip)]
+    pub(in crate::node) parent_revision: Option<Revision>,
+    /// When this node bootstrapped the cluster as its only member.
+    #[serde(skip)]
+    pub(in crate::node) bootstrapped_at: Option<WallTime>,
 }
+
+/// The fields that 0.4.0 lacks. They are encoded at the end of a file or a message, where that release ignores them.
+pub(in crate::node) type LineageTail = (bool, Option<Revision>, Option<WallTime>);
 
 impl Lineage {
     /// The lineage of a cluster that was just built from the data of `parent`.
     pub(in crate::node) fn restored(parent: ClusterId, parent_end: Option<LogPosition>) -> Self {
-        Self { parent: Some(parent), parent_end, token: None, phase: Phase::New }
+        Self { parent: Some(parent), parent_end, phase: Phase::New, ..Self::default() }
+    }
+
+    pub(in crate::node) const fn tail(&self) -> LineageTail {
+        (self.replaces_parent, self.parent_revision, self.bootstrapped_at)
+    }
+
+    pub(in crate::node) const fn with_tail(self, tail: LineageTail) -> Self {
+        let (replaces_parent, parent_revision, bootstrapped_at) = tail;
+        Self { replaces_parent, parent_revision, bootstrapped_at, ..self }
     }
 
     /// Whether both clusters were built from the data of the same one.
@@ -64,7 +85,11 @@ mod tests {
             parent_end: None,
             token: Some(TokenDigest::of("abc")),
             phase: Phase::ClaimedBy(ClusterId::new(9)),
+            replaces_parent: true,
+            parent_revision: Some(Revision::new(5)),
+            bootstrapped_at: None,
         };
+        assert_eq!(postcard::to_stdvec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00");
         assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x00\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
     }
 }

@@ -175,3 +175,33 @@ async fn a_background_process_survives_when_the_locked_command_exits_normally() 
     let (code, _, notes) = end(child, out);
     assert_eq!((code, kill_process(server, Signal::KILL)), (Some(0), Ok(())), "{notes}");
 }
+
+#[cfg(target_os = "linux")]
+#[apply(concurrent_test!)]
+async fn the_processes_of_a_killed_lock_end_before_the_next_holder_starts() {
+    let node = support::single_node().await;
+    // All three ignore SIGTERM. One is an orphan in its own session, and the others have lost their environment.
+    let script = "trap '' TERM; (setsid sleep 300 & echo $!); exec env -i sh -c 'sleep 300 & echo $! $$; wait'";
+    let mut first = lock(&node.url, "6s", script);
+    let mut out = BufReader::new(first.stdout.take().unwrap());
+    let pids = [next_line(&mut out), next_line(&mut out)].join(" ");
+    // A zombie has no command line.
+    let mut second =
+        lock(&node.url, "30s", &format!("for pid in {pids}; do ! grep -qs . /proc/$pid/cmdline || exit; done"));
+    first.kill().unwrap();
+    assert!(second.wait().unwrap().success(), "one of {pids} still ran");
+    assert_eq!(end(first, out).0, None);
+}
+
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+async fn the_command_of_a_killed_candidate_can_clean_up() {
+    let node = support::single_node().await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(["--endpoint", &node.url, "elect", "scheduler", "me", "--", "sh", "-c", WAITS]);
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut out = BufReader::new(child.stdout.take().unwrap());
+    next_line(&mut out);
+    child.kill().unwrap();
+    assert_eq!(end(child, out).1, "ended\n");
+}

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::lock::EndJob;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::{Format, Output, heading, known, readable};
@@ -25,6 +26,7 @@ pub(in crate::cli) enum LeaseCommand {
     Revoke(Revoke),
     List(List),
     Show(Show),
+    EndJob(EndJob),
 }
 
 /// Grant a lease, and print its id
@@ -149,19 +151,20 @@ async fn list_details(client: &Client, out: &mut Output) -> Result<(), Failure> 
 
 impl LeaseCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let client = global.client()?;
+        let client = || global.client();
         let mut out = global.out();
         match self {
+            Self::EndJob(job) => job.run().await,
             Self::Grant(Grant { ttl }) => {
-                let lease = client.grant_lease(whole_seconds(ttl)?).await?.value;
+                let lease = client()?.grant_lease(whole_seconds(ttl)?).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => out.line(&lease.id.to_string())?,
                 }
             }
-            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client, id).await?,
+            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client()?, id).await?,
             Self::Keepalive(Keepalive { id, once: true }) => {
-                let lease = client.keep_lease_alive(id, None).await?.value;
+                let lease = client()?.keep_lease_alive(id, None).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => {
@@ -170,7 +173,7 @@ impl LeaseCommand {
                 }
             }
             Self::Revoke(Revoke { id }) => {
-                let reply = client.revoke_lease(id).await?.value;
+                let reply = client()?.revoke_lease(id).await?.value;
                 match out.format {
                     Format::Json => out.json(&reply)?,
                     Format::Text => {
@@ -178,8 +181,9 @@ impl LeaseCommand {
                     }
                 }
             }
-            Self::List(List { details: true }) => list_details(&client, &mut out).await?,
+            Self::List(List { details: true }) => list_details(&client()?, &mut out).await?,
             Self::List(List { details: false }) => {
+                let client = client()?;
                 let mut all = Vec::new();
                 loop {
                     let after = all.last().map_or(0, |lease: &crate::wire::LeaseReply| lease.id);
@@ -200,7 +204,7 @@ impl LeaseCommand {
                 }
             }
             Self::Show(Show { id }) => {
-                let lease = client.lease(id).await?.value;
+                let lease = client()?.lease(id).await?.value;
                 match out.format {
                     Format::Json => out.json(&lease)?,
                     Format::Text => {

@@ -13,10 +13,10 @@ pub(in crate::cli) use crate::process::settings::Variables;
 
 const PREFIX: &str = "QUORATE_";
 
-/// Prefixes of variables that are not settings: they serve credential references, the build, docker-compose.yml, tests
-/// and scripts.
-const NON_SETTING_PREFIXES: [&str; 5] =
-    ["QUORATE_BACKUP_", "QUORATE_COMMIT", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
+/// Prefixes of variables that are not settings: they serve credential references, the build, docker-compose.yml, the
+/// command of a lock, tests and scripts.
+const NON_SETTING_PREFIXES: [&str; 6] =
+    ["QUORATE_BACKUP_", "QUORATE_COMMIT", "QUORATE_IMAGE", "QUORATE_LOCK_", "QUORATE_SIM_", "QUORATE_TEST_"];
 
 /// Changes the command line definition so that it cleans up values from the environment, and expands `~` in paths.
 pub(in crate::cli) fn normalized(definition: Command, variables: &Variables) -> Command {

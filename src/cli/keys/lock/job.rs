@@ -17,8 +17,8 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use super::lease::Deadlines;
 use super::processes::{Process, descendants};
 use super::signals::{self, GroupProbe, Signals, WakeUpTimer};
+use super::watchdog::Watchdog;
 use crate::cli::Failure;
-#[cfg(target_os = "linux")]
 use crate::cli::failure::note;
 use crate::clock::{self, Instant};
 use crate::latest_value::Receiver;
@@ -42,10 +42,11 @@ struct Job {
     command: Child,
     exit_code: Option<i32>,
     current: Option<Process>,
-    /// Children that this process had before the command, such as bash's `>(tee log)`.
+    /// Children that this process had before the command, such as bash's `>(tee log)`, and the watchdog.
     unrelated: Vec<Pid>,
     probe: Option<GroupProbe>,
     timer: Option<WakeUpTimer>,
+    watchdog: Option<Watchdog>,
     /// The processes that have been sent SIGTERM.
     terminated: HashSet<Pid>,
     /// Whether the job was told to stop, or a signal has ended the command.
@@ -87,11 +88,13 @@ pub(super) async fn run(
             is_stopped |= now >= lease.terminate_at;
         }
         job.is_interrupted |= now >= lease.terminate_at;
+        job.update_watchdog(lease, now);
         let due = exited_at.map_or(lease, |at| lease.min(Deadlines { terminate_at: at, kill_at: at + grace }));
         let mut next = due.terminate_at;
         if now >= due.terminate_at {
             let must_kill = now >= due.kill_at;
             if !(job.is_interrupted && job.end_remaining(must_kill)) {
+                job.watchdog.take().into_iter().for_each(Watchdog::dismiss);
                 return Ok(job.exit_code.filter(|_| !is_stopped).map_or(Outcome::Stopped, Outcome::Exited));
             }
             next = if must_kill { now + POLL_INTERVAL } else { due.kill_at.min(now + POLL_INTERVAL) };
@@ -108,6 +111,11 @@ pub(super) async fn run(
 
 impl Job {
     fn spawn(mut command: Command) -> Result<Self, Failure> {
+        let watchdog = Watchdog::spawn(&mut command)
+            .inspect_err(|error| {
+                note(&format!("if this process is killed, the command keeps running: /bin/sh: {error}"));
+            })
+            .ok();
         let unrelated = descendants(|_| false).iter().map(|process| process.pid).collect();
         #[cfg(target_os = "linux")]
         if let Err(error) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
@@ -123,6 +131,7 @@ impl Job {
             // Spawned after the command, so that any signal that reaches the probe has also reached the command.
             probe: GroupProbe::spawn(),
             timer: None,
+            watchdog,
             terminated: HashSet::new(),
             is_interrupted: false,
         })
@@ -132,6 +141,13 @@ impl Job {
         // Wake up at both deadlines: a command that uses the terminal during shutdown suspends the process group again.
         let first = lease.terminate_at.max(now);
         self.timer = WakeUpTimer::spawn([first - now, lease.kill_at.saturating_duration_since(first)]);
+    }
+
+    /// Whenever this process dies, the watchdog's SIGKILL must not be later than the lease's own deadline.
+    fn update_watchdog(&mut self, lease: Deadlines, now: Instant) {
+        let grace = if now < lease.terminate_at { lease.kill_at - lease.terminate_at } else { Duration::ZERO };
+        let command = self.running_command();
+        self.watchdog.iter_mut().for_each(|watchdog| watchdog.update(grace, command));
     }
 
     fn has_exited(&mut self) -> Result<bool, Failure> {

@@ -1,12 +1,13 @@
 //! `lock` and `elect`: run a command only while this process holds a lock.
 //!
 //! The lock is released after the command has exited (`job`). If the lease can't be renewed, the command and its
-//! processes are stopped before the lease can expire (`lease`).
+//! processes are stopped before the lease can expire (`lease`). That also holds if this process is killed (`watchdog`).
 
 mod job;
 mod lease;
 mod processes;
 mod signals;
+mod watchdog;
 
 use std::ffi::OsString;
 use std::pin::pin;
@@ -15,6 +16,7 @@ use std::process::Command;
 use self::job::Outcome;
 use self::lease::LockLease;
 use self::signals::Signals;
+pub(super) use self::watchdog::EndJob;
 use super::lease::whole_seconds;
 use crate::cli::Failure;
 use crate::cli::failure::note;
@@ -35,7 +37,7 @@ const REQUEST_WAIT_SECONDS: u64 = 5;
 ///
 /// The command gets the fencing token in QUORATE_LOCK_TOKEN, and the lease id in QUORATE_LOCK_LEASE. Its exit code is
 /// passed on. Signals are forwarded to it, and the lock is held until it exits. If the lock is lost, the command and
-/// all processes that it started are stopped, and the exit code is 3.
+/// all processes that it started are stopped, and the exit code is 3. They are also stopped if this process is killed.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quorate lock nightly -- ./backup.sh\n  quorate lock nightly --wait 0s -- ./backup.sh"

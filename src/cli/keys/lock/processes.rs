@@ -1,4 +1,4 @@
-//! Lists the descendants of this process, from Linux's `/proc`. Without `/proc` the list is empty.
+//! Lists processes from Linux's `/proc`. Without `/proc`, this process has no known descendants.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,6 +11,7 @@ pub(super) struct Process {
     pub(super) pid: Pid,
     pub(super) parent: i32,
     pub(super) session: i32,
+    pub(super) is_zombie: bool,
     /// Bit `n - 1` is set if signal `n` is ignored.
     ignored_signals: u64,
 }
@@ -36,8 +37,15 @@ impl Process {
             pid: Pid::from_raw(pid.parse().ok()?)?,
             parent: field(4)?.parse().ok()?,
             session: field(6)?.parse().ok()?,
+            is_zombie: *field(3)? == "Z",
             ignored_signals: field(33)?.parse().ok()?,
         })
+    }
+
+    /// Whether the process was started with this `NAME=VALUE` in its environment.
+    pub(super) fn has_variable(&self, assignment: &str) -> bool {
+        let variables = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
+        variables.split(|byte| *byte == 0).any(|variable| variable == assignment.as_bytes())
     }
 
     pub(super) fn ignores(&self, signal: Signal) -> bool {
@@ -45,13 +53,18 @@ impl Process {
     }
 }
 
+/// All processes in `/proc`.
+pub(super) fn all() -> impl Iterator<Item = Process> {
+    let names =
+        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| name.parse::<u32>().is_ok()).filter_map(|name| Process::read(&name))
+}
+
 /// The descendants of this process, parents first. A process that `skip` matches is left out with its descendants.
 pub(super) fn descendants(skip: impl Fn(&Process) -> bool) -> Vec<Process> {
     let Some(current) = Process::current() else { return Vec::new() };
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
-    let names =
-        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    for process in names.filter(|name| name.parse::<u32>().is_ok()).filter_map(|name| Process::read(&name)) {
+    for process in all() {
         if !skip(&process) {
             children.entry(process.parent).or_default().push(process);
         }

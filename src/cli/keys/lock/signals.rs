@@ -58,7 +58,7 @@ pub(super) fn listen(signal: Signal) -> Result<unix::Signal, Failure> {
         .map_err(|error| Failure::unavailable(format!("can't listen for signals: {error}")))
 }
 
-fn shell(script: &str) -> Command {
+pub(super) fn shell(script: &str) -> Command {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", script]).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     shell

@@ -22,8 +22,8 @@ pub(crate) struct ChangesQuery {
     pub(crate) to_revision: Option<u64>,
 }
 
-/// The parameters of `/v1/undo`. Every request repeats them, and leaves out the defaults. A node rejects parameters
-/// that it does not know, so an older one never takes another mode for a rewind.
+/// The parameters of `/v1/undo`. Every request repeats them. A node rejects parameters that it does not know,
+/// so an older one never takes another mode for a rewind.
 #[derive(Debug, Clone)]
 pub(crate) struct UndoQuery {
     /// `prefix` or `key`, with its value.
@@ -35,8 +35,8 @@ pub(crate) struct UndoQuery {
     /// The last revision of the one change to undo.
     pub(crate) through_revision: Option<u64>,
     pub(crate) only_deleted: bool,
-    /// `skip` or `reattach`; `None` for the mode's default.
-    pub(crate) live_leases: Option<&'static str>,
+    /// `skip`, `reattach` or `write`. It is always sent, because a node of 0.4.0 writes by default.
+    pub(crate) live_leases: &'static str,
     pub(crate) all_or_nothing: bool,
 }
 
@@ -57,7 +57,7 @@ impl UndoQuery {
         all.extend(self.lease_ttl.map(|ttl| format!("lease_ttl={}ms", ttl.as_millis())));
         let mode = if self.only_deleted { Some("undelete") } else { self.through_revision.map(|_| "revert") };
         all.extend(mode.map(|mode| parameter("mode", mode)));
-        all.extend(self.live_leases.map(|policy| parameter("live_leases", policy)));
+        all.push(parameter("live_leases", self.live_leases));
         all.extend(self.all_or_nothing.then(|| parameter("all_or_nothing", "true")));
         all
     }

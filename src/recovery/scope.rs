@@ -9,6 +9,10 @@ use crate::types::escape::readable;
 /// How many keys of one kind a message names.
 const NAMED_KEYS: usize = 10;
 
+/// Introduces the keys that are left to the holders of their leases.
+pub(super) const LIVE_LEASES_SKIPPED: &str =
+    "keys on live leases are skipped; only a rewind with --include-leased writes them";
+
 /// The revisions of one change. Both ends are included, and `first` is at least 1.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ChangeSpan {
@@ -22,7 +26,8 @@ pub(crate) struct Scope {
     /// The one change to revert. Without it, all later changes are undone.
     pub(crate) change: Option<ChangeSpan>,
     pub(crate) only_deleted: bool,
-    pub(crate) skip_leased: bool,
+    /// Whether a rewind also writes keys on live leases. Lock claims are never written.
+    pub(crate) include_leased: bool,
     /// Whether one transaction or nothing is written. By default, only a revert is atomic.
     pub(crate) all_or_nothing: Option<bool>,
 }
@@ -33,9 +38,9 @@ impl Scope {
         self.change.is_some() && !self.only_deleted
     }
 
-    /// Whether any key is exempt from going back.
-    pub(crate) fn is_selective(&self) -> bool {
-        self.change.is_some() || self.only_deleted || self.skip_leased
+    /// Whether only some of the later changes are undone.
+    pub(crate) fn keeps_other_changes(&self) -> bool {
+        self.change.is_some() || self.only_deleted
     }
 
     pub(crate) fn is_all_or_nothing(&self) -> bool {
@@ -107,7 +112,7 @@ pub(super) fn warn_of_leased(keys: &KeySample, observer: &dyn Observer) {
     if let Some(keys) = keys.names() {
         observer.warn(&format!(
             "this changes or deletes keys on live leases, so a lock or a leadership can get a second holder; \
-             give --skip-leased to leave them alone: {keys}"
+             leave out --include-leased to skip them: {keys}"
         ));
     }
 }

@@ -586,7 +586,9 @@ async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_re
     assert!(code == Some(1) && errors.contains("give --replace"), "{errors}");
     assert_eq!(list().await.revision, before, "a conflict in the last range stops the first from being written");
 
-    let (code, result, errors) = restore(&["--replace"]);
-    assert_eq!((code, &result["keys"], &result["transactions"]), (Some(0), &2_500.into(), &3.into()), "{errors}");
+    // Only the keys that differ are written: 100 and 1,001 missing ones, and the two foreign ones.
+    client.delete_range(&KeyRange::new("p/1000", Some("p/2001".into())).unwrap(), options).await.unwrap();
+    let (code, result, errors) = restore(&["--replace", "--new-leases"]);
+    assert_eq!((code, &result["keys"], &result["transactions"]), (Some(0), &1_103.into(), &2.into()), "{errors}");
     assert_restored().await;
 }

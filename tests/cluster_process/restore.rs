@@ -333,7 +333,7 @@ async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
     let report: Value = serde_json::from_str(&report).unwrap();
     assert_eq!(
         (&report["keys"], &report["replaced"], &report["revision"]),
-        (&6.into(), &(2 * ENTRIES).into(), &2.into())
+        (&(2 * ENTRIES - 6).into(), &(2 * ENTRIES - 6).into(), &2.into())
     );
     assert_eq!(value(&running.nodes[0], 4, "first").await, None);
     // If the archive has no such keys at that point, which may be a typo, nothing is deleted.

@@ -143,7 +143,7 @@ async fn an_undo_keeps_live_leases_replaces_ended_ones_and_leaves_locks_alone() 
         fill(&http, prefix, keys, lease).await;
     }
     send(&http, "POST", "/v1/locks/p/lock", r#"{"ttl_seconds":600}"#).await;
-    let line = format!("undo --prefix p/ --before {} --yes", delete(&http, "p/").await);
+    let line = format!("undo --prefix p/ --before {} --reattach --yes", delete(&http, "p/").await);
     send(&http, "DELETE", "/v1/leases/2", "").await;
     let holder = send(&http, "POST", "/v1/locks/p/lock", r#"{"ttl_seconds":600}"#).await["lease"].clone();
 
@@ -257,9 +257,14 @@ async fn a_confirmed_dry_run_fails_if_a_lease_has_ended_since() {
     send(&http, "POST", "/v1/leases", r#"{"id":1,"ttl_seconds":600}"#).await;
     fill(&http, "p/", 1, 1).await;
     delete(&http, "p/").await;
-    assert_eq!(cli_json(&http, "undo --prefix p/ --to-revision 1 --dry-run")["create"], 1);
+    assert_eq!(cli_json(&http, "undo --prefix p/ --to-revision 1 --reattach --dry-run")["create"], 1);
     send(&http, "DELETE", "/v1/leases/1", "").await;
-    cli_failure(&http, "undo --prefix p/ --to-revision 1 --preview-revision 2 --yes", 1, &["not put back", "p/0000"]);
+    cli_failure(
+        &http,
+        "undo --prefix p/ --to-revision 1 --preview-revision 2 --reattach --yes",
+        1,
+        &["not put back", "p/0000"],
+    );
 }
 
 #[apply(current_thread_test!)]
@@ -301,7 +306,7 @@ async fn an_undo_leaves_a_key_on_the_lease_that_another_user_renews() {
     {
         assert_eq!(ask(&http, &owner, "POST", "/v1/txn", json!({ "success": writes })).await.0, 200);
     }
-    let undo = "/v1/undo?prefix=p/&to_revision=1&preview_revision=2";
+    let undo = "/v1/undo?prefix=p/&to_revision=1&preview_revision=2&live_leases=write";
     let (_, done) = ask(&http, &operator, "POST", undo, Value::Null).await;
     assert_eq!(done["counts"], json!({ "change": 1, "create": 1 }), "{done}");
     let items = ask(&http, &root, "GET", "/v1/kv?prefix=p/", Value::Null).await.1["items"].take();

@@ -132,23 +132,55 @@ async fn one_change_is_reverted_whole_unless_a_part_is_allowed() {
 }
 
 #[apply(current_thread_test!)]
-async fn a_key_on_a_live_lease_is_skipped_or_warned_of() {
+async fn a_rewind_deletes_a_leaders_key_only_on_request_and_never_frees_a_lock() {
     for uses_archive in [false, true] {
         let (_node, http) = start().await;
         write(&http, "a=1").await;
         let (_folder, restore) = archive(&http).await;
         send(&http, "PUT", "/v1/kv/p/leader?ttl=1h", "n1").await;
         write(&http, "a=2 b=2").await;
+        let token = send(&http, "POST", "/v1/locks/p/~lock", r#"{"ttl_seconds":600}"#).await["fencing_token"].take();
         await_archived(&http).await;
         let command = if uses_archive { &restore } else { "undo --prefix p/ --yes" };
         let rewind = format!("{command} --to-revision 1{}", if uses_archive { " --replace" } else { "" });
         assert_eq!(cli_json(&http, &format!("{command} --change 2"))["live_lease"], 1);
-        assert_eq!(cli_json(&http, &format!("{rewind} --skip-leased"))["live_lease"], 1);
-        assert_eq!(contents(&http).await, "a=1 leader=n1");
-        assert!(get(&http, "/v1/undo?prefix=p/&to_revision=1").await["warning"].is_string());
-        assert!(cli_output(&http, &rewind).contains("--skip-leased to leave them alone: p/leader"));
+        let values = async || column(&get(&http, "/v1/kv?prefix=p/").await["items"], "value");
+        for option in ["", " --skip-leased"] {
+            assert_eq!(cli_json(&http, &format!("{rewind}{option}"))["live_lease"], 1);
+            assert_eq!(values().await, json!(["1", "n1", ""]));
+        }
+        let preview = "/v1/undo?prefix=p/&to_revision=1";
+        assert_eq!(get(&http, preview).await["counts"], json!({ "live_lease": 1, "lock_claim": 1 }));
+        assert!(get(&http, &format!("{preview}&live_leases=write")).await["warning"].is_string());
+        assert!(cli_output(&http, &format!("{rewind} --include-leased")).contains("to skip them: p/leader"));
+        assert_eq!(values().await, json!(["1", ""]));
+        assert_eq!(get(&http, "/v1/locks/p/~lock").await["fencing_token"], token);
+    }
+}
+
+#[apply(current_thread_test!)]
+async fn an_empty_prefix_overwrites_the_whole_store_only_on_request() {
+    let (_node, http) = start().await;
+    write(&http, "a=1").await;
+    let (_folder, restore) = archive(&http).await;
+    let restore = restore.replace("--prefix p/", "--prefix=") + " --replace";
+    for command in [&restore, "undo --prefix= --yes"] {
+        write(&http, "b=2").await;
+        cli_failure(&http, &format!("{command} --to-revision 1"), 2, &["matches every key", "--all-keys"]);
+        assert_eq!(contents(&http).await, "a=1 b=2");
+        cli_output(&http, &format!("{command} --to-revision 1 --all-keys"));
         assert_eq!(contents(&http).await, "a=1");
     }
+    let (_source, source) = start().await;
+    let mirror = format!("sync add all --from {} --data= --overwrite", source.url);
+    cli_failure(&http, &mirror, 2, &["replace all 1 keys", "--all-keys"]);
+    for line in ["quota set  1GiB", "quota delete "] {
+        cli_failure(&http, line, 2, &["the prefix is empty"]);
+    }
+    source.put("other", "1").await;
+    cli_output(&http, &format!("{mirror} --all-keys"));
+    // The whole store is mirrored already.
+    cli_output(&http, &mirror);
 }
 
 #[apply(current_thread_test!)]

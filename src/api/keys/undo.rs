@@ -73,7 +73,7 @@ fn parse_mode(query: &Query<'_>, target: UndoTarget, preview: Option<Revision>) 
 
 fn parse_options(query: &Query<'_>, mode: UndoMode) -> Result<UndoOptions, Invalid> {
     let live_leases = match query.text("live_leases")? {
-        None | Some("write") if mode == UndoMode::Rewind => LiveLeases::Write,
+        Some("write") if mode == UndoMode::Rewind => LiveLeases::Write,
         None | Some("skip") => LiveLeases::Skip,
         Some("reattach") => LiveLeases::Reattach,
         Some(_) => return Err(Invalid::request("live_leases must be skip or reattach; mode=rewind also allows write")),
@@ -179,7 +179,8 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
     ("preview_revision" = Option<u64>, Query, description = "the revision to compare with; the newest by default"),
     ("mode" = Option<String>, Query, description = "rewind (default): all later changes; revert: one change; undelete: only deletes"),
     ("through_revision" = Option<u64>, Query, description = "the change's last revision; required for revert, optional for undelete"),
-    ("live_leases" = Option<String>, Query, description = "skip their keys; reattach: skip, but put back their former keys; write (rewind only, its default)"),
+    ("live_leases" = Option<String>, Query,
+        description = "skip their keys (default); reattach: skip, but put back their former keys; write (rewind only)"),
     ("all_or_nothing" = Option<bool>, Query, description = "plan one transaction of up to 10,000 keys"),
     ("lease_ttl" = Option<String>, Query, description = "also restore keys whose lease has ended, with this TTL"),
     ("summary" = Option<bool>, Query, description = "count many more keys per page, and list only 20 of each action"),

@@ -26,12 +26,13 @@ pub(super) struct PrefixArgs {
     /// With --prefix: client URL of a node of that cluster
     #[arg(long, value_name = "URL", requires = "prefix")]
     into: Option<String>,
-    /// With --prefix: replace all existing keys with the prefix; without it, existing keys are an error
+    /// With --prefix: replace the existing keys, except locks and keys on live leases; without it, existing keys are
+    /// an error
     #[arg(long, requires = "prefix")]
     replace: bool,
     #[command(flatten)]
     scope: UndoScope,
-    /// With --change, --only-deleted or --skip-leased: also restore keys that had a lease, on new leases
+    /// With --replace, --change or --only-deleted: also restore keys that had a lease, on new leases
     #[arg(long, requires = "prefix")]
     new_leases: bool,
     /// With --prefix: directory for temporary files [default: the system's temporary directory]
@@ -48,14 +49,17 @@ impl PrefixArgs {
     /// Rejects options that contradict each other.
     pub(in crate::cli) fn check(&self, point: RestorePoint) -> Result<(), Failure> {
         let scope = self.scope.get();
-        let keeps_other_changes = scope.change.is_some() || scope.only_deleted;
-        let problem = if !self.is_given() && (scope.is_selective() || scope.is_all_or_nothing()) {
-            "--change, --only-deleted, --skip-leased and --all-or-nothing need --prefix and --into"
+        let keeps_other_changes = scope.keeps_other_changes();
+        let problem = if !self.is_given() && (keeps_other_changes || scope.include_leased || scope.is_all_or_nothing())
+        {
+            "--change, --only-deleted, --include-leased and --all-or-nothing need --prefix and --into"
         } else if scope.change.is_some() && point != RestorePoint::Latest {
             "--change sets the restore point; leave out --to-revision, --to-time and --to-index"
         } else if self.replace && keeps_other_changes {
             "--replace overwrites the whole prefix; leave it out with --change and --only-deleted"
-        } else if scope.skip_leased && !self.replace && !keeps_other_changes {
+        } else if scope.include_leased && !self.replace {
+            "--include-leased needs --replace; to write only the missing keys, give --only-deleted"
+        } else if self.scope.has_skip_leased() && !self.replace && !keeps_other_changes {
             "--skip-leased needs --replace; to write only the missing keys, give --only-deleted"
         } else {
             return Ok(());
@@ -79,6 +83,9 @@ impl PrefixArgs {
     ) -> Result<(), Failure> {
         let prefix = KeyRange::prefix(self.prefix.clone().unwrap_or_default().into_encoded_bytes());
         let prefix = prefix.map_err(|error| Failure::usage(error.to_string()))?;
+        if !asks && (self.replace || self.scope.get().change.is_some()) {
+            self.scope.check_unconfirmed(prefix.start())?;
+        }
         let into = self.into.as_deref().unwrap_or_default();
         let client = global.client_at("--into", into)?;
         let request = Request {
@@ -116,12 +123,7 @@ impl PrefixArgs {
 /// What the operator confirms; `None` if nothing is written. `route` names the source and the destination.
 fn question(writes: &Writes, route: &str) -> Option<String> {
     match writes {
-        Writes::Whole(whole) => Some(format!(
-            "{} keys ({}) {route}, replacing {} existing keys.",
-            whole.keys,
-            size(whole.bytes),
-            whole.replaced()
-        )),
+        Writes::Whole(whole) => Some(format!("{} keys ({}) {route}.", whole.keys, size(whole.bytes))),
         Writes::Selective(selective) => {
             let line =
                 |(action, keys): &(&str, KeySample)| Some(format!("\n  {action} {}: {}", keys.count, keys.names()?));
@@ -135,13 +137,13 @@ fn counts(writes: &Writes) -> Vec<Field> {
     match writes {
         Writes::Whole(whole) => vec![
             ("keys", json!(whole.keys)),
-            ("replaced", json!(whole.replaced())),
-            ("already_restored", json!(whole.already_restored())),
+            ("replaced", json!(0)),
+            ("already_restored", json!(whole.already_restored)),
             ("transactions", json!(whole.transactions())),
         ],
         Writes::Selective(selective) => {
             let difference = &selective.difference;
-            let mut counts = vec![("keys", json!(difference.writes.len()))];
+            let mut counts = vec![("keys", json!(difference.writes.len())), ("replaced", json!(difference.replaced()))];
             counts.extend(selective.actions().map(|(action, keys)| (action, json!(keys.count))));
             counts.extend([
                 ("already_restored", json!(difference.already_restored.count)),

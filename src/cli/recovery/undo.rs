@@ -20,12 +20,21 @@ use crate::recovery::undo::{self, DryRun, Totals, WRITING_ACTIONS, pinned_option
 use crate::types::WallTime;
 use crate::wire::UndoItem;
 
-/// The actions of the API that every undo reports.
-const ACTIONS: [&str; 8] =
-    ["create", "change", "delete", "conflict", "already_restored", "lock_claim", "lease_ended", "mirrored"];
-
-/// The actions that only a selective undo has.
-const SELECTIVE_ACTIONS: [&str; 4] = ["changed_later", "recreated", "live_lease", "detached"];
+/// The actions of the API.
+const ACTIONS: [&str; 12] = [
+    "create",
+    "change",
+    "delete",
+    "conflict",
+    "already_restored",
+    "lock_claim",
+    "lease_ended",
+    "mirrored",
+    "changed_later",
+    "recreated",
+    "live_lease",
+    "detached",
+];
 
 /// Put a prefix or a key back to an earlier moment, from the history
 ///
@@ -33,8 +42,8 @@ const SELECTIVE_ACTIONS: [&str; 4] = ["changed_later", "recreated", "live_lease"
 /// are undone.
 ///
 /// It shows what would be created, changed and deleted, and asks for confirmation. Keys that change after this preview
-/// are not written; the exit code is then 1. Lock claims and mirrored keys are never written. For a moment that is
-/// compacted, use 'quorate restore --prefix'.
+/// are not written; the exit code is then 1. Keys on live leases are skipped. Lock claims and mirrored keys are never
+/// written. For a moment that is compacted, use 'quorate restore --prefix'.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate undo --prefix config/ --change 4711\n  \
     quorate undo --prefix config/ --change 4711..4730 --only-deleted\n  \
@@ -58,8 +67,8 @@ pub(in crate::cli) struct Undo {
     to_time: Option<WallTime>,
     #[command(flatten)]
     scope: UndoScope,
-    /// As --skip-leased, but put back keys that were deleted or detached from a lease that is still live
-    #[arg(long, conflicts_with = "skip_leased")]
+    /// Put back keys that were deleted or detached from a lease that is still live
+    #[arg(long, conflicts_with_all = ["skip_leased", "include_leased"])]
     reattach: bool,
     /// Write no key that changed after this revision; confirms a dry run, or resumes an undo [default: the newest]
     #[arg(long, value_name = "REVISION", conflicts_with = "to_time")]
@@ -77,9 +86,6 @@ pub(in crate::cli) struct Undo {
 
 fn result_fields(totals: &Totals, query: &UndoQuery) -> Vec<Field> {
     let mut all = Vec::from(ACTIONS.map(|action| (action, json!(totals.count(action)))));
-    if query.through_revision.is_some() || query.only_deleted || query.live_leases.is_some() {
-        all.extend(SELECTIVE_ACTIONS.map(|action| (action, json!(totals.count(action)))));
-    }
     all.extend([
         ("to_revision", json!(query.to_revision)),
         ("preview_revision", json!(query.preview_revision)),
@@ -126,7 +132,11 @@ impl Undo {
             lease_ttl: self.lease_ttl.map(|ttl| ttl.0),
             through_revision: scope.change.map(|change| change.last),
             only_deleted: scope.only_deleted,
-            live_leases: if self.reattach { Some("reattach") } else { scope.skip_leased.then_some("skip") },
+            live_leases: match (self.reattach, scope.include_leased) {
+                (true, _) => "reattach",
+                (false, true) => "write",
+                (false, false) => "skip",
+            },
             all_or_nothing: scope.is_all_or_nothing(),
         }
     }
@@ -134,6 +144,9 @@ impl Undo {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         if !self.dry_run && !self.yes {
             require_terminal()?;
+        }
+        if let Some(prefix) = self.prefix.as_ref().filter(|_| self.yes && !self.dry_run) {
+            self.scope.check_unconfirmed(prefix.as_encoded_bytes())?;
         }
         let client = global.client()?;
         let mut undo = undo::Undo { client: &client, query: self.query(), scope: self.scope.get(), observer: &Console };

@@ -115,10 +115,8 @@ impl Survey {
     }
 
     /// The range of each transaction, in key order. A prefix that fits in one transaction is not split.
-    pub(super) fn ranges(&self, prefix: &KeyRange, replace: bool) -> Vec<KeyRange> {
-        let delete_bytes = prefix.start().len() + prefix.end().map_or(0, Bytes::len);
-        let overhead = if replace { delete_bytes as u64 } else { self.key_bytes };
-        let whole = BatchSize { operations: self.keys as usize, bytes: (self.bytes + overhead) as usize };
+    pub(super) fn ranges(&self, prefix: &KeyRange) -> Vec<KeyRange> {
+        let whole = BatchSize { operations: self.keys as usize, bytes: (self.bytes + self.key_bytes) as usize };
         if whole.fits_transaction() {
             return vec![prefix.clone()];
         }
@@ -145,7 +143,7 @@ mod tests {
         for (number, size) in value_sizes.iter().enumerate() {
             survey.add(format!("p/{number:04}").as_bytes(), *size);
         }
-        let ranges = survey.ranges(&KeyRange::prefix("p/").unwrap(), false);
+        let ranges = survey.ranges(&KeyRange::prefix("p/").unwrap());
         ranges.iter().map(|range| format!("{range:?}").replace('"', "")).collect()
     }
 

@@ -1,6 +1,6 @@
 //! Compares archived keys with those of the running cluster, and selects the ones to write.
 //!
-//! The result holds no values. Keys on live leases and lock claims are never selected.
+//! The result holds no values. Lock claims are never selected, and keys on live leases only on request.
 
 use std::collections::BTreeMap;
 
@@ -31,10 +31,19 @@ pub(crate) struct Difference {
     /// Keys of the reverted change that have a third value.
     pub(crate) changed_later: KeySample,
     pub(crate) leased: KeySample,
+    /// Keys on live leases that are written on request.
+    pub(super) leased_writes: KeySample,
     /// Keys that had a lease. They may have expired, or their owner may have resigned.
     pub(crate) detached: KeySample,
     /// Keys whose lease began and ended within the change, so that its TTL is unknown.
     pub(crate) lease_ended: KeySample,
+}
+
+impl Difference {
+    /// How many existing keys are changed or deleted.
+    pub(crate) fn replaced(&self) -> u64 {
+        self.writes.iter().filter(|write| write.mod_revision != 0).count() as u64
+    }
 }
 
 /// The archived states that the running cluster is compared with.
@@ -45,6 +54,8 @@ pub(super) struct Comparison {
     pub(super) only_deleted: bool,
     /// Whether keys that had a lease are restored.
     pub(super) new_leases: bool,
+    /// Whether keys on live leases are written.
+    pub(super) include_leased: bool,
 }
 
 /// A key's value and whether it has a lease. Lease ids do not count, because a restore replaces leases.
@@ -164,7 +175,9 @@ impl Comparison {
     ) {
         let has_change = self.after_change.is_some();
         let is_unaffected = has_change && old.map(content) == changed.map(content);
-        let is_claim = old.or(changed).is_some_and(|record| record.meta.lease.is_claim(key));
+        let live_lease = live.map(|live| LeaseId::new(live.lease)).filter(|lease| *lease != LeaseId::ZERO);
+        let archived_lease = old.or(changed).map(|record| record.meta.lease);
+        let is_claim = archived_lease.into_iter().chain(live_lease).any(|lease| lease.is_claim(key));
         if is_unaffected || is_claim || self.only_deleted && (changed.is_some() || live.is_some()) {
             return;
         }
@@ -175,11 +188,14 @@ impl Comparison {
             }
         } else if has_change && current != changed.map(content) {
             difference.changed_later.add(key);
-        } else if live.is_some_and(|live| live.lease != 0) {
+        } else if live_lease.is_some() && !self.include_leased {
             difference.leased.add(key);
         } else if !self.new_leases && old.is_some_and(|old| old.meta.lease != LeaseId::ZERO) {
             difference.detached.add(key);
         } else {
+            if live_lease.is_some() {
+                difference.leased_writes.add(key);
+            }
             difference.writes.push(PlannedWrite {
                 // Copy the key, which may be a slice of a large record.
                 key: Bytes::copy_from_slice(key),

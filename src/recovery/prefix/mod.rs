@@ -1,9 +1,9 @@
 //! `quorate restore --prefix`: restores one prefix from an archive into a running cluster.
 //!
 //! A prefix that fits in one transaction is restored atomically. The keys get new revisions, and replaced values stay
-//! in history. `whole` writes every key. A restore that leaves some keys alone compares key by key instead
-//! (`selective`). [`PrefixRestore::plan`] changes nothing, so the caller can ask for confirmation before
-//! [`PrefixRestore::write`].
+//! in history. `whole` fills an empty prefix. A restore beside existing keys compares key by key instead (`selective`),
+//! and so leaves locks and leased keys to their holders. [`PrefixRestore::plan`] changes nothing, so the caller can ask
+//! for confirmation before [`PrefixRestore::write`].
 
 mod batches;
 mod difference;
@@ -97,10 +97,15 @@ impl PrefixRestore {
             }
         }
         let old = states[0].reader().view();
-        let writes = if scope.is_selective() {
+        let writes = if request.replace || scope.keeps_other_changes() {
             let after_change = states.get(1).map(|machine| machine.reader().view());
-            let comparison =
-                Comparison { old, after_change, only_deleted: scope.only_deleted, new_leases: request.new_leases };
+            let comparison = Comparison {
+                old,
+                after_change,
+                only_deleted: scope.only_deleted,
+                new_leases: request.new_leases || scope.include_leased,
+                include_leased: scope.include_leased,
+            };
             Writes::Selective(Box::new(
                 SelectiveRestore::plan(&mut writer, comparison, prefix, *scope, observer).await?,
             ))

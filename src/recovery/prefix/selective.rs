@@ -1,4 +1,4 @@
-//! Restores only some keys of a prefix: for `--change`, `--only-deleted` and `--skip-leased`.
+//! Restores the keys of a prefix that differ: for `--replace`, `--change` and `--only-deleted`.
 //!
 //! The whole prefix is compared before the first write. A transaction fails if one of its keys has changed since.
 
@@ -12,7 +12,7 @@ use super::writer::Writer;
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
 use crate::recovery::replay::blocking;
-use crate::recovery::scope::{KeySample, Scope, warn_of_split_transaction};
+use crate::recovery::scope::{KeySample, LIVE_LEASES_SKIPPED, Scope, warn_of_leased, warn_of_split_transaction};
 use crate::state::BatchSize;
 use crate::types::{Key, KeyRange};
 use crate::wire::{Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnOp, TxnRequest};
@@ -98,12 +98,20 @@ impl SelectiveRestore {
         comparison.check_history()?;
         let comparison = Arc::new(comparison);
         let difference = compare(writer, &comparison, prefix).await?;
-        let Difference { writes: planned, already_restored, changed_later, leased, detached, lease_ended } =
-            &difference;
+        let Difference {
+            writes: planned,
+            already_restored,
+            changed_later,
+            leased,
+            leased_writes,
+            detached,
+            lease_ended,
+        } = &difference;
         let parts = split(planned);
-        scope.warn_of_range(planned.iter().filter(|write| write.mod_revision != 0).count() as u64, observer);
+        scope.warn_of_range(difference.replaced(), observer);
+        warn_of_leased(leased_writes, observer);
         for (keys, text) in [
-            (leased, "keys on live leases are skipped"),
+            (leased, LIVE_LEASES_SKIPPED),
             (detached, "keys that had a lease are skipped; give --new-leases to restore them"),
             (lease_ended, "keys whose lease began and ended within the change are skipped"),
             (changed_later, "keys that were changed again can't be reverted"),

@@ -1,7 +1,7 @@
 //! Restores every key of a prefix, in key ranges that are written in order, each atomically.
 //!
-//! Existing keys are an error unless they are replaced. If several transactions are needed, keys that equal the
-//! archive's are accepted, so the same command resumes an interrupted restore.
+//! Existing keys are an error. If several transactions are needed, keys that equal the archive's are accepted, so the
+//! same command resumes an interrupted restore.
 
 use super::Request;
 use super::batches::{Batch, Survey};
@@ -9,19 +9,16 @@ use super::writer::Writer;
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
 use crate::recovery::replay::blocking;
-use crate::recovery::scope::warn_of_leased;
 use crate::state::StateView;
 use crate::types::KeyRange;
-use crate::types::limits::TXN_KEYS_MAX;
 
 /// The restore of a whole prefix, from the rebuilt state to the running cluster.
 pub(crate) struct WholeRestore {
     view: StateView,
     /// The key range of each transaction.
     ranges: Vec<KeyRange>,
-    /// How many keys the running cluster had under the prefix.
-    existing: u64,
-    replace: bool,
+    /// How many keys an earlier run has written.
+    pub(crate) already_restored: u64,
     pub(crate) keys: u64,
     /// Bytes of keys and values.
     pub(crate) bytes: u64,
@@ -36,14 +33,11 @@ impl WholeRestore {
         request: &Request<'_>,
         observer: &dyn Observer,
     ) -> Result<Self, Error> {
-        let Request { prefix, into, replace, scope, .. } = request;
+        let Request { prefix, into, scope, .. } = request;
         let revision = view.revision();
-        if *replace {
-            warn_of_leased(&writer.leased_keys(prefix).await?, observer);
-        }
         let existing = writer.count(prefix).await?;
-        let ranges = survey.ranges(prefix, *replace);
-        let restore = Self { view, ranges, existing, replace: *replace, keys: survey.keys, bytes: survey.bytes };
+        let ranges = survey.ranges(prefix);
+        let restore = Self { view, ranges, already_restored: existing, keys: survey.keys, bytes: survey.bytes };
         scope.check(None, restore.is_atomic())?;
         if !restore.is_allowed(writer).await? {
             return Err(Error::refused(format!(
@@ -60,27 +54,12 @@ impl WholeRestore {
         Ok(restore)
     }
 
-    /// How many existing keys are replaced.
-    pub(crate) const fn replaced(&self) -> u64 {
-        if self.replace { self.existing } else { 0 }
-    }
-
-    /// How many keys an earlier run has written.
-    pub(crate) const fn already_restored(&self) -> u64 {
-        self.existing - self.replaced()
-    }
-
     pub(crate) const fn transactions(&self) -> usize {
         self.ranges.len()
     }
 
-    /// Whether there are more existing keys than one transaction can delete.
-    fn has_excess(&self) -> bool {
-        self.replace && self.existing > TXN_KEYS_MAX as u64
-    }
-
     fn is_atomic(&self) -> bool {
-        self.ranges.len() == 1 && !self.has_excess()
+        self.ranges.len() == 1
     }
 
     async fn read(&self, range: &KeyRange) -> Result<Batch, Error> {
@@ -91,7 +70,7 @@ impl WholeRestore {
 
     /// Whether the existing keys allow the restore. All ranges are checked first, so that a refusal changes nothing.
     async fn is_allowed(&self, writer: &mut Writer) -> Result<bool, Error> {
-        if self.replace || self.existing == 0 {
+        if self.already_restored == 0 {
             return Ok(true);
         }
         // An atomic restore leaves nothing to resume.
@@ -121,12 +100,9 @@ impl WholeRestore {
 
     async fn write(&self, writer: &mut Writer, range: &KeyRange) -> Result<(), Error> {
         let mut batch = self.read(range).await?;
-        if self.has_excess() {
-            writer.delete_excess(range).await?;
-        }
-        if !self.replace && self.existing > 0 && !writer.skip_restored(range, &mut batch).await? {
+        if self.already_restored > 0 && !writer.skip_restored(range, &mut batch).await? {
             return Err(Error::refused("a key with this prefix was changed during the restore"));
         }
-        writer.write(&batch, self.replace.then_some(range)).await
+        writer.write(&batch).await
     }
 }

@@ -7,16 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::batches::{Batch, successor};
+use super::batches::Batch;
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::recovery::error::Error;
-use crate::recovery::scope::KeySample;
 use crate::state::{Record, is_restored};
-use crate::types::limits::{PAGE_RECORDS_MAX, TXN_KEYS_MAX};
 use crate::types::{KeyRange, LeaseId};
-use crate::wire::{
-    Code, Compare, CompareOperator, CompareTarget, Listing, Selector, TxnDelete, TxnOp, TxnPut, TxnRequest,
-};
+use crate::wire::{Code, Compare, CompareOperator, CompareTarget, Listing, TxnOp, TxnPut, TxnRequest};
 
 /// How many leases are granted concurrently.
 const CONCURRENT_GRANTS: usize = 32;
@@ -58,20 +54,6 @@ impl Writer {
         Ok(page)
     }
 
-    /// The keys of a range that are on a lease now.
-    pub(super) async fn leased_keys(&mut self, range: &KeyRange) -> Result<KeySample, Error> {
-        let mut leased = KeySample::default();
-        let mut cursor = None::<String>;
-        loop {
-            let page = self.page(range, cursor.as_deref(), true).await?;
-            page.items.iter().filter(|live| live.lease != 0).for_each(|live| leased.add(&live.key));
-            cursor = page.next_cursor;
-            if cursor.is_none() {
-                return Ok(leased);
-            }
-        }
-    }
-
     /// Removes from a batch the keys that an earlier run has restored, and reuses their leases. Returns `false` if the
     /// range has a key that the batch lacks, or that differs from it.
     pub(super) async fn skip_restored(&mut self, range: &KeyRange, batch: &mut Batch) -> Result<bool, Error> {
@@ -100,25 +82,8 @@ impl Writer {
         }
     }
 
-    /// Deletes keys from the start of a range, until one transaction can delete the rest.
-    pub(super) async fn delete_excess(&self, range: &KeyRange) -> Result<(), Error> {
-        let page_records = u32::try_from(PAGE_RECORDS_MAX).ok();
-        let options = ListOptions { page_records, keys_only: true, ..ListOptions::default() };
-        loop {
-            let page = self.client.list_page(range, None, options).await?.value;
-            let Some((first, last)) = page.items.first().zip(page.items.last()) else { return Ok(()) };
-            if page.count <= TXN_KEYS_MAX as u64 {
-                return Ok(());
-            }
-            let selector = Selector::Range { start: first.key.clone(), end: Some(successor(&last.key)) };
-            let request = TxnRequest { success: vec![TxnOp::Delete(TxnDelete { selector })], ..TxnRequest::default() };
-            self.client.txn(&request, WriteOptions::default()).await?;
-        }
-    }
-
-    /// Writes a batch. With `replaced`, the same transaction first deletes that range. Without it, the transaction
-    /// fails if one of the keys exists.
-    pub(super) async fn write(&mut self, batch: &Batch, replaced: Option<&KeyRange>) -> Result<(), Error> {
+    /// Writes a batch. The transaction fails if one of the keys exists.
+    pub(super) async fn write(&mut self, batch: &Batch) -> Result<(), Error> {
         if batch.records.is_empty() {
             return Ok(());
         }
@@ -127,13 +92,7 @@ impl Writer {
             target: CompareTarget::Version(0),
             op: CompareOperator::Equal,
         };
-        let compare = if replaced.is_some() { Vec::new() } else { batch.records.iter().map(absent).collect() };
-        let delete = replaced.map(|range| {
-            // A delete must name both bounds. An empty one is the end of the key space.
-            let end = Some(range.end().cloned().unwrap_or_default());
-            TxnOp::Delete(TxnDelete { selector: Selector::Range { start: range.start().clone(), end } })
-        });
-        let base = TxnRequest { compare, success: Vec::from_iter(delete), failure: Vec::new() };
+        let base = TxnRequest { compare: batch.records.iter().map(absent).collect(), ..TxnRequest::default() };
         self.commit(batch, &base).await
     }
 

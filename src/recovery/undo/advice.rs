@@ -12,9 +12,9 @@ use crate::wire::Code;
 pub(crate) fn pinned_options(query: &UndoQuery) -> String {
     let preview = query.preview_revision.unwrap_or_default();
     let leases = match query.live_leases {
-        Some("reattach") => " --reattach",
-        Some(_) => " --skip-leased",
-        None => "",
+        "reattach" => " --reattach",
+        "write" => " --include-leased",
+        _ => "",
     };
     let is_revert = query.through_revision.is_some() && !query.only_deleted;
     let strictness = match (is_revert, query.all_or_nothing) {
@@ -41,8 +41,8 @@ fn scope_options(query: &UndoQuery) -> String {
 pub(super) fn explain(error: client::Error) -> Error {
     if error.code() == Some(Code::BadRequest) && error.to_string().contains("is unknown; allowed are") {
         return Error::refused(
-            "this node's version can only rewind all keys, so nothing was changed; for --change, --only-deleted, \
-             --skip-leased, --reattach and --all-or-nothing, upgrade it or give the --endpoint of an upgraded member",
+            "this node's version can only rewind all keys, also those on live leases, so nothing was changed; \
+             upgrade it, or give the --endpoint of an upgraded member",
         );
     }
     error.into()
@@ -57,9 +57,9 @@ pub(super) fn too_old(query: &UndoQuery) -> Error {
     let advice = if query.only_deleted || query.through_revision.is_some() {
         format!("'{command}'")
     } else {
-        let leases = if query.live_leases.is_some() { " --skip-leased" } else { "" };
+        let leases = if query.live_leases == "write" { " --include-leased" } else { "" };
         format!(
-            "'{command} --replace{leases}'. That replaces every key that begins with PREFIX, and overwrites later changes"
+            "'{command} --replace{leases}'. That replaces the keys that begin with PREFIX, and overwrites later changes"
         )
     };
     Error::refused(format!(

@@ -140,9 +140,6 @@ impl Undo<'_> {
             if cursor.is_none() {
                 totals.note_skipped(observer);
                 warn_of_leased(&totals.leased, observer);
-                if totals.has_unchecked_leases && totals.overwrites() > 0 {
-                    observer.warn("this node's version does not report keys on live leases, and writes them too");
-                }
                 if totals.writes() > 0 && splits_transaction(client, query).await.map_err(Error::from)? {
                     warn_of_split_transaction(observer);
                 }

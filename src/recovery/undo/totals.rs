@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
-use crate::recovery::scope::{KeySample, Scope};
+use crate::recovery::scope::{KeySample, LIVE_LEASES_SKIPPED, Scope};
 use crate::wire::{UndoItem, UndoReply};
 
 /// The actions of the API that write a key.
@@ -16,7 +16,6 @@ pub(crate) struct Totals {
     pub(super) actions: BTreeMap<String, KeySample>,
     /// The written keys that are on live leases.
     pub(super) leased: KeySample,
-    pub(super) has_unchecked_leases: bool,
     pub(super) has_conflicts: bool,
     pub(super) is_single_transaction: bool,
     pub(super) is_approximate: bool,
@@ -33,7 +32,6 @@ impl Totals {
             self.actions.entry(action).or_default().name(&key);
         }
         self.leased.count += page.leased_count.unwrap_or(0);
-        self.has_unchecked_leases |= page.leased_count.is_none();
         for item in &page.leased_items {
             self.leased.name(&item.key);
         }
@@ -89,7 +87,7 @@ impl Totals {
             ("lease_ended", "keys whose lease has ended are skipped; give --lease-ttl to restore them"),
             ("changed_later", "keys that were changed again can't be reverted"),
             ("recreated", "keys that were created again are skipped"),
-            ("live_lease", "keys on live leases are skipped"),
+            ("live_lease", LIVE_LEASES_SKIPPED),
             ("detached", "former keys of live leases are skipped; give --reattach to restore them"),
         ] {
             self.names(action).iter().for_each(|keys| observer.note(&format!("{reason}: {keys}")));

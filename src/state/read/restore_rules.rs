@@ -94,7 +94,7 @@ pub(crate) struct BatchSize {
 }
 
 impl BatchSize {
-    /// The most operations. One more is reserved for the range delete of `--replace`.
+    /// The most operations, as the manual states it.
     pub(crate) const OPERATIONS_MAX: usize = TXN_OPERATIONS_MAX - 1;
 
     /// The size of a batch if several are needed. Small batches delay other writes less, and stay within the request

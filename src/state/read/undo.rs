@@ -47,11 +47,11 @@ pub(crate) enum UndoMode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum LiveLeases {
     /// Their keys are written like any other.
-    #[default]
     Write,
     /// Their keys are skipped. Keys that were detached from them are put back.
     Reattach,
     /// Both kinds are skipped: the owner may have deleted its key on purpose, as a leader does to resign.
+    #[default]
     Skip,
 }
 

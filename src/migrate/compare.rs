@@ -18,8 +18,7 @@ use crate::wire::{Code, Selector, TxnGet, TxnOp, TxnOpReply, TxnRequest};
 pub(super) enum Comparison {
     Absent,
     Same,
-    /// Holds the revision of the existing value.
-    Different(u64),
+    Different { mod_revision: u64, is_leased: bool },
 }
 
 /// Compares each entry of a batch with the cluster.
@@ -51,7 +50,9 @@ pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Ve
             comparison.push(match reply.items.first() {
                 None => Comparison::Absent,
                 Some(record) if record.value.as_ref() == Some(value) => Comparison::Same,
-                Some(record) => Comparison::Different(record.mod_revision),
+                Some(record) => {
+                    Comparison::Different { mod_revision: record.mod_revision, is_leased: record.lease != 0 }
+                }
             });
         }
     }
@@ -74,7 +75,8 @@ pub(crate) async fn keep_differing(client: &Client, path: &Path) -> Result<usize
         let mut bytes = 0;
         while let Some(line) = saved.next_if(|_| lines.len() < KEYS_AT_ONCE && bytes < BYTES_AT_ONCE) {
             let line = line.map_err(failed)?;
-            let pair = read("", line.as_bytes(), options.clone()).ok().and_then(|mut parsed| parsed.pairs.pop());
+            let pair = read("", line.as_bytes(), options.clone()).ok();
+            let pair = pair.and_then(|mut parsed| parsed.pairs.pop().or(parsed.leased.pop()));
             let entry = pair.and_then(|pair| Some((Key::new(pair.key).ok()?, pair.value)));
             batch.push(entry.ok_or_else(|| failed(io::Error::other("the file was changed by another process")))?);
             bytes += line.len();

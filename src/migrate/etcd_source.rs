@@ -13,11 +13,15 @@ use futures::StreamExt as _;
 
 use super::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey};
 use super::formats::{ItemError, Pair};
+use super::import::Importer;
 use super::live::{Connection, Pager, SourceError, SourceOptions, Tracker, is_delete, retry_while_unavailable};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::types::{Key, KeyRange};
-use crate::wire::{Selector, TxnDelete, TxnOp, TxnPut, TxnRequest};
+use crate::wire::{
+    Compare, CompareOperator, CompareTarget, Selector, TxnDelete, TxnGet, TxnOp, TxnOpReply, TxnPut, TxnReply,
+    TxnRequest,
+};
 
 /// How often the lag is measured, and the pause before a write is retried.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,6 +70,8 @@ pub(crate) enum FollowEvent {
     Unreachable(client::Error),
     /// This key got a lease in etcd, so it is deleted here like any key that an import skips.
     Leased(Bytes),
+    /// This key is on a lease in the cluster, so its change in etcd is not applied.
+    LiveLease(Bytes),
 }
 
 /// The result of following an etcd.
@@ -82,6 +88,7 @@ struct Replication<'a> {
     client: &'a Client,
     prefix: &'a [u8],
     source_prefix: &'a [u8],
+    include_leased: bool,
     changes: Cell<usize>,
     leased: Cell<usize>,
     /// Every change up to this revision of etcd is applied.
@@ -195,14 +202,15 @@ impl EtcdSource {
     pub(crate) async fn follow(
         &mut self,
         client: &Client,
-        prefix: &[u8],
+        importer: &Importer<'_>,
         stop: impl Future<Output = ()>,
         report: impl Fn(FollowEvent),
     ) -> Result<FollowResult, Error> {
         let following = Replication {
             client,
-            prefix,
+            prefix: importer.prefix,
             source_prefix: &self.prefix,
+            include_leased: importer.include_leased,
             changes: Cell::new(0),
             leased: Cell::new(0),
             applied: Cell::new(self.revision),
@@ -302,7 +310,7 @@ impl Replication<'_> {
             for key in newly_leased {
                 report(FollowEvent::Leased([self.prefix, &key].concat().into()));
             }
-            self.apply(changes).await.map_err(hint)?;
+            self.apply(changes, &report).await.map_err(hint)?;
             self.applied.set(revision.unwrap_or(self.applied.get()));
         }
     }
@@ -334,7 +342,7 @@ impl Replication<'_> {
     }
 
     /// Applies changes in few transactions. Only the last change of each key is written.
-    async fn apply(&self, changes: Vec<EtcdChange>) -> Result<(), Error> {
+    async fn apply(&self, changes: Vec<EtcdChange>, report: &impl Fn(FollowEvent)) -> Result<(), Error> {
         self.changes.set(self.changes.get() + changes.len());
         let mut last: BTreeMap<Key, Option<Bytes>> = BTreeMap::new();
         for change in changes {
@@ -349,32 +357,62 @@ impl Replication<'_> {
                 Err(_) => {}
             }
         }
-        let mut ops = Vec::new();
+        let mut batch = BTreeMap::new();
         let mut bytes = 0;
         for (key, value) in last {
             bytes += key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len);
-            let key = key.as_bytes().clone();
-            ops.push(match value {
-                Some(value) => TxnOp::Put(TxnPut { key, value, lease: 0 }),
-                None => TxnOp::Delete(TxnDelete { selector: Selector::Key(key) }),
-            });
-            if ops.len() >= KEYS_AT_ONCE || bytes >= BYTES_AT_ONCE {
-                self.write(std::mem::take(&mut ops)).await?;
+            batch.insert(key.as_bytes().clone(), value);
+            if batch.len() >= KEYS_AT_ONCE || bytes >= BYTES_AT_ONCE {
+                self.write(std::mem::take(&mut batch), report).await?;
                 bytes = 0;
             }
         }
-        if ops.is_empty() { Ok(()) } else { self.write(ops).await }
+        self.write(batch, report).await
     }
 
-    async fn write(&self, success: Vec<TxnOp>) -> Result<(), Error> {
-        let request = TxnRequest { compare: Vec::new(), success, failure: Vec::new() };
+    /// Writes the keys that have no lease here. A client that has switched over early may hold one of the others.
+    async fn write(
+        &self,
+        mut batch: BTreeMap<Bytes, Option<Bytes>>,
+        report: &impl Fn(FollowEvent),
+    ) -> Result<(), Error> {
+        while !batch.is_empty() {
+            let mut request = TxnRequest::default();
+            for (key, value) in batch.clone() {
+                if !self.include_leased {
+                    let target = CompareTarget::Lease(0);
+                    request.compare.push(Compare { key: key.clone(), target, op: CompareOperator::Equal });
+                    let selector = Selector::Key(key.clone());
+                    request.failure.push(TxnOp::Get(TxnGet { selector, limit: None, keys_only: true }));
+                }
+                request.success.push(match value {
+                    Some(value) => TxnOp::Put(TxnPut { key, value, lease: 0 }),
+                    None => TxnOp::Delete(TxnDelete { selector: Selector::Key(key) }),
+                });
+            }
+            let reply = self.commit(&request).await?;
+            if reply.succeeded {
+                break;
+            }
+            for response in reply.responses {
+                let TxnOpReply::Get(found) = response else { continue };
+                for record in found.items.into_iter().filter(|record| record.lease != 0) {
+                    batch.remove(&record.key);
+                    report(FollowEvent::LiveLease(record.key));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit(&self, request: &TxnRequest) -> Result<TxnReply, Error> {
         loop {
-            match self.client.txn(&request, WriteOptions::default()).await {
+            match self.client.txn(request, WriteOptions::default()).await {
                 // A retry is idempotent, because no other client writes these keys.
                 Err(client::Error::Unavailable { .. } | client::Error::OutcomeUnknown { .. }) => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                done => return Ok(done.map(drop)?),
+                done => return Ok(done?.value),
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Export: writes the keys under prefixes in one of the file formats.
 //!
-//! The keys of one prefix are all from the same revision.
+//! The keys of one prefix are all from the same revision. A file must not turn a key on a lease into a permanent one,
+//! so such a key is written only with its lease, or on request. Lock claims are never written.
 
 use std::io::Write;
 use std::pin::pin;
@@ -12,7 +13,7 @@ use super::Error;
 use super::formats::write::{WriteError, Writer};
 use super::formats::{Format, ItemError};
 use crate::client::{Client, ListOptions};
-use crate::types::KeyRange;
+use crate::types::{KeyRange, LeaseId};
 
 /// The result of an export.
 pub(crate) struct ExportResult<W> {
@@ -20,6 +21,8 @@ pub(crate) struct ExportResult<W> {
     pub(crate) written: usize,
     /// The keys that the format can't hold.
     pub(crate) skipped: Vec<ItemError>,
+    /// How many keys were left out because the format can't record their lease.
+    pub(crate) leased: usize,
 }
 
 /// Writes every key that `format` can hold. The keys of a later prefix may be from a later revision.
@@ -27,18 +30,32 @@ pub(crate) async fn export<W: Write>(
     client: &Client,
     prefixes: &[Bytes],
     format: Format,
+    include_leased: bool,
     out: W,
 ) -> Result<ExportResult<W>, Error> {
     let strips_prefix = matches!(format, Format::Env | Format::Properties | Format::Configmap);
     let mut writer = Writer::new(format, out)?;
     let mut skipped = Vec::new();
+    let mut leased = 0;
     for prefix in prefixes {
         let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
         let mut records = pin!(client.list(range, ListOptions::default()));
         while let Some(record) = records.next().await {
             let record = record?;
+            if record.lease != 0 && LeaseId::new(record.lease).is_claim(&record.key) {
+                continue;
+            }
             let key = if strips_prefix { record.key.slice(prefix.len()..) } else { record.key };
-            match writer.put(&key, &record.value.unwrap_or_default()) {
+            let value = record.value.unwrap_or_default();
+            let result = match record.lease {
+                0 => writer.put(&key, &value),
+                lease if include_leased || format == Format::Jsonl => writer.put_leased(&key, &value, lease),
+                _ => {
+                    leased += 1;
+                    continue;
+                }
+            };
+            match result {
                 Ok(()) => {}
                 Err(WriteError::Unsupported(error)) => skipped.push(error),
                 Err(WriteError::Failed(error)) => return Err(error.into()),
@@ -46,5 +63,5 @@ pub(crate) async fn export<W: Write>(
         }
     }
     let written = writer.written();
-    Ok(ExportResult { out: writer.finish()?, written, skipped })
+    Ok(ExportResult { out: writer.finish()?, written, skipped, leased })
 }

@@ -1,7 +1,10 @@
 //! Import: checks keys and values, and writes them to a running cluster.
 //!
-//! All input is checked before anything is written. Keys that already have the same value are not written again, so an interrupted
-//! import can be repeated.
+//! All input is checked before anything is written. Keys that already have the same value are not written again, so an
+//! interrupted import can be repeated.
+//!
+//! An import writes no leases. So it leaves out a key that had a lease in the input, or has one in the cluster: the key
+//! would become permanent.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +41,8 @@ pub(crate) struct ImportCounts {
     pub(crate) replaced: usize,
     pub(crate) same: usize,
     pub(crate) skipped: usize,
+    /// The keys that are not replaced, because they are on a lease.
+    pub(crate) live_leases: Vec<ItemError>,
 }
 
 /// The options of an import.
@@ -45,6 +50,8 @@ pub(crate) struct Importer<'a> {
     /// Put in front of every key.
     pub(crate) prefix: &'a [u8],
     pub(crate) existing: Existing,
+    /// Whether keys with leases are written too, which makes them permanent.
+    pub(crate) include_leased: bool,
     pub(crate) dry_run: bool,
 }
 
@@ -53,6 +60,16 @@ impl Importer<'_> {
     ///
     /// The last value of a key wins. If it differs from an earlier one, a warning is added to `parsed`.
     pub(crate) fn validate(&self, name: &str, parsed: &mut Parsed) -> Result<(Vec<Entry>, usize), Error> {
+        let leased = std::mem::take(&mut parsed.leased);
+        let lines: Vec<usize> = leased.iter().map(|pair| pair.line).collect();
+        if self.include_leased {
+            parsed.warn_at(&lines, "the key had a lease, and is imported without one, so it will not expire");
+            parsed.pairs.extend(leased);
+            parsed.pairs.sort_by_key(|pair| pair.line);
+        } else {
+            parsed
+                .warn_at(&lines, "the key had a lease, and is skipped; --include-leased imports it as a permanent key");
+        }
         let mut entries = BTreeMap::new();
         let mut duplicates = 0;
         let mut overriding = Vec::new();
@@ -105,7 +122,8 @@ impl Importer<'_> {
             for batch in &batches {
                 for ((key, _), comparison) in batch.iter().zip(compare_batch(client, batch).await?) {
                     match comparison {
-                        Comparison::Different(_) => {
+                        _ if self.is_protected(comparison) => counts.live_leases.push(live_lease(key)),
+                        Comparison::Different { .. } => {
                             conflicts.push(ItemError::of_key(key.as_ref(), "it has another value"));
                         }
                         Comparison::Same => counts.same += 1,
@@ -148,6 +166,12 @@ impl Importer<'_> {
         Ok(counts)
     }
 
+    /// Whether a key would be replaced, but belongs to the holder of a lease.
+    fn is_protected(&self, comparison: Comparison) -> bool {
+        let is_leased = matches!(comparison, Comparison::Different { is_leased: true, .. });
+        is_leased && self.existing == Existing::Replace && !self.include_leased
+    }
+
     /// Writes the new and changed keys of a batch in one transaction.
     async fn write(&self, client: &Client, batch: &[Entry], counts: &mut ImportCounts) -> Result<(), Error> {
         for _ in 0..TRIES_MAX {
@@ -164,15 +188,19 @@ impl Importer<'_> {
                         batch_counts.written += 1;
                         0
                     }
-                    (Comparison::Different(revision), Existing::Replace) => {
-                        batch_counts.replaced += 1;
-                        revision
+                    _ if self.is_protected(comparison) => {
+                        batch_counts.live_leases.push(live_lease(key));
+                        continue;
                     }
-                    (Comparison::Different(_), Existing::Skip) => {
+                    (Comparison::Different { mod_revision, .. }, Existing::Replace) => {
+                        batch_counts.replaced += 1;
+                        mod_revision
+                    }
+                    (Comparison::Different { .. }, Existing::Skip) => {
                         batch_counts.skipped += 1;
                         continue;
                     }
-                    (Comparison::Different(_), Existing::Fail) => {
+                    (Comparison::Different { .. }, Existing::Fail) => {
                         return Err(Error::conflict(format!(
                             "another client changed the key '{}' during the import",
                             excerpt(key)
@@ -189,11 +217,16 @@ impl Importer<'_> {
                 counts.replaced += batch_counts.replaced;
                 counts.same += batch_counts.same;
                 counts.skipped += batch_counts.skipped;
+                counts.live_leases.extend(batch_counts.live_leases);
                 return Ok(());
             }
         }
         Err(Error::contended("other clients keep changing the keys that are being imported; stop them and try again"))
     }
+}
+
+fn live_lease(key: &Key) -> ItemError {
+    ItemError::of_key(key.as_ref(), "it is on a lease")
 }
 
 /// Asks the cluster whether it accepts the largest value, if that is above the default limit. Writes nothing.
@@ -240,7 +273,7 @@ mod tests {
 
     fn validate(name: &str, text: &str) -> (Validated, Vec<String>) {
         let mut parsed = crate::migrate::input::parse(name, text.into(), ReadOptions::default()).unwrap();
-        let importer = Importer { prefix: b"p/", existing: Existing::Fail, dry_run: true };
+        let importer = Importer { prefix: b"p/", existing: Existing::Fail, include_leased: false, dry_run: true };
         (importer.validate(name, &mut parsed).map_err(|error| error.to_string()), parsed.warnings)
     }
 

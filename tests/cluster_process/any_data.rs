@@ -175,13 +175,13 @@ async fn arbitrary_keys_and_values_survive_a_restore_drill_restores_an_export_an
 
     let node = empty_cluster(&archived, "prefix").await;
     quorate(&node, &["restore", "--yes", "--from", &url, "--prefix", "", "--into", &node.url("")]);
-    let without_claims = data.clone().into_iter().filter(|(key, _)| !key.starts_with(b"lock/")).collect();
+    let without_claims: Data = data.clone().into_iter().filter(|(key, _)| !key.starts_with(b"lock/")).collect();
     check("restore --prefix", &node, &without_claims).await;
 
     let (node, file) = (empty_cluster(&archived, "imported").await, archived.cluster.dir.path().join("export.jsonl"));
     quorate(source, &["export", file.to_str().unwrap()]);
-    quorate(&node, &["import", file.to_str().unwrap()]);
-    check("import", &node, &data.iter().map(|(key, (value, _))| (key.clone(), (value.clone(), None))).collect()).await;
+    quorate(&node, &["import", file.to_str().unwrap(), "--include-leased"]);
+    check("import", &node, &without_claims.into_iter().map(|(key, (value, _))| (key, (value, None))).collect()).await;
 
     let node = standby_of(&archived).await;
     quorate(&node, &["sync", "switch", "all"]);

@@ -174,3 +174,51 @@ async fn a_folder_is_imported_and_the_file_extension_selects_the_export_format()
         assert_eq!((&result["same"], &result["written"]), (&1.into(), &0.into()), "{name}: {stderr}");
     }
 }
+
+#[apply(concurrent_test!)]
+async fn export_and_import_make_a_leased_key_permanent_only_on_request() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    let (http, folder) = (Http::new(&node.url), folder.path());
+    let run = async |line: &str| {
+        let (code, report, stderr) = run_cli(&node.url, folder, &Vec::from_iter(line.split(' '))).await;
+        assert_eq!(code, Some(0), "{line}: {stderr}");
+        (report, stderr)
+    };
+    for line in ["put A 1", "put LEADER n1 --ttl 1h", "export all.jsonl", "export all.env --include-leased"] {
+        run(line).await;
+    }
+    assert!(run("export some.env").await.1.contains("skipped (1)"));
+    let read = |name| std::fs::read_to_string(folder.join(name)).unwrap();
+    assert_eq!([read("some.env"), read("all.env")], ["A=1\n", "A=1\nLEADER=n1\n"]);
+    assert_eq!(run("import all.jsonl --prefix copy/").await.0["written"], 1);
+    assert_eq!(run("import all.jsonl --prefix copy/ --include-leased").await.0["written"], 1);
+
+    run("put LEADER n2 --ttl 1h").await;
+    for options in [" --dry-run", ""] {
+        let (report, stderr) = run(&format!("import all.env --existing replace{options}")).await;
+        assert!(report["live_lease"] == 1 && report["replaced"] == 0 && stderr.contains("'LEADER'"), "{stderr}");
+    }
+    assert_ne!(http.list("prefix=LEADER").await.items[0].lease, 0);
+    assert_eq!(run("import all.env --existing replace --include-leased").await.0["replaced"], 1);
+}
+
+#[apply(concurrent_test!)]
+async fn an_empty_or_partial_export_replaces_a_file_only_on_request() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    let (http, folder) = (Http::new(&node.url), folder.path());
+    http.put("app/A", "1").await;
+    http.put("app/no variable", "2").await;
+    let read = || std::fs::read_to_string(folder.join("app.env")).unwrap();
+    for (prefix, reason, code, content) in [("typo/", "no keys", 0, ""), ("app/", "can't hold", 1, "A=1\n")] {
+        std::fs::write(folder.join("app.env"), "OLD=1\n").unwrap();
+        let export = ["export", "app.env", "--prefix", prefix];
+        let (refused, _, stderr) = run_cli(&node.url, folder, &export).await;
+        assert!(refused == Some(1) && stderr.contains(reason) && stderr.contains("--overwrite"), "{stderr}");
+        assert_eq!(read(), "OLD=1\n");
+        // The second export changes nothing, so it needs no option.
+        for arguments in [&[&export[..], &["--overwrite"]].concat()[..], &export] {
+            let (exit, _, stderr) = run_cli(&node.url, folder, arguments).await;
+            assert!(exit == Some(code) && !stderr.contains("--overwrite") && read() == content, "{stderr}");
+        }
+    }
+}

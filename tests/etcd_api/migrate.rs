@@ -567,3 +567,22 @@ async fn a_delete_at_the_compacted_revision_is_imported_after_a_reconnect() {
     let kvs = list(&connect(&node.url), 0).await.unwrap().kvs;
     assert_eq!(kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), [bytes("kept")]);
 }
+
+#[apply(concurrent_test!)]
+async fn a_following_import_leaves_a_key_to_the_client_that_has_leased_it_here() {
+    let mut store = Store::at(1);
+    store.put("leader", "old");
+    let (node, source) = (support::single_node().await, Source::start(store).await);
+    let mut following = Running::start(&["import", &source.url, "--endpoint", &node.url, "--follow"]);
+    following.wait_until_caught_up(&source);
+    Running::start(&["put", "leader", "new", "--ttl", "1h", "--endpoint", &node.url]).exits_with(0);
+    source.with(|store| {
+        store.write(&[("leader", None), ("other", Some(("2", 0)))]);
+    });
+    following.wait_until_caught_up(&source);
+    following.signal(Signal::INT);
+    let (_, errors) = following.exits_with(0);
+    assert!(errors.contains("'leader' is on a lease here"), "{errors}");
+    let kvs = list(&connect(&node.url), 0).await.unwrap().kvs;
+    assert_eq!(kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>(), [bytes("new"), bytes("2")]);
+}

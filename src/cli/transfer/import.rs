@@ -65,6 +65,9 @@ pub(in crate::cli) struct Import {
     /// What to do with keys that exist with another value
     #[arg(long, value_name = "WHAT", value_enum, default_value_t = ExistingName::Fail)]
     existing: ExistingName,
+    /// Also replace keys that are on a lease here, and import records that had one. These keys become permanent
+    #[arg(long)]
+    include_leased: bool,
     /// Report what would be written, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -173,7 +176,12 @@ impl Import {
             parsed.keep_prefix(&self.running.source.prefix());
         }
         let prefix = Bytes::copy_from_slice(self.prefix.as_encoded_bytes());
-        let importer = Importer { prefix: &prefix, existing: self.existing.into(), dry_run: self.dry_run };
+        let importer = Importer {
+            prefix: &prefix,
+            existing: self.existing.into(),
+            include_leased: self.include_leased,
+            dry_run: self.dry_run,
+        };
         let validated = importer.validate(&name, &mut parsed);
         parsed.warnings.iter().for_each(|warning| note(warning));
         let (entries, duplicates) = validated?;
@@ -186,6 +194,10 @@ impl Import {
         let counts = importer.run(&client, &entries, show).await;
         line.finish_and_clear();
         let counts = counts?;
+        if !counts.live_leases.is_empty() {
+            let keys = summarize(&counts.live_leases);
+            note(&format!("keys on live leases are skipped; give --include-leased to replace them: {keys}"));
+        }
         fields::print(
             global,
             vec![
@@ -195,6 +207,7 @@ impl Import {
                 ("replaced", json!(counts.replaced)),
                 ("same", json!(counts.same)),
                 ("skipped", json!(counts.skipped)),
+                ("live_lease", json!(counts.live_leases.len())),
                 ("given_again", json!(duplicates)),
             ],
         )?;
@@ -209,7 +222,7 @@ impl Import {
         }
         // Free the copied keys, because following etcd's changes may run for days.
         drop(entries);
-        follow(global, &mut source, &client, &prefix).await
+        follow(global, &mut source, &client, &importer).await
     }
 
     fn selection(&self) -> Selection {
@@ -278,7 +291,12 @@ impl EtcdArgs {
 }
 
 /// Follows etcd until a signal arrives. Fails if the cluster has not caught up by then.
-async fn follow(global: &Global, source: &mut EtcdSource, client: &Client, prefix: &[u8]) -> Result<(), Failure> {
+async fn follow(
+    global: &Global,
+    source: &mut EtcdSource,
+    client: &Client,
+    importer: &Importer<'_>,
+) -> Result<(), Failure> {
     let line = ProgressBar::new_spinner();
     // Without a terminal there is no status line, so each change of status is printed.
     let printed = Cell::new(String::new());
@@ -295,8 +313,11 @@ async fn follow(global: &Global, source: &mut EtcdSource, client: &Client, prefi
         FollowEvent::Leased(key) => line.suspend(|| {
             note(&format!("the key '{}' got a lease in etcd, so it is deleted here", excerpt(key)));
         }),
+        FollowEvent::LiveLease(key) => line.suspend(|| {
+            note(&format!("the key '{}' is on a lease here, so its change in etcd is skipped", excerpt(key)));
+        }),
     };
-    let followed = Box::pin(source.follow(client, prefix, signal()?, show)).await;
+    let followed = Box::pin(source.follow(client, importer, signal()?, show)).await;
     line.finish_and_clear();
     let FollowResult { revision: applied, changes, leased } = followed?;
     fields::print(

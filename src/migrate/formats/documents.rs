@@ -322,9 +322,11 @@ impl Reader {
         let ignored = entries.iter().filter(|(name, _)| !is_known(name));
         self.ignored_fields.extend(ignored.map(|(name, _)| format!("'{}'", excerpt(name.as_bytes()))));
         if is_set(record, "lease") {
-            self.warn(record, "the key had a lease, and is imported without one, so it will not expire");
+            let line = self.lines.position(record.at).0;
+            self.parsed.leased.push(Pair { key: key.into(), value: value.into(), line });
+        } else {
+            self.push(record, key, value);
         }
-        self.push(record, key, value);
         Some(())
     }
 

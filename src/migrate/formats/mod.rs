@@ -77,6 +77,8 @@ pub(crate) struct Parsed {
     /// The format and dialect, worded to follow "read as".
     pub(crate) description: String,
     pub(crate) pairs: Vec<Pair>,
+    /// The records whose keys had a lease. They are not among `pairs`.
+    pub(crate) leased: Vec<Pair>,
     pub(crate) errors: Vec<ItemError>,
     /// Anything that was skipped or assumed.
     pub(crate) warnings: Vec<String>,
@@ -86,6 +88,7 @@ impl Parsed {
     /// Drops the keys that do not have this prefix.
     pub(crate) fn keep_prefix(&mut self, prefix: &[u8]) {
         self.pairs.retain(|pair| pair.key.starts_with(prefix));
+        self.leased.retain(|pair| pair.key.starts_with(prefix));
     }
 
     pub(crate) fn new(description: impl Into<String>) -> Self {

@@ -65,7 +65,7 @@ fn read_text(name: &str, text: &str, options: &ReadOptions) -> Result<Parsed, St
     if !is_table {
         warn_of_suspect_pairs(&mut parsed, format);
     }
-    if parsed.pairs.is_empty() && parsed.errors.is_empty() && parsed.warnings.is_empty() {
+    if parsed.pairs.is_empty() && parsed.leased.is_empty() && parsed.errors.is_empty() && parsed.warnings.is_empty() {
         parsed.warnings.push("the input has no keys".to_owned());
     }
     Ok(parsed)

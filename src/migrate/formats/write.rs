@@ -62,15 +62,7 @@ impl<W: Write> Writer<W> {
     pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), WriteError> {
         let unsupported = |reason: &str| Err(WriteError::Unsupported(ItemError::of_key(key, reason)));
         match self.format {
-            Format::Jsonl => {
-                let field = |name: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
-                    Ok(text) => (name.to_owned(), json!(text)),
-                    Err(_) => (format!("{name}_base64"), json!(STANDARD.encode(bytes))),
-                };
-                let line: Map<String, Value> = [field("key", key), field("value", value)].into_iter().collect();
-                serde_json::to_writer(&mut self.out, &line).map_err(io::Error::from)?;
-                writeln!(self.out)?;
-            }
+            Format::Jsonl => self.put_record(key, value, None)?,
             Format::Csv => self.put_row(key, value, b',')?,
             Format::Tsv => self.put_row(key, value, b'\t')?,
             Format::Json | Format::Yaml | Format::Toml => self.put_entry(key, value)?,
@@ -113,6 +105,27 @@ impl<W: Write> Writer<W> {
         }
         self.written += 1;
         Ok(())
+    }
+
+    /// Like [`Self::put`], for a key on a lease. Only JSON lines record the lease.
+    pub(crate) fn put_leased(&mut self, key: &Bytes, value: &Bytes, lease: u64) -> Result<(), WriteError> {
+        if self.format != Format::Jsonl {
+            return self.put(key, value);
+        }
+        self.put_record(key, value, Some(lease))?;
+        self.written += 1;
+        Ok(())
+    }
+
+    fn put_record(&mut self, key: &[u8], value: &[u8], lease: Option<u64>) -> io::Result<()> {
+        let field = |name: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
+            Ok(text) => (name.to_owned(), json!(text)),
+            Err(_) => (format!("{name}_base64"), json!(STANDARD.encode(bytes))),
+        };
+        let mut line: Map<String, Value> = [field("key", key), field("value", value)].into_iter().collect();
+        line.extend(lease.map(|lease| ("lease".to_owned(), json!(lease))));
+        serde_json::to_writer(&mut self.out, &line)?;
+        writeln!(self.out)
     }
 
     /// Writes a CSV row. If either cell needs base64, both get it: every release applies `encoding` to key and value.

@@ -72,7 +72,8 @@ fn records_are_read_in_every_common_spelling() {
         &["a={\"b\": 1}", "2=true"],
         "",
     );
-    assert_reads("-", r#"{"key":"a","value":"1","lease":7}"#, &["a=1"], "will not expire");
+    let leased = parse("-", r#"{"key":"a","value":"1","lease":7}"#).unwrap();
+    assert_eq!((leased.pairs.len(), leased.leased.len()), (0, 1));
     assert_rejects("-", r#"{"key":"a","value":"1","value":"2"}"#, "value is given twice");
     assert_rejects("-", r#"{"revision":1,"count":1,"items":[{"key":"a"}]}"#, "value is missing");
 }

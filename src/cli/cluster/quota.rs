@@ -76,7 +76,11 @@ impl QuotaCommand {
 
 /// The key prefix; `None` for the whole store.
 fn prefix_of(argument: Option<OsString>) -> Result<Option<Key>, Failure> {
-    argument.filter(|prefix| !prefix.is_empty()).map(key).transpose()
+    // An unset variable must not change the quota of the whole store.
+    if argument.as_ref().is_some_and(|prefix| prefix.is_empty()) {
+        return Err(Failure::usage("the prefix is empty; for the quota of the whole store, leave it out"));
+    }
+    argument.map(key).transpose()
 }
 
 fn subject(quota: &QuotaInfo) -> String {

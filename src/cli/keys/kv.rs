@@ -142,22 +142,27 @@ pub(in crate::cli) struct Del {
     /// code is 3
     #[arg(long)]
     offsite: bool,
-    /// Do not ask for confirmation when an empty prefix would delete every key
+    /// Allow an empty --prefix, which deletes every key, or an empty --start. Without it, the command asks at a
+    /// terminal, and refuses in a script
     #[arg(long)]
     yes: bool,
 }
 
-/// Asks for confirmation before deleting every key, which an unset variable in `--prefix "$NAME"` would do. Without a
-/// terminal, the delete proceeds.
-async fn confirm_deleting_all(client: &Client) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(());
-    }
+/// Asks before deleting a range that has no lower bound, which an unset variable in `--prefix "$NAME"` gives. Without a
+/// terminal, it refuses.
+async fn confirm_unbounded(client: &Client, range: &KeyRange) -> Result<(), Failure> {
     let options = ListOptions { page_records: Some(1), keys_only: true, ..ListOptions::default() };
-    match client.list_page(&KeyRange::all(), None, options).await?.value.count {
-        0 => Ok(()),
-        count => ask(&format!("An empty prefix matches every key: this deletes all {count} keys of the store.")).await,
+    let count = client.list_page(range, None, options).await?.value.count;
+    let effect = match range.end() {
+        None => format!("empty prefix matches every key: this deletes all {count} keys of the store"),
+        Some(end) => {
+            format!("empty --start is the first key: this deletes all {count} keys before '{}'", readable(end))
+        }
+    };
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(Failure::usage(format!("an {effect}; nothing was deleted. To delete them, give --yes")));
     }
+    if count == 0 { Ok(()) } else { ask(&format!("An {effect}.")).await }
 }
 
 impl Del {
@@ -177,8 +182,8 @@ impl Del {
             }
             None => {
                 let range = range(self.prefix, self.start, self.end)?;
-                if range == KeyRange::all() && !self.yes {
-                    confirm_deleting_all(&client).await?;
+                if range.start().is_empty() && !self.yes {
+                    confirm_unbounded(&client, &range).await?;
                 }
                 client.delete_range(&range, options).await?.value
             }

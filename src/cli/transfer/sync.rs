@@ -4,6 +4,7 @@
 
 mod copy_users;
 mod switch;
+mod whole_store;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -71,6 +72,9 @@ pub(in crate::cli) struct Add {
     /// that writes the same keys
     #[arg(long)]
     overwrite: bool,
+    /// With --overwrite: allow an empty prefix, which replaces every key of this cluster
+    #[arg(long, requires = "overwrite", conflicts_with = "to")]
+    all_keys: bool,
     /// Also copy the source's users, roles and tokens, and keep them current; see 'quorate sync copy-users --help'
     #[arg(long, conflicts_with = "to")]
     copy_users: bool,
@@ -323,6 +327,9 @@ impl Add {
             ..self.what.declaration(&self.from)
         };
         let client = global.client()?;
+        if self.overwrite && !self.all_keys {
+            whole_store::check_overwrite(&client, &declaration).await?;
+        }
         let sync = client.declare_sync(&self.name, &declaration, self.overwrite, false, self.copy_users).await?.value;
         print(global, &sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
     }

@@ -61,6 +61,13 @@ impl fmt::Debug for SnapshotDownload {
 }
 
 impl SnapshotDownload {
+    /// Why the snapshot may lack acknowledged writes, if it may.
+    pub(crate) fn staleness(&self) -> Option<String> {
+        let revision = self.revision;
+        (self.may_be_stale == Some(true))
+            .then(|| format!("the snapshot may be stale: no quorum confirmed that revision {revision} is the newest"))
+    }
+
     /// The next bytes; `None` at the end, after the digest was verified.
     ///
     /// # Errors
@@ -142,29 +149,41 @@ impl Client {
     }
 
     /// Downloads a current snapshot into a file with mode 0600, replacing an existing file. An interrupted download is
-    /// restarted a few times. Without a quorum the snapshot may be stale, which
-    /// [`Self::save_snapshot_with_staleness`] reports.
+    /// restarted a few times.
+    ///
+    /// # Errors
+    /// [`Error`]; [`Error::Unavailable`] if no quorum confirms that the snapshot is current. Whatever the error is, a
+    /// file that was there is untouched.
+    pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, Error> {
+        let require_current = |download: &SnapshotDownload| match download.staleness() {
+            Some(last) => Err(Error::Unavailable { attempts: 1, last, problem: None }),
+            None => Ok(()),
+        };
+        Ok(self.save_snapshot_if(path, require_current).await?.0)
+    }
+
+    /// Like [`Self::save_snapshot`], but also saves a snapshot that may be stale, and returns
+    /// [`SnapshotDownload::may_be_stale`].
     ///
     /// # Errors
     /// [`Error`]; whatever it is, a file that was there is untouched.
-    pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, Error> {
-        Ok(self.save_snapshot_with_staleness(path).await?.0)
+    pub async fn save_snapshot_with_staleness(&self, path: &Path) -> Result<(SavedSnapshot, Option<bool>), Error> {
+        self.save_snapshot_if(path, |_| Ok(())).await
     }
 
-    /// Like [`Self::save_snapshot`], and also returns [`SnapshotDownload::may_be_stale`].
-    ///
-    /// # Errors
-    /// As [`Self::save_snapshot`].
-    pub async fn save_snapshot_with_staleness(&self, path: &Path) -> Result<(SavedSnapshot, Option<bool>), Error> {
+    /// Saves a snapshot that passes `check`. Each attempt is checked, because it may reach another node.
+    pub(crate) async fn save_snapshot_if<E: From<Error>>(
+        &self,
+        path: &Path,
+        check: impl Fn(&SnapshotDownload) -> Result<(), E>,
+    ) -> Result<(SavedSnapshot, Option<bool>), E> {
         let part = partial_path(path);
-        let saved = self.download(&part).await;
-        let saved = match saved {
-            Ok(saved) => match replace(&part, path).await {
-                Ok(()) => Ok(saved),
-                Err(error) => Err(local_error(path, error)),
-            },
-            Err(error) => Err(error),
+        let saved = async {
+            let saved = self.download(&part, check).await?;
+            replace(&part, path).await.map_err(|error| local_error(path, error))?;
+            Ok(saved)
         };
+        let saved = saved.await;
         if saved.is_err() {
             // Best-effort cleanup: report the original error.
             let _ = tokio::fs::remove_file(&part).await;
@@ -172,17 +191,22 @@ impl Client {
         saved
     }
 
-    async fn download(&self, part: &Path) -> Result<(SavedSnapshot, Option<bool>), Error> {
+    async fn download<E: From<Error>>(
+        &self,
+        part: &Path,
+        check: impl Fn(&SnapshotDownload) -> Result<(), E>,
+    ) -> Result<(SavedSnapshot, Option<bool>), E> {
         let mut downloads = 0;
         loop {
             downloads += 1;
             let mut file = create_private(part).await.map_err(|error| local_error(part, error))?;
             // No retry here: `snapshot` has already retried until its deadline.
             let download = self.snapshot().await?;
+            check(&download)?;
             let may_be_stale = download.may_be_stale;
             match write_download(&mut file, part, download).await {
                 Err(Error::Unavailable { .. }) if downloads < DOWNLOADS_MAX => {}
-                result => return result.map(|saved| (saved, may_be_stale)),
+                result => return Ok((result?, may_be_stale)),
             }
         }
     }

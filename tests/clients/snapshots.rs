@@ -64,6 +64,17 @@ async fn a_failed_download_keeps_the_existing_file() {
 }
 
 #[apply(current_thread_test!)]
+async fn a_snapshot_that_may_be_stale_is_saved_only_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("a.snapshot");
+    let headers = [headers(CONTENT), vec![("quorate-snapshot-may-be-stale".to_owned(), "true".to_owned())]].concat();
+    let server = Server::script([Reaction::Answer { status: 200, headers, body: CONTENT.into() }]);
+    let error = client(&server).save_snapshot(&path).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }) && !path.exists(), "{error}");
+    assert_eq!(client(&server).save_snapshot_with_staleness(&path).await.unwrap().1, Some(true));
+}
+
+#[apply(current_thread_test!)]
 async fn a_snapshot_without_a_digest_is_not_trusted() {
     let mut headers = headers(CONTENT);
     headers.pop();

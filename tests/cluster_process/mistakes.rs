@@ -76,7 +76,10 @@ async fn a_sole_voter_without_its_log_files_rejects_writes_and_can_still_be_save
     shell(cluster.dir.path(), "mv n1/log moved");
     await_alarm_output(node, &["log_missing", "snapshot save"]).await;
     assert_eq!(put(node, "b", "60s").await, 503);
-    shell(cluster.dir.path(), &format!("\"$Q\" snapshot save saved --endpoint {}; mv moved n1/log", node.url("")));
+    shell(
+        cluster.dir.path(),
+        &format!("\"$Q\" snapshot save saved --allow-stale --endpoint {}; mv moved n1/log", node.url("")),
+    );
     await_no_alarms(node).await;
     assert_eq!(put(node, "b", "60s").await, 201);
 

@@ -220,7 +220,7 @@ async fn a_leftover_replaces_neither_blocks_a_join_after_a_recovery_nor_evicts_a
 #[cfg(target_os = "linux")]
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_newest_with_a_warning() {
+async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_newest_on_request() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     links.isolate(0, 3);
     run(&cluster.nodes[1], "put late yes").await;
@@ -234,7 +234,7 @@ async fn a_saved_snapshot_is_current_if_any_endpoint_has_a_quorum_and_else_the_n
     assert_eq!(strict.send().await.unwrap().status(), 503);
 
     cluster.nodes[2].kill();
-    let (stale, warnings) = with_warnings(&cluster, &line);
+    let (stale, warnings) = with_warnings(&cluster, &format!("{line} --allow-stale"));
     assert_eq!((&stale["revision"], &stale["may_be_stale"]), (&current["revision"], &json!(true)));
     assert!(warnings.contains("may be stale"), "{warnings}");
 }

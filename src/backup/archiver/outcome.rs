@@ -264,12 +264,32 @@ impl<S: LogSource> Worker<'_, S> {
     /// without which the later log can't be restored.
     async fn append(&mut self, stored: &UploadedObject, drops: Vec<String>) -> Result<(), ArchiveError> {
         stored.check()?;
+        self.append_manifest(vec![stored.object.clone()], drops).await
+    }
+
+    async fn append_manifest(&mut self, adds: Vec<Object>, drops: Vec<String>) -> Result<(), ArchiveError> {
         let repository = &self.context.repository;
         let author = &self.context.author;
-        let adds = vec![stored.object.clone()];
-        let required: Vec<String> = self.full_name.iter().chain([&stored.object.name]).cloned().collect();
+        let required: Vec<String> =
+            self.full_name.iter().chain(adds.iter().map(|added| &added.name)).cloned().collect();
         self.chain.is_encrypted_at_rest = self.context.source.is_encrypted_at_rest();
+        self.chain.keep = self.context.settings.care.keep.as_ref().map(Into::into);
         Ok(self.chain.append_beside(repository, author, adds, drops, &required).await?)
+    }
+
+    /// Records a changed retention at once. Until the next upload, `backup prune` would apply the old one.
+    pub(super) async fn record_retention(&mut self) -> Result<(), ArchiveError> {
+        let keep = self.context.settings.care.keep.as_ref().map(Into::into);
+        for _ in 0..APPEND_TRIES {
+            if self.full.is_none() || self.chain.keep == keep {
+                return Ok(());
+            }
+            match self.append_manifest(Vec::new(), Vec::new()).await {
+                Err(ArchiveError::Chain(CatalogueError::Overtaken)) => self.overtaken().await?,
+                appended => return appended,
+            }
+        }
+        Err(ArchiveError::Chain(CatalogueError::Overtaken))
     }
 
     async fn overtaken(&mut self) -> Result<(), ArchiveError> {

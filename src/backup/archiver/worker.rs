@@ -156,6 +156,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
     /// Archives until something fails.
     pub(super) async fn run(mut self) -> Result<!, ArchiveError> {
         self.check_protection()?;
+        self.record_retention().await?;
         let mut polls = tokio::time::interval(POLL_INTERVAL.min(self.context.settings.flush_interval));
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

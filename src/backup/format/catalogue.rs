@@ -25,7 +25,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 pub(crate) use self::gap::ChainGap;
 use self::listing::stored;
 use super::layout::{self, Kind, Layout};
-use super::manifest::{FORMAT_VERSION, Manifest, ManifestError, Object, Sha};
+use super::manifest::{FORMAT_VERSION, Manifest, ManifestError, ManifestRetention, Object, Sha};
 use super::marker;
 use crate::backup::store::repository::{Repository, StoreError};
 use crate::clock;
@@ -68,6 +68,8 @@ pub struct Catalogue {
     begin: u64,
     /// [`Manifest::encrypted_at_rest`] of the newest manifest, and of the next one that is appended.
     pub(crate) is_encrypted_at_rest: bool,
+    /// [`Manifest::keep`], in the same way.
+    pub(crate) keep: Option<ManifestRetention>,
 }
 
 /// Why the chain can't be read or continued.
@@ -154,7 +156,15 @@ impl Catalogue {
     /// The catalogue of a cluster that has archived nothing.
     #[must_use]
     pub fn empty(cluster: ClusterId) -> Self {
-        Self { cluster, head: None, objects: BTreeMap::new(), began: None, begin: 0, is_encrypted_at_rest: false }
+        Self {
+            cluster,
+            head: None,
+            objects: BTreeMap::new(),
+            began: None,
+            begin: 0,
+            is_encrypted_at_rest: false,
+            keep: None,
+        }
     }
 
     /// A catalogue of these objects, without a manifest chain.
@@ -425,6 +435,7 @@ impl Catalogue {
             written_at: clock::wall().get(),
             written_by: author.to_owned(),
             encrypted_at_rest: self.is_encrypted_at_rest,
+            keep: self.keep,
             began: began.map(WallTime::get),
             adds,
             drops,
@@ -466,6 +477,7 @@ impl Catalogue {
         }
         self.began = manifest.began.map(WallTime::new).or(self.began);
         self.is_encrypted_at_rest = manifest.encrypted_at_rest;
+        self.keep = manifest.keep;
         self.head = Some(Head { seq, sha256, written_at: manifest.written_at });
         Ok(())
     }

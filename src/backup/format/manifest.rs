@@ -121,6 +121,23 @@ pub struct Object {
     pub times: Option<(u64, u64)>,
 }
 
+/// A target's retention policy, in the JSON form that manifests use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestRetention {
+    /// The point-in-time recovery window.
+    pub window_ms: u64,
+    /// The number of hourly snapshots.
+    pub hourly: u32,
+    /// The number of daily snapshots.
+    pub daily: u32,
+    /// The number of weekly snapshots.
+    pub weekly: u32,
+    /// The number of monthly snapshots.
+    pub monthly: u32,
+    /// The store's object lock period.
+    pub object_lock_ms: u64,
+}
+
 /// One manifest of the chain: the objects that it adds to the archive and drops from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -140,6 +157,9 @@ pub struct Manifest {
     /// Whether the node that last archived encrypts its data directory, so that a restore does not omit that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted_at_rest: bool,
+    /// The retention of the node that last archived, so that `backup prune` applies the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<ManifestRetention>,
     /// When the archive's first object was stored, by the store's clock, in milliseconds since the epoch. Older
     /// unlisted objects do not belong to this archive. Set in the first manifest and in those with a `base`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -249,6 +269,7 @@ mod tests {
             written_at: 1_700_000_000_000,
             written_by: "n1".into(),
             encrypted_at_rest: false,
+            keep: None,
             began: None,
             adds: vec![object("a")],
             drops: vec!["b".into()],

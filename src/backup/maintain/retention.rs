@@ -14,7 +14,7 @@ use std::time::Duration;
 use chrono::{DateTime, Datelike as _, Timelike as _, Utc};
 
 use crate::backup::format::catalogue::Catalogue;
-use crate::backup::format::manifest::Object;
+use crate::backup::format::manifest::{ManifestRetention, Object};
 use crate::types::WallTime;
 
 const DAY: Duration = Duration::from_hours(24);
@@ -40,6 +40,22 @@ impl Default for RetentionPolicy {
     /// Any point of 7 days; 24 hourly, 7 daily, 4 weekly and 12 monthly snapshots; no lock.
     fn default() -> Self {
         Self { window: 7 * DAY, hourly: 24, daily: 7, weekly: 4, monthly: 12, object_lock: Duration::ZERO }
+    }
+}
+
+impl From<&RetentionPolicy> for ManifestRetention {
+    fn from(keep: &RetentionPolicy) -> Self {
+        let RetentionPolicy { window, hourly, daily, weekly, monthly, object_lock } = *keep;
+        let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        Self { window_ms: millis(window), hourly, daily, weekly, monthly, object_lock_ms: millis(object_lock) }
+    }
+}
+
+impl From<ManifestRetention> for RetentionPolicy {
+    fn from(keep: ManifestRetention) -> Self {
+        let ManifestRetention { window_ms, hourly, daily, weekly, monthly, object_lock_ms } = keep;
+        let window = Duration::from_millis(window_ms);
+        Self { window, hourly, daily, weekly, monthly, object_lock: Duration::from_millis(object_lock_ms) }
     }
 }
 

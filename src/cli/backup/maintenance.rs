@@ -7,14 +7,16 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::location::{self, Location};
+use super::location::Location;
+use super::retention::RetentionArgs;
 use crate::backup::address::normal;
+use crate::backup::catalogue::Catalogue;
 use crate::backup::copy::{self, CopyError, CopySummary, ReencryptOptions};
 use crate::backup::layout::cluster_name;
 use crate::backup::probe::ProbeError;
 use crate::backup::prune::{self, PruneError, PruneOptions, PruneSummary};
 use crate::backup::repository::Repository;
-use crate::backup::retention::{Reason, RetentionPolicy};
+use crate::backup::retention::Reason;
 use crate::backup::seal::Recipients;
 use crate::backup::transfer::StoreDataError;
 use crate::backup::trim::TrimError;
@@ -28,13 +30,16 @@ use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::clock;
 use crate::config::{Span, secret_file};
 use crate::recovery::files::scratch::scratch;
-use crate::recovery::{Error, catalogue_failure, catalogues, fetch_failure, marker_failure, store_failure};
+use crate::recovery::{Error, catalogue_failure, fetch_failure, marker_failure, store_failure};
 
 /// The values of the author field in the manifests and reports that these commands write.
 const PRUNER: &str = "quorate backup prune";
 const COPIER: &str = "quorate backup copy";
 
 /// Apply a retention policy to an archive
+///
+/// The policy is the target's [backup.keep], which the archive records. A flag that keeps less needs --force. If the
+/// archive records no policy and no flag gives one, every restore point is kept.
 ///
 /// Expired objects are first dropped from the manifests. A later run deletes them after the grace period, together with
 /// orphaned objects. The latest restorable state is always kept, and so is anything younger than --object-lock. The
@@ -43,29 +48,13 @@ const COPIER: &str = "quorate backup copy";
 /// Nodes with that permission prune by themselves if the target has a [backup.keep] table. They remove superseded
 /// manifests even without one.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate backup prune s3://bucket/prefix --window 14d --dry-run")]
+#[command(after_help = "Example:\n  quorate backup prune s3://bucket/prefix --dry-run")]
 pub(in crate::cli) struct Prune {
-    /// Repository URL: s3://, az://, gs:// or file:///
-    #[arg(value_name = "URL")]
+    /// Repository URL, or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
     repository: String,
-    /// Point-in-time recovery window: keep every point that is at most this old
-    #[arg(long, value_name = "DURATION", default_value = "7d")]
-    window: Span,
-    /// Number of hourly full backups to keep
-    #[arg(long, value_name = "COUNT", default_value_t = 24)]
-    hourly: u32,
-    /// Number of daily full backups to keep (days in UTC)
-    #[arg(long, value_name = "COUNT", default_value_t = 7)]
-    daily: u32,
-    /// Number of weekly full backups to keep
-    #[arg(long, value_name = "COUNT", default_value_t = 4)]
-    weekly: u32,
-    /// Number of monthly full backups to keep
-    #[arg(long, value_name = "COUNT", default_value_t = 12)]
-    monthly: u32,
-    /// Object lock period of the store; younger objects are not removed
-    #[arg(long, value_name = "DURATION", default_value = "0s")]
-    object_lock: Span,
+    #[command(flatten)]
+    retention: RetentionArgs,
     /// Delay before expired and orphaned objects are deleted: at least 1h, and longer than the slowest upload of a full
     /// backup
     #[arg(long, value_name = "DURATION", default_value_t = Span(prune::GRACE))]
@@ -85,27 +74,16 @@ pub(in crate::cli) struct Prune {
 
 impl Prune {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        if location::is_name(&self.repository) {
-            return Err(Failure::usage(format!(
-                "'{}' is not a URL. prune takes no target name, because it applies its own flags instead of the \
-                 target's [backup.keep]; 'quorate backup status' shows the URL",
-                self.repository
-            )));
+        if self.grace.0 < prune::NAME_WITHIN {
+            return Err(Failure::usage(PruneError::Grace(self.grace.0).to_string()));
         }
-        let repository = self.store.open(&self.repository)?;
-        let cluster = catalogues::select(&repository, self.cluster.id()).await?;
-        let keep = RetentionPolicy {
-            window: self.window.0,
-            hourly: self.hourly,
-            daily: self.daily,
-            weekly: self.weekly,
-            monthly: self.monthly,
-            object_lock: self.object_lock.0,
-        };
+        let location = Location::resolve(global, &self.repository, &self.store).await?;
+        let repository = location.open()?;
+        let cluster = location.cluster(&repository, &self.cluster).await?;
+        let catalogue = Catalogue::read(&repository, cluster).await;
+        let recorded = catalogue.map_err(|error| catalogue_failure(&repository, "", &error))?.keep;
+        let keep = self.retention.policy(recorded.map(Into::into))?;
         let how = PruneOptions { keep: &keep, grace: self.grace.0, by: PRUNER, lost: self.lost, dry_run: self.dry_run };
-        if how.grace < prune::NAME_WITHIN {
-            return Err(prune_failure(&repository, &PruneError::Grace(how.grace)).into());
-        }
         let now = match self.dry_run {
             true => clock::wall(),
             false => {

@@ -9,6 +9,7 @@ mod init;
 mod keys;
 mod location;
 mod maintenance;
+mod retention;
 mod show;
 mod status;
 mod targets;

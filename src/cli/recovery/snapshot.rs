@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::snapshot_file::{failure, warn_if_stale};
+use super::snapshot_file::{DownloadArgs, failure};
 use crate::cli::Failure;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
@@ -29,17 +29,19 @@ pub(in crate::cli) enum SnapshotCommand {
 
 /// Save a snapshot of the current state to a file
 ///
-/// The file gets its name only after it is complete and its digest is checked. An existing file is replaced. A snapshot
-/// on standard output is complete only if the exit code is 0.
+/// The file gets its name only after it is complete and its digest is checked. An existing file is replaced, unless it
+/// holds a higher revision. A snapshot on standard output is complete only if the exit code is 0.
 ///
-/// The first endpoint that has a quorum is used. If there is none, the command saves the highest revision that it can
-/// reach, and warns that the snapshot may be stale. With authentication, a member without a quorum refuses.
+/// The first endpoint that has a quorum is used. If there is none, nothing is saved without --allow-stale. With
+/// authentication, a member without a quorum refuses in any case.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate snapshot save backup.snapshot\n  \
                         set -o pipefail; quorate snapshot save - | gzip > backup.snapshot.gz")]
 pub(in crate::cli) struct Save {
     /// The file; '-' is standard output
     file: PathBuf,
+    #[command(flatten)]
+    download: DownloadArgs,
 }
 
 /// Show a snapshot file's metadata, without reading all of it
@@ -66,10 +68,11 @@ impl SnapshotCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let fields = match self {
             Self::ToEtcd(command) => return interruptible(command.run(global)).await,
-            Self::Save(Save { file }) if file.as_os_str() == "-" => return pipe(global).await,
-            Self::Save(Save { file }) => {
-                let (saved, may_be_stale) = global.client()?.save_snapshot_with_staleness(&file).await?;
-                warn_if_stale(may_be_stale, saved.revision);
+            Self::Save(Save { file, download }) if file.as_os_str() == "-" => return pipe(global, download).await,
+            Self::Save(Save { file, download }) => {
+                let client = global.client()?;
+                let saved = client.save_snapshot_if(&file, |snapshot| download.check(snapshot, Some(&file)));
+                let (saved, may_be_stale) = saved.await?;
                 vec![
                     ("file", json!(file.display().to_string())),
                     ("revision", json!(saved.revision.get())),
@@ -113,12 +116,12 @@ impl SnapshotCommand {
 }
 
 /// Streams a snapshot to standard output.
-async fn pipe(global: &Global) -> Result<(), Failure> {
+async fn pipe(global: &Global, options: DownloadArgs) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
         return Err(Failure::usage("refusing to write a snapshot to a terminal; give a file name, or use a pipe"));
     }
     let mut download = global.client()?.snapshot().await?;
-    warn_if_stale(download.may_be_stale, download.revision);
+    options.check(&download, None)?;
     let mut out = global.out();
     while let Some(chunk) = download.chunk().await? {
         out.raw(&chunk)?;

@@ -13,13 +13,14 @@ use crate::backup::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;
-use crate::cli::recovery::snapshot_file::{failure, warn_if_stale};
+use crate::cli::recovery::snapshot_file::{DownloadArgs, failure};
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;
 use crate::cli::support::progress::Console;
 use crate::cli::support::prompt::ask;
 use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs, with_configured_store};
+use crate::client::SnapshotDownload;
 use crate::encryption::DataFile;
 use crate::etcd::{Measurement, NativeSnapshot, SnapshotStream, differences};
 use crate::recovery::files::scratch::scratch;
@@ -37,7 +38,8 @@ use crate::{clock, node};
 /// etcd 3.5 to 3.7 serve it with the same keys, revisions, leases, users and roles. If etcd can't hold something, the
 /// command lists that first, and asks for confirmation. 'quorate restore' gets everything back from the same file.
 ///
-/// The file is not encrypted. It gets its name only after it is complete, and replaces an existing file.
+/// The file is not encrypted. It gets its name only after it is complete, and replaces an existing file. A snapshot
+/// of the running cluster is checked as by 'snapshot save'.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate snapshot to-etcd --check\n  quorate snapshot to-etcd etcd.db\n  \
     quorate snapshot to-etcd etcd.db --from s3://bucket/prefix --identity key.txt \\\n    \
@@ -58,6 +60,8 @@ pub(in crate::cli) struct ToEtcd {
     /// Directory for temporary files of up to three times the data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
+    #[command(flatten)]
+    download: DownloadArgs,
     #[command(flatten)]
     point: PointArgs,
     #[command(flatten)]
@@ -102,7 +106,11 @@ impl ToEtcd {
                 return Err(Failure::usage("--to-revision, --to-time and --to-index need a repository as --from"));
             }
             Some(file) => self.encryption.options().unlock_existing(Path::new(file)).map(|()| file.into())?,
-            None => download(global, folder).await?,
+            None => {
+                let download = global.client()?.snapshot().await?;
+                self.download.check(&download, self.file.as_deref().filter(|_| !self.check))?;
+                store(download, folder).await?
+            }
         };
         let readable = ReadableSnapshot::open(&file, Some(&folder.to_owned()), &Console).await?;
         let cluster = snapshot::inspect(&readable.path).map_err(|error| failure(&file, &error))?.cluster_id;
@@ -131,10 +139,8 @@ impl ToEtcd {
     }
 }
 
-async fn download(global: &Global, folder: &Path) -> Result<PathBuf, Failure> {
-    let mut download = global.client()?.snapshot().await?;
+async fn store(mut download: SnapshotDownload, folder: &Path) -> Result<PathBuf, Failure> {
     let path = folder.join("download");
-    warn_if_stale(download.may_be_stale, download.revision);
     let file = DataFile::create(&path).map_err(scratch_failure)?;
     let mut file = BufWriter::with_capacity(snapshot::BLOCK_TARGET_BYTES, file);
     while let Some(chunk) = download.chunk().await? {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::declared::{IdleReason, IdleTarget};
 use super::messages::ArchivingFailure;
-use super::plaintext::{ADVICE, Verdict};
 use super::target::BackupTarget;
+use super::verdict::{ADVICE, Verdict};
 use crate::backup::archiver::{ArchiveError, ArchiveLoss, ArchiverFailure, ArchiverStatus, BrokenCause, Gap};
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;

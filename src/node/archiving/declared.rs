@@ -16,9 +16,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::plaintext::{self, ADVICE, MemberSettings, Refusal, Verdict};
+use super::plaintext::{self, MemberSettings};
 use super::status_exchange;
 use super::target::{self, BackupTarget};
+use super::verdict::{ADVICE, Refusal, Verdict};
 use super::{Archiving, BackupError, BackupTargetStatus};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;

@@ -25,6 +25,7 @@ mod source;
 mod status_exchange;
 mod target;
 mod thread;
+mod verdict;
 mod window_requests;
 mod windows;
 
@@ -49,7 +50,6 @@ pub use self::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, V
 use self::messages::{PeerStatus, PeerTargetStatus, Request, Response};
 use self::metrics::{ArchiveCollector, Exposure};
 pub use self::offsite::OffsiteRule;
-use self::plaintext::MemberSettings;
 use self::selection::{Candidate, LogNeed};
 pub(super) use self::source::DataProfile;
 use self::source::RaftSource;
@@ -97,7 +97,7 @@ impl ArchiveConfig {
                 "[[backup]] {} has no recipients, so this encrypted node begins no archive there, and only continues a \
                  plaintext one; {}",
                 target.name,
-                plaintext::ADVICE
+                verdict::ADVICE
             )
         })
     }
@@ -350,37 +350,6 @@ impl Archiving {
         PeerStatus { leads: self.0.peers.raft.leads(), applied, wanted, targets, alarms }
     }
 
-    /// Decides for each target that is plaintext by omission whether this node may write to it.
-    fn update_verdicts(&self) {
-        for target in self.list().iter().filter(|target| target.settings.is_plaintext_by_omission()) {
-            let members = self.member_settings(target);
-            target.set_verdict(plaintext::decide(target.handle.protection(), self.0.data.is_encrypted, members));
-        }
-    }
-
-    /// The last status of a member that is down counts too, because it still has its settings.
-    fn member_settings(&self, target: &BackupTarget) -> MemberSettings {
-        let me = self.0.peers.raft.id();
-        let roster = self.0.peers.raft.roster();
-        let received = self.0.received.lock();
-        let voters = || roster.members.keys().filter(|id| roster.voters.contains(id));
-        let known = voters().filter(|id| **id == me || received.contains_key(id)).count();
-        let mut members =
-            MemberSettings { is_representative: known > 0 && 2 * known >= voters().count(), ..<_>::default() };
-        for status in roster.members.keys().filter_map(|id| received.get(id)) {
-            match status.reported.targets.iter().find(|peer| target.matches(peer)) {
-                Some(peer) if peer.encrypted => {
-                    members.encrypting += 1;
-                    members.can_encrypt |=
-                        status.at.elapsed() < PEER_TIMEOUT && selection::is_eligible(peer, target.open_for());
-                }
-                Some(_) => members.not_encrypting += 1,
-                None => {}
-            }
-        }
-        members
-    }
-
     /// When this node last knew of a leader. Each status exchange updates it.
     fn had_leader_at(&self) -> Option<Instant> {
         let Peers { raft, timers, .. } = &self.0.peers;
@@ -506,17 +475,6 @@ impl Archiving {
             received.at.elapsed() < PEER_TIMEOUT && received.reported.targets.iter().any(other)
         });
         elsewhere.filter_map(|(id, _)| members.get(id).map(|member| member.name.clone())).collect()
-    }
-
-    /// The names of the peers that do not stay out of an archive that this node encrypts. They have `plaintext = true`,
-    /// or run a version without that rule.
-    fn plaintext_peers(&self, target: &BackupTarget) -> Vec<String> {
-        if target.settings.recipients.is_empty() {
-            return Vec::new();
-        }
-        let peers = self.peer_statuses(&target.settings.name, target.url_hash);
-        let plaintext = peers.iter().filter(|(.., peer)| peer.healthy && !peer.encrypted);
-        plaintext.filter_map(|(id, ..)| Some(self.0.peers.raft.roster().members.get(id)?.name.clone())).collect()
     }
 
     /// The recovery point objective: the shortest period such that all older writes are known to be archived.

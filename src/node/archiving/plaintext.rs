@@ -4,40 +4,10 @@
 //! is encrypted itself, it continues a plaintext archive but begins none. A node that stays out reports itself as
 //! unhealthy, so members of every version choose another one.
 
+use super::target::BackupTarget;
+use super::verdict::{Refusal, Verdict};
+use super::{Archiving, PEER_TIMEOUT, selection};
 use crate::backup::protection::Protection;
-
-/// Whether this node may write to a target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// The archive or the other members' settings are not known yet.
-    Undecided,
-    Allowed,
-    /// This node is encrypted, and continues an existing plaintext archive.
-    Tolerated,
-    Refused(Refusal),
-}
-
-impl Verdict {
-    pub(super) const fn allows_writes(self) -> bool {
-        matches!(self, Self::Allowed | Self::Tolerated)
-    }
-}
-
-/// Why plaintext is not written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("the archive is encrypted, but the target has no recipients on this node")]
-    ArchiveIsEncrypted,
-    #[error("the target has recipients on other members, but none on this node")]
-    PeersEncrypt,
-    #[error("this node is encrypted, but the target has no recipients")]
-    NodeIsEncrypted,
-    #[error("the change would remove all recipients of the target")]
-    RecipientsRemoved,
-}
-
-/// The two ways out of a [`Refusal`].
-pub(super) const ADVICE: &str = "set the target's recipients, or ask for a plaintext archive with plaintext=true";
 
 /// The members' settings for one target, from their last statuses.
 #[derive(Debug, Clone, Copy, Default)]
@@ -64,6 +34,50 @@ pub(super) fn decide(archive: Option<Protection>, is_node_encrypted: bool, membe
         Some(Protection::NoArchive) if is_node_encrypted => Verdict::Refused(Refusal::NodeIsEncrypted),
         Some(Protection::NoArchive) if !members.is_representative => Verdict::Undecided,
         Some(Protection::Plaintext | Protection::NoArchive) => Verdict::Allowed,
+    }
+}
+
+impl Archiving {
+    /// Decides for each target that is plaintext by omission whether this node may write to it.
+    pub(super) fn update_verdicts(&self) {
+        for target in self.list().iter().filter(|target| target.settings.is_plaintext_by_omission()) {
+            let members = self.member_settings(target);
+            target.set_verdict(decide(target.handle.protection(), self.0.data.is_encrypted, members));
+        }
+    }
+
+    /// The last status of a member that is down counts too, because it still has its settings.
+    fn member_settings(&self, target: &BackupTarget) -> MemberSettings {
+        let me = self.0.peers.raft.id();
+        let roster = self.0.peers.raft.roster();
+        let received = self.0.received.lock();
+        let voters = || roster.members.keys().filter(|id| roster.voters.contains(id));
+        let known = voters().filter(|id| **id == me || received.contains_key(id)).count();
+        let mut members =
+            MemberSettings { is_representative: known > 0 && 2 * known >= voters().count(), ..<_>::default() };
+        for status in roster.members.keys().filter_map(|id| received.get(id)) {
+            match status.reported.targets.iter().find(|peer| target.matches(peer)) {
+                Some(peer) if peer.encrypted => {
+                    members.encrypting += 1;
+                    members.can_encrypt |=
+                        status.at.elapsed() < PEER_TIMEOUT && selection::is_eligible(peer, target.open_for());
+                }
+                Some(_) => members.not_encrypting += 1,
+                None => {}
+            }
+        }
+        members
+    }
+
+    /// The names of the peers that do not stay out of an archive that this node encrypts. They have `plaintext = true`,
+    /// or run a version without that rule.
+    pub(super) fn plaintext_peers(&self, target: &BackupTarget) -> Vec<String> {
+        if target.settings.recipients.is_empty() {
+            return Vec::new();
+        }
+        let peers = self.peer_statuses(&target.settings.name, target.url_hash);
+        let plaintext = peers.iter().filter(|(.., peer)| peer.healthy && !peer.encrypted);
+        plaintext.filter_map(|(id, ..)| Some(self.0.peers.raft.roster().members.get(id)?.name.clone())).collect()
     }
 }
 

@@ -12,7 +12,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, PeerTargetStatus, VerificationStatus};
-use super::plaintext::{ADVICE, Verdict};
+use super::verdict::{ADVICE, Verdict};
 use super::window_requests::WindowRequests;
 use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};

@@ -223,8 +223,6 @@ pub(crate) mod node {
     pub type Changed = crate::node::ChangeOutcome;
     #[deprecated = "use `FormatLevels`"]
     pub type Levels = crate::node::FormatLevels;
-    #[deprecated = "use `MirrorRetention`"]
-    pub type Held = crate::node::MirrorRetention;
     #[deprecated = "use `PeerLatency`"]
     pub type Neighbour = crate::node::PeerLatency;
     #[deprecated = "use `RecoverOptions`"]

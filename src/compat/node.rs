@@ -1,14 +1,13 @@
 //! The methods of earlier releases in `node`. Each forwards to its replacement.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::audit::AuditLog;
 use crate::clock::Instant;
 use crate::latest_value;
 use crate::node::{
-    AdvertisedLocation, Alarm, FormatLevels, History, LeaseTime, MirrorRetention, Node, NodeConfig, NodeFeatures,
-    PeerLatency, ReadError, SourceStatus, VerifyConfig, WatchSpec, Watcher, WriteError,
+    AdvertisedLocation, Alarm, FormatLevels, LeaseTime, Node, NodeConfig, NodeFeatures, PeerLatency, ReadError,
+    SourceStatus, VerifyConfig, WatchSpec, Watcher, WriteError,
 };
 use crate::state::{Level, Mirror, Mirrors, Quotas};
 use crate::types::{LeaseId, Revision};
@@ -69,12 +68,6 @@ impl Node {
     #[deprecated = "use `check_pinned`"]
     pub fn may_hold(&self, requested: Revision) -> Result<(), ReadError> {
         self.check_pinned(requested)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `start_auto_compaction`"]
-    pub fn keep_history(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {
-        self.start_auto_compaction(history, held, data_dir);
     }
 
     #[doc(hidden)]

@@ -9,7 +9,6 @@ use crate::server::{
     AdvertisedLocation, ApiConfig, AuditConfig, History, JwtKeys, KeySource, MemberConfig, NodeConfig, NodeTls,
     ProbeListener, Server, ServerError, SetupSecret, VerifyConfig,
 };
-use crate::sync;
 use crate::types::{BaseUrl, Name};
 use crate::wire::SyncDeclaration;
 
@@ -114,7 +113,7 @@ impl Server {
     /// all is kept.
     #[deprecated = "set `MemberConfig::history`"]
     pub fn start_auto_compaction(&self, history: History) {
-        self.node().start_auto_compaction(history, sync::held_bytes, self.config.data_dir.clone());
+        self.node().start_auto_compaction(history, self.config.data_dir.clone());
     }
 
     /// Lets the console call the API from the origin of `url`, such as that of a proxy. The member's own client URL is

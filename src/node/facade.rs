@@ -20,7 +20,7 @@ use super::cluster::format_level::FormatLevels;
 use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers};
 use super::cluster::probes::PeerLatency;
 use super::datadir::advertised::AdvertisedLocation;
-use super::kv::compaction::{History, MirrorRetention};
+use super::kv::compaction::History;
 use super::kv::leases::LeaseTime;
 use super::lifecycle::config::NodeConfig;
 use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
@@ -213,8 +213,8 @@ impl Node {
 
     /// Compacts the history regularly while this node is the leader. Call it once, after [`Self::start`]. Without it,
     /// all history is kept.
-    pub fn start_auto_compaction(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {
-        self.0.compactor.spawn_auto_compaction(self.1.clone(), history, held, data_dir);
+    pub fn start_auto_compaction(&self, history: History, data_dir: PathBuf) {
+        self.0.compactor.spawn_auto_compaction(self.1.clone(), history, data_dir);
     }
 }
 

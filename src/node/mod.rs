@@ -71,7 +71,7 @@ pub(crate) use datadir::swap::has_unfinished_swap;
 pub use datadir::unlocking::unlock;
 pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
 pub(crate) use events::log::ClusterEvent;
-pub use kv::compaction::{History, MirrorRetention};
+pub use kv::compaction::History;
 pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::config::{NodeConfig, Origin};
@@ -214,7 +214,7 @@ impl Node {
             )),
             view: ClusterView::new(context.clone()),
             writer: Writer::new(context.clone(), level.clone()),
-            compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
+            compactor: Arc::new(Compactor::new(context.clone(), level.clone(), prober.clone(), compactions)),
             quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
             auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed, options.requires_auth)),
             mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),

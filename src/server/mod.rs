@@ -416,9 +416,8 @@ impl Server {
         if let Some(location) = &self.advertised {
             self.node.advertise(&self.config, location.clone());
         }
-        if let Some(history) = self.history {
-            self.node.start_auto_compaction(history, sync::held_bytes, self.config.data_dir.clone());
-        }
+        // Also without a retention, the task completes the requested compactions that a feed has held.
+        self.node.start_auto_compaction(self.history.unwrap_or(History::All), self.config.data_dir.clone());
         Ok(())
     }
 

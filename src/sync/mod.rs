@@ -43,18 +43,12 @@ use crate::host::tasks::{Task, Tasks};
 use crate::latest_value;
 use crate::node::Node;
 use crate::state::{Mirror, Mirrors};
-use crate::wire::SyncDeclaration;
 
 /// How often leadership is checked while there are syncs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The default directory for the secrets and certificates of syncs, inside the data directory.
 pub(crate) const FILES: &str = host::data_files::SYNC_FILES.name;
-
-/// How many bytes of undelivered history a feed protects from compaction.
-pub(crate) fn held_bytes(mirror: &Mirror) -> Option<u64> {
-    serde_json::from_slice::<SyncDeclaration>(&mirror.declaration).ok()?.hold_bytes
-}
 
 /// A sync that this node runs.
 struct RunningSync {

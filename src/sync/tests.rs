@@ -13,6 +13,7 @@ use crate::state::{Level, Principal, Txn, TxnOp};
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
 use crate::types::{Key, LeaseId, Member};
+use crate::wire::SyncDeclaration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

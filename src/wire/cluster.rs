@@ -144,7 +144,7 @@ pub struct CompactRequest {
 /// The result of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CompactReply {
-    /// The oldest revision that can be read.
+    /// The oldest revision that can be read. It is below the requested one while a feed has undelivered changes.
     pub compacted_revision: u64,
 }
 

@@ -79,7 +79,8 @@ pub struct SyncDeclaration {
     /// Only for a sink: send only new changes, without the existing keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub changes_only: bool,
-    /// Only for a sink: while it is unreachable, hold back compaction for up to this many bytes of changes.
+    /// Only for a sink: keep up to this many bytes of undelivered changes from compaction; by default a tenth of the
+    /// disk. With 0, none are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_bytes: Option<u64>,
     /// Only for a webhook: send up to this many events per request, as a JSON array; by default one request per event.

@@ -164,14 +164,54 @@ async fn changes_arrive_in_order_per_key_despite_failures_and_a_failover() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_feed_that_lags_behind_compaction_sends_a_gap_event_and_a_new_snapshot() {
+async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacted_after_their_delivery() {
+    let mut cluster = support::cluster(3).await;
+    let is_away = std::sync::Arc::new(AtomicBool::new(true));
+    let delivered = std::sync::Arc::new(Mutex::new(Vec::new()));
+    let (away, taken) = (is_away.clone(), delivered.clone());
+    let receiver = Server::start(move |_, request| {
+        if away.load(Ordering::Relaxed) {
+            return answer(500);
+        }
+        taken.lock().unwrap().extend(events(request));
+        answer(200)
+    });
+    let leader = cluster.leader().await;
+    let http = Http::new(&cluster.nodes[(leader + 1) % 3].url);
+    let before = http.put("k/0", "before the feed").await.revision;
+    let declared = json!({ "sink": receiver.url, "data": [{ "from": "k/" }], "changes_only": true });
+    add(&http, "/v1/syncs/hook", declared).await;
+    for value in 0..5 {
+        http.put("k/1", value.to_string()).await;
+    }
+    let newest = http.revision().await;
+    let compact = async |path, revision: u64| {
+        let body = json!({ "revision": revision }).to_string();
+        http.send("POST", path, &[("content-type", "application/json")], body).await
+    };
+    assert_eq!(compact("/v3/kv/compaction", newest).await.status(), 200);
+    let reply: Value = compact("/v1/compact", newest).await.json().await.unwrap();
+    assert_eq!(reply["compacted_revision"], before);
+    assert_eq!(compact("/v1/compact", newest + 1).await.status(), 400);
+
+    cluster.stop(leader).await;
+    is_away.store(false, Ordering::Relaxed);
+    let has_all = || in_order(&delivered.lock().unwrap()).get("k/1") == Some(&4);
+    until("all changes arrive", async || has_all().then_some(())).await;
+    assert!(!shown(&delivered.lock().unwrap()).contains(&"gap".to_owned()));
+    let old = format!("/v1/kv/k/1?revision={}", newest - 1);
+    until("the compaction is completed", async || (http.get(&old).await.status() == 410).then_some(())).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_feed_without_a_hold_that_lags_behind_compaction_sends_a_gap_event_and_a_new_snapshot() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let is_away = std::sync::Arc::new(AtomicBool::new(false));
     let away = is_away.clone();
     let receiver = Server::start(move |_, _| answer(if away.load(Ordering::Relaxed) { 500 } else { 200 }));
     http.put("k/1", "a").await;
-    add(&http, "/v1/syncs/hook", json!({ "sink": receiver.url, "data": [{ "from": "k/" }] })).await;
+    add(&http, "/v1/syncs/hook", json!({ "sink": receiver.url, "data": [{ "from": "k/" }], "hold": 0 })).await;
     until("the snapshot is delivered", async || (received(&receiver).len() == 3).then_some(())).await;
     is_away.store(true, Ordering::Relaxed);
     http.put("k/2", "b").await;

@@ -292,7 +292,7 @@ async fn automatic_compaction_does_not_end_open_streams() {
     let n1 = start(config(dir.path(), "n1", &first), sockets.remove(0)).await.unwrap();
     let node = &n1.node;
     node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap();
-    node.start_auto_compaction(History::Revisions(1), |_| None, dir.path().to_owned());
+    node.start_auto_compaction(History::Revisions(1), dir.path().to_owned());
     let (oldest, kept) = (put(node, "k", "1").await.unwrap(), put(node, "k", "2").await.unwrap());
     put(node, "k", "3").await.unwrap();
     let later = SimulatedHost::new(0);

@@ -1,6 +1,7 @@
 //! `level show`, `level raise` and `compact`: the cluster's format level, and compaction of history.
 
 use crate::cli::Failure;
+use crate::cli::failure::note;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::types::Revision;
@@ -112,6 +113,9 @@ impl Compact {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let reply = global.client()?.compact(Revision::new(self.revision)).await?.value;
         let CompactReply { compacted_revision } = reply;
+        if compacted_revision < self.revision {
+            note("a feed has undelivered changes, which are compacted after their delivery; see 'quorate sync list'");
+        }
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&reply)?,

@@ -118,7 +118,7 @@ pub(super) struct SinkArgs {
     /// Deliver only future changes, without the existing keys
     #[arg(long, requires = "to")]
     changes_only: bool,
-    /// Delay compaction to keep undelivered changes, up to this size
+    /// Keep undelivered changes from compaction, up to this size; 0 keeps none [default: a tenth of the disk]
     #[arg(long, value_name = "SIZE", requires = "to")]
     hold: Option<Size>,
     /// Maximum number of events per webhook request, sent as a JSON array

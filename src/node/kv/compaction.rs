@@ -3,6 +3,9 @@
 //! Automatic compaction keeps history younger than [`RETENTION_MIN`], so that paged listings can finish. With the
 //! default, [`History::Share`], a small store keeps every revision, and history never fills a disk.
 //!
+//! Every compaction stops before the changes that a feed has yet to deliver (`feed_hold`). A request still succeeds
+//! then, and the leader compacts the rest once the feed has moved on.
+//!
 //! Streamed listings pin their view, and only a requested compaction ends them. The log does not record who started a
 //! compaction, so the node that receives the request notifies the members that it can reach.
 
@@ -14,25 +17,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 
+use super::feed_hold::{self, HoldSpace};
 use super::read::barrier_error;
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::host::tasks::Task;
 use crate::node::cluster::format_level::FormatLevel;
+use crate::node::cluster::probes::Prober;
 use crate::node::context::Context;
 use crate::node::peer_call::MessageType;
 use crate::node::request::{ReadError, WriteError};
+use crate::raft::RaftNode;
 use crate::state::command::Operation;
-use crate::state::{Applied, Level, Mirror, Rejection};
+use crate::state::{Applied, Level, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// The time allowed for a paged listing, whose cursor may be sent to any node.
 const RETENTION_MIN: Duration = Duration::from_mins(10);
 
-/// How often the leader checks whether to compact.
+/// How often the leader applies the retention setting.
 const INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often the leader checks whether a held compaction can go on. It must act before a disk fills.
+const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of an automatic compaction.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,12 +81,9 @@ impl RetentionInput<'_> {
     }
 }
 
-/// Returns how many bytes of history to keep for a sync that has not consumed them yet; `None` to keep none for it.
-pub type MirrorRetention = fn(&Mirror) -> Option<u64>;
-
 impl History {
     /// The revision to compact to, if it is later than the current compaction revision.
-    fn compact_to(self, input: &RetentionInput<'_>, held: MirrorRetention) -> Option<Revision> {
+    fn compact_to(self, input: &RetentionInput<'_>) -> Option<Revision> {
         let newest = input.applied.revision;
         let timeline = &input.applied.timeline;
         let wanted = match self {
@@ -87,11 +93,7 @@ impl History {
             Self::Age(age) => input.revision_before(age),
             Self::Revisions(count) => Some(Revision::new(newest.get().saturating_sub(count))),
         };
-        let kept = input.applied.mirrors.iter().filter_map(|(_, mirror)| {
-            let within = timeline.revision_within(held(mirror)?).unwrap_or_default();
-            Some(within.max(mirror.progress.revision))
-        });
-        let compact_to = kept.fold(wanted?.min(input.revision_before(RETENTION_MIN)?), Revision::min);
+        let compact_to = wanted?.min(input.revision_before(RETENTION_MIN)?);
         (compact_to > input.applied.compacted).then_some(compact_to)
     }
 }
@@ -121,12 +123,18 @@ impl ManualCompaction {
 pub(in crate::node) struct Compactor {
     context: Arc<Context>,
     level: Arc<FormatLevel>,
+    prober: Arc<Prober>,
     manual: Arc<ManualCompaction>,
 }
 
 impl Compactor {
-    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>, manual: Arc<ManualCompaction>) -> Self {
-        Self { context, level, manual }
+    pub(in crate::node) fn new(
+        context: Arc<Context>,
+        level: Arc<FormatLevel>,
+        prober: Arc<Prober>,
+        manual: Arc<ManualCompaction>,
+    ) -> Self {
+        Self { context, level, prober, manual }
     }
 
     /// Fails once a requested compaction has passed the revision of a pinned view.
@@ -136,7 +144,8 @@ impl Compactor {
         if requested < oldest.min(manual) { Err(ReadError::Compacted { requested, oldest }) } else { Ok(()) }
     }
 
-    /// Compacts the history below a revision, notifies the other members, and returns the oldest revision.
+    /// Compacts the history below a revision, notifies the other members, and returns the oldest revision. That is
+    /// lower than `revision` while a feed holds the history.
     pub(in crate::node) async fn compact(
         &self,
         submitter: &Submitter,
@@ -195,19 +204,41 @@ impl Compactor {
                 oldest => Err(Rejection::Compacted { requested: revision, oldest }.into()),
             };
         }
-        if applied.level < Level::COMPACTION {
-            // Reject a future revision before the format level is raised.
+        if applied.level < Level::COMPACTION || applied.mirrors.iter().any(|(_, sync)| sync.is_feed()) {
+            // Reject a future revision before the format level is raised, or a feed lowers the revision.
             raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
             let newest = raft.reader().applied().revision;
             if revision > newest {
                 return Err(Rejection::NotWritten { requested: revision, newest }.into());
             }
+        }
+        if applied.level < Level::COMPACTION {
             self.level.raise(submitter, Level::COMPACTION, deadline).await?;
         }
-        submitter.command(Operation::Compact(revision), deadline).await?;
-        // Another compaction may have gone further. If the barrier fails, the requested revision is a lower bound.
+        let allowed = self.allowed(raft, revision);
+        if allowed < revision && allowed <= applied.compacted {
+            return Ok(applied.compacted);
+        }
+        match submitter.command(Operation::Compact(allowed), deadline).await {
+            Err(WriteError::Rejected(Rejection::Compacted { oldest, .. })) if oldest < revision => return Ok(oldest),
+            outcome => outcome?,
+        }
+        // Another compaction may have gone further. If the barrier fails, this one is a lower bound.
         let _ = raft.read_barrier(deadline).await;
-        Ok(raft.reader().applied().compacted.max(revision))
+        Ok(raft.reader().applied().compacted.max(allowed))
+    }
+
+    /// How far the feeds allow a compaction to `revision` to go now.
+    fn allowed(&self, raft: &RaftNode, revision: Revision) -> Revision {
+        let voters = raft.storing_roster().voters;
+        let report = |id: &_| match *id == raft.id() {
+            true => Some(raft.disk().report()),
+            false => self.prober.recent_reply(*id).map(|reply| reply.disk),
+        };
+        let disk_bytes = raft.disk().usage().map(|usage| usage.space.size);
+        let space = HoldSpace::new(disk_bytes, voters.len(), voters.iter().filter_map(report));
+        let cluster = self.context.local.identity().map(|identity| identity.cluster);
+        feed_hold::oldest_needed(&raft.reader().applied(), cluster, space).map_or(revision, |held| held.min(revision))
     }
 
     /// Spawns the task that compacts the history while this node is the leader.
@@ -215,23 +246,30 @@ impl Compactor {
         self: &Arc<Self>,
         submitter: Submitter,
         history: History,
-        held: MirrorRetention,
         data_dir: PathBuf,
     ) {
         let Some(raft) = self.context.started().cloned() else { return };
         let inputs = (Arc::clone(self), raft, submitter, data_dir);
         let work = Task::restarting("compaction", inputs, move |(compactor, raft, submitter, data_dir)| async move {
+            let mut retained = Revision::ZERO;
+            let mut due = clock::now() + INTERVAL;
             loop {
-                tokio::time::sleep(INTERVAL).await;
+                tokio::time::sleep(HOLD_INTERVAL).await;
                 let applied = raft.reader().applied();
-                if !raft.leads() || applied.level < Level::COMPACTION {
+                if clock::now() >= due {
+                    due = clock::now() + INTERVAL;
+                    // Some file systems report a size of zero.
+                    let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
+                    let input = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
+                    retained = history.compact_to(&input).unwrap_or_default();
+                }
+                let requested = Revision::new(compactor.manual.0.load(Ordering::Relaxed));
+                let wanted = retained.max(requested).min(applied.revision);
+                let is_pending = raft.leads() && applied.level >= Level::COMPACTION && wanted > applied.compacted;
+                if !is_pending || compactor.allowed(&raft, wanted) <= applied.compacted {
                     continue;
                 }
-                // Some file systems report a size of zero.
-                let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
-                let input = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
-                let Some(revision) = history.compact_to(&input, held) else { continue };
-                match compactor.propose(&submitter, revision, clock::now() + TIMEOUT).await {
+                match compactor.propose(&submitter, wanted, clock::now() + TIMEOUT).await {
                     Ok(oldest) => tracing::debug!(revision = oldest.get(), "history compacted"),
                     Err(error) => tracing::debug!(%error, "automatic compaction failed"),
                 }
@@ -246,6 +284,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::raft::DiskReport;
     use crate::state::command::Command;
     use crate::state::{MirrorChange, Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;
@@ -255,8 +294,8 @@ mod tests {
     /// The minute in which a feed is declared. The feed never makes progress.
     const FEED_AT: u64 = 21;
 
-    /// A state with a revision of 1,000 bytes each minute, from minute 1 on.
-    fn written(minutes: u64) -> Applied {
+    /// A state with a revision of 1,000 bytes each minute, from minute 1 on, and a feed with this declaration.
+    fn written(minutes: u64, declaration: &'static str) -> Applied {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut index = 0;
         let mut apply = |minute: u64, operation| {
@@ -270,7 +309,7 @@ mod tests {
         for minute in 1..=minutes {
             if minute == FEED_AT {
                 let name = "f".to_owned();
-                let declaration = Bytes::new();
+                let declaration = Bytes::from(declaration);
                 let feed =
                     MirrorChange::Add { name, declaration, prefixes: Vec::new(), is_paused: false, overwrites: false };
                 apply(minute, Operation::Mirror(feed));
@@ -291,9 +330,9 @@ mod tests {
 
     #[test]
     fn the_retention_setting_applies_and_the_last_ten_minutes_are_always_kept() {
-        let applied = written(100);
+        let applied = written(100, "{}");
         let input = |disk_bytes| RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes };
-        let compact_to = |history: History| history.compact_to(&input(None), |_| None).map(Revision::get);
+        let compact_to = |history: History| history.compact_to(&input(None)).map(Revision::get);
         assert_eq!(compact_to(History::All), None);
         assert_eq!(compact_to(History::Share), None);
         assert_eq!(compact_to(History::Age(Duration::from_hours(1))), Some(40));
@@ -306,19 +345,38 @@ mod tests {
             assert_eq!(compact_to(most), Some(90), "{most:?}");
         }
         // A tenth of the disk.
-        assert_eq!(History::Share.compact_to(&input(Some(500_000)), |_| None), Some(Revision::new(50)));
-        assert_eq!(History::Share.compact_to(&input(Some(2_000_000)), |_| None), None);
+        assert_eq!(History::Share.compact_to(&input(Some(500_000))), Some(Revision::new(50)));
+        assert_eq!(History::Share.compact_to(&input(Some(2_000_000))), None);
     }
 
     #[test]
     fn history_is_kept_for_a_lagging_feed_up_to_its_limit() {
-        let applied = written(100);
-        let input = RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes: None };
-        let compact_to = |held: MirrorRetention| History::Revisions(1).compact_to(&input, held).map(Revision::get);
-        assert_eq!(compact_to(|_| None), Some(90));
+        let held = |declaration, disk_bytes| {
+            let space = HoldSpace::new(disk_bytes, 1, [DiskReport::UNKNOWN]);
+            feed_hold::oldest_needed(&written(100, declaration), None, space).map(Revision::get)
+        };
         // Everything after the feed's position is kept, or only the newest 30,000 bytes of that.
-        assert_eq!(compact_to(|_| Some(1 << 30)), Some(FEED_AT - 1));
-        assert_eq!(compact_to(|_| Some(30_000)), Some(70));
-        assert_eq!(compact_to(|_| Some(1_000)), Some(90));
+        assert_eq!(held("{}", Some(1 << 30)), Some(FEED_AT - 1));
+        assert_eq!(held("{}", None), Some(FEED_AT - 1));
+        assert_eq!(held("{}", Some(300_000)), Some(70));
+        assert_eq!(held(r#"{"hold_bytes":1000000}"#, Some(300_000)), Some(FEED_AT - 1));
+        assert_eq!(held(r#"{"hold_bytes":30000}"#, Some(1 << 30)), Some(70));
+        assert_eq!(held(r#"{"hold_bytes":0}"#, Some(1 << 30)), None);
+    }
+
+    #[test]
+    fn a_feed_holds_no_history_that_would_stop_the_writes_of_a_majority() {
+        let applied = written(100, r#"{"hold_bytes":1000000}"#);
+        let held = |reports: &[DiskReport]| {
+            let space = HoldSpace::new(Some(1 << 30), 3, reports.iter().copied());
+            feed_hold::oldest_needed(&applied, None, space).map(Revision::get)
+        };
+        let roomy = DiskReport::UNKNOWN;
+        let tight = DiskReport { spare: 10_000, ..roomy };
+        let full = DiskReport { is_short: true, ..roomy };
+        assert_eq!(held(&[full, roomy, roomy]), Some(FEED_AT - 1), "a minority stops no write");
+        assert_eq!(held(&[roomy]), Some(FEED_AT - 1), "a new leader may have no reports yet");
+        assert_eq!(held(&[tight, roomy, full]), Some(90));
+        assert_eq!(held(&[roomy, full]), None, "writes need both reachable voters");
     }
 }

@@ -84,6 +84,11 @@ impl Timeline {
         self.samples.first().map_or(0, |oldest| self.written.saturating_sub(oldest.written))
     }
 
+    /// The bytes written since the newest sample.
+    pub(crate) fn unsampled_bytes(&self) -> u64 {
+        self.samples.last().map_or(0, |newest| self.written.saturating_sub(newest.written))
+    }
+
     /// The latest revision known to have existed at `time`; `None` if no sample is that old. `newest` is the current
     /// revision.
     #[must_use]

@@ -93,7 +93,7 @@ async fn a_dataref_works_for_as_long_as_its_value_is_current() {
     let mut events = Vec::new();
     for (name, flag) in [("plain", ""), ("strict", " --strict-dataref")] {
         let receiver = receiver();
-        cli_output(&http, &format!("sync add {name} --to {}/in --data k/=new/{flag}", receiver.url));
+        cli_output(&http, &format!("sync add {name} --to {}/in --hold 0 --data k/=new/{flag}", receiver.url));
         events.push(until("the key is listed", async || received(&receiver).into_iter().nth(1)).await);
         assert_eq!(receiver.requests()[0].target, "/in");
     }

@@ -47,16 +47,18 @@ impl History {
         self.ordered = self.ordered.max(revision);
     }
 
-    /// Checks the response to a compaction at revision `asked`.
+    /// Checks the response to a compaction at revision `asked`. A feed may hold it back.
     pub(super) fn answered(
         &mut self,
         asked: Revision,
         answer: &Result<Revision, WriteError>,
         reference: &Reference,
+        feed_begin: Option<Revision>,
     ) -> Result<(), Violation> {
         let begins = reference.oldest();
+        let least = feed_begin.map_or(asked, |begin| begin.min(asked));
         match answer {
-            Ok(oldest) if (asked..=begins).contains(oldest) => self.acknowledged = self.acknowledged.max(*oldest),
+            Ok(oldest) if (least..=begins).contains(oldest) => self.acknowledged = self.acknowledged.max(*oldest),
             // A rejection is wrong too, because a client had already seen the revision.
             Ok(_) | Err(WriteError::Rejected(_)) => {
                 return Err(wrong(format!(

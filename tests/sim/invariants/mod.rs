@@ -481,7 +481,7 @@ impl Checks {
         asked: Revision,
         answer: &Result<Revision, WriteError>,
     ) -> Result<(), Violation> {
-        self.history.answered(asked, answer, &self.reference)
+        self.history.answered(asked, answer, &self.reference, self.syncs.feed_begin)
     }
 
     /// Checks a node's quotas.

@@ -23,7 +23,7 @@ pub(crate) const FEED_DELIVERS: &str = "a feed delivers every change";
 #[derive(Default)]
 pub(super) struct Syncs {
     /// The revision at which the feed was declared.
-    feed_begin: Option<Revision>,
+    pub(super) feed_begin: Option<Revision>,
     /// The changes that the feed has still to deliver: key and revision.
     undelivered: BTreeSet<(Bytes, u64)>,
     /// The revision up to which changes were added to `undelivered`.

@@ -1,8 +1,9 @@
 //! The only module that reads the time: monotonic time, wall time and CPU time.
 //!
 //! All durations are measured on Tokio's monotonic clock, which a test can pause. Wall time is used only to stamp
-//! commands and for display.
+//! commands, for schedules and for display.
 
+use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
@@ -58,6 +59,32 @@ pub fn wall() -> WallTime {
     WallTime::new(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Whether a remembered time is in the future, which shows that a clock was or is wrong.
+pub(crate) fn is_future(at: WallTime) -> bool {
+    at.is_future_at(wall())
+}
+
+/// Follows a wall clock, but believes a jump ahead only once it has lasted. For work that deletes data by its age.
+#[derive(Debug, Default)]
+pub(crate) struct SteadyClock(VecDeque<(Instant, WallTime)>);
+
+impl SteadyClock {
+    /// Time synchronization corrects a wrong clock well within this time.
+    const BELIEVED_AFTER: Duration = Duration::from_mins(10);
+
+    /// Adds a reading, and returns the earliest present time that any recent reading implies.
+    pub(crate) fn read(&mut self, wall: WallTime) -> WallTime {
+        self.0.push_back((now(), wall));
+        while self.0.get(1).is_some_and(|(at, _)| at.elapsed() >= Self::BELIEVED_AFTER) {
+            self.0.pop_front();
+        }
+        let implied = |(at, wall): &(Instant, WallTime)| {
+            WallTime::new(wall.get().saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
+        };
+        self.0.iter().map(implied).fold(wall, WallTime::min)
+    }
+}
+
 /// The CPU time that the calling thread has used.
 pub(crate) fn own_thread_cpu() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
@@ -97,5 +124,20 @@ mod tests {
             std::hint::spin_loop();
         }
         assert_eq!(thread_cpu(u32::MAX), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_steady_clock_believes_a_jump_ahead_after_ten_minutes_and_a_jump_back_at_once() {
+        const YEAR: u64 = 525_600;
+        let mut clock = SteadyClock::default();
+        let mut next_minute = async |shown: u64| {
+            tokio::time::advance(Duration::from_mins(1)).await;
+            clock.read(WallTime::new(shown * 60_000)).get() / 60_000
+        };
+        assert_eq!([next_minute(1).await, next_minute(YEAR).await, next_minute(3).await], [1, 2, 3]);
+        for minute in 4..14 {
+            assert_eq!(next_minute(YEAR + minute).await, minute);
+        }
+        assert_eq!([next_minute(YEAR + 14).await, next_minute(15).await], [YEAR + 14, 15]);
     }
 }

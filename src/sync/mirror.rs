@@ -67,7 +67,8 @@ impl SyncRunner {
         let verify_at = WallTime::new(compared_at.get().saturating_add(declaration.verify_ms.unwrap_or(VERIFY_MS)));
         // `compared_at` is the timestamp of a command. By a clock that is ahead, the next comparison could always
         // be due.
-        if self.node.command_time() >= verify_at {
+        let now = self.node.command_time();
+        if now >= verify_at || compared_at.is_future_at(now) {
             // Compare at the mirror's own revision, so that newer changes at the source don't count as differences. The
             // watch replicates them afterwards.
             return self.begin_comparing(&progress, progress.revision).await.map(drop);

@@ -85,6 +85,15 @@ counter! {
     WallTime
 }
 
+impl WallTime {
+    /// Whether this remembered time is later than `now` by more than the usual skew between machines. One of the two
+    /// clocks was wrong then, so the time says nothing about an age.
+    pub(crate) const fn is_future_at(self, now: Self) -> bool {
+        const SKEW_MS: u64 = 60_000;
+        self.get() > now.get().saturating_add(SKEW_MS)
+    }
+}
+
 impl LeaseId {
     /// The lease with this id in etcd's API, where ids are signed.
     #[must_use]

@@ -7,6 +7,7 @@ mod admission;
 mod bad_days;
 mod calls;
 mod clients;
+mod clock_jumps;
 mod corruption;
 mod disk;
 mod episodes;
@@ -125,6 +126,7 @@ fn plan_of(seed: u64, steps: u64) -> Plan {
         .or_else(|| storage::plan(seed))
         .or_else(|| bad_days::plan(seed))
         .or_else(|| unmounted::plan(seed))
+        .or_else(|| clock_jumps::plan(seed))
         .unwrap_or_else(|| Plan::draw(seed, steps))
 }
 

@@ -13,7 +13,7 @@ use super::worker::{MaxByPosition as _, Worker, full_status};
 use crate::backup::format::catalogue::{Catalogue, CatalogueError};
 use crate::backup::format::manifest::Object;
 use crate::clock;
-use crate::types::{LogPosition, Revision, WallTime};
+use crate::types::{LogPosition, Revision};
 
 /// How many times an append is attempted when other nodes keep appending first.
 const APPEND_TRIES: u32 = 16;
@@ -186,8 +186,9 @@ impl<S: LogSource> Worker<'_, S> {
         // Another node may have uploaded a newer snapshot in the meantime.
         self.full = self.full.max(newest.map(|full| (full.position, full.revision)));
         // Schedule from the end of the upload, so that a slow upload does not make the next one due at once.
-        let made_at = newest.map_or(WallTime::ZERO, |full| full.at).max(clock::wall());
-        self.full_at = self.context.settings.full.next_after(made_at);
+        self.schedule_full(
+            newest.map(|full| full.at).filter(|at| !clock::is_future(*at)).unwrap_or_default().max(clock::wall()),
+        );
         let backup = &self.context.settings.name;
         let position = object.last.index;
         tracing::info!(backup, position, bytes = object.bytes, "full snapshot archived");

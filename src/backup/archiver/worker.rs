@@ -91,7 +91,9 @@ pub(super) struct Worker<'a, S> {
     check_at: Instant,
     /// When to next ask other replicas to confirm the archived revision; `None` while a request is in flight.
     pub(super) confirm_at: Option<Instant>,
-    pub(super) full_at: Option<WallTime>,
+    /// The time that the schedule of full snapshots counts from.
+    scheduled_from: WallTime,
+    full_at: Option<WallTime>,
     /// Everything applied by this time is archived. `None` until this worker has first caught up.
     pub(super) covered_at: Option<Instant>,
 }
@@ -129,6 +131,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             merge_at: now,
             check_at: now + CHECK_INTERVAL,
             confirm_at: Some(now),
+            scheduled_from: WallTime::ZERO,
             full_at: None,
             covered_at: None,
         };
@@ -213,7 +216,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             known.and_then(|object| object.state).map_or(Revision::ZERO, |state| Revision::new(state.revision));
         self.full = newest.map(|full| (full.position, full.revision));
         self.archived = if full.is_some() { revision } else { Revision::ZERO };
-        self.full_at = newest.map_or(Some(WallTime::ZERO), |full| self.context.settings.full.next_after(full.at));
+        self.schedule_full(newest.map_or(WallTime::ZERO, |full| full.at));
         let (objects, bytes) = self.chain.objects().fold((0, 0), |(count, sum), one| (count + 1, sum + one.bytes));
         self.handle.update_status(|status| {
             let reported = status.archived.filter(|_| full.is_some());
@@ -223,6 +226,11 @@ impl<'a, S: LogSource> Worker<'a, S> {
             status.objects = objects;
             status.object_bytes = bytes;
         });
+    }
+
+    pub(super) fn schedule_full(&mut self, after: WallTime) {
+        self.scheduled_from = after;
+        self.full_at = self.context.settings.full.next_after(after);
     }
 
     /// The oldest full snapshot that this node's log continues. Archiving starts there if no log is archived yet.
@@ -276,7 +284,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
         };
         // Skip a scheduled snapshot if the state is unchanged, or if this node lags behind the archive.
         let changed = self.context.source.reached().is_some_and(|reached| reached.state.revision > newest);
-        let due = self.full_at.is_some_and(|at| at <= clock::wall());
+        // A snapshot from the future has an unknown age, and may be overdue.
+        let due = self.full_at.is_some_and(|at| at <= clock::wall()) || clock::is_future(self.scheduled_from);
         self.bridging || self.handle.is_snapshot_requested() || (due && changed)
     }
 

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::layout::Layout;
 use super::manifest::{ManifestPosition, ManifestState};
 use crate::backup::store::repository::{ObjectInfo, Repository, StoreError};
-use crate::host;
 use crate::types::{ClusterId, WallTime};
+use crate::{clock, host};
 
 /// The newest format, which is the one that is written.
 pub const FORMAT_VERSION: u32 = 1;
@@ -122,6 +122,11 @@ pub struct ReportSummary {
 }
 
 impl ReportSummary {
+    /// When it ended, unless that is in the future.
+    pub(crate) fn known_time(&self) -> Option<WallTime> {
+        Some(self.at).filter(|at| !clock::is_future(*at))
+    }
+
     fn of(object: &ObjectInfo) -> Option<Self> {
         let file = object.name.rsplit('/').next()?.strip_suffix(".json")?;
         let mut parts = file.split('-');
@@ -166,6 +171,20 @@ pub async fn list(repository: &Repository, cluster: ClusterId) -> Result<Vec<Rep
     Ok(listed.iter().filter_map(ReportSummary::of).collect())
 }
 
+/// Like [`list`], for schedules and health. A report from the future gets the store's time. If that is in the future
+/// too, it comes first, so that it hides no other report.
+pub(crate) async fn list_corrected(
+    repository: &Repository,
+    cluster: ClusterId,
+) -> Result<Vec<ReportSummary>, StoreError> {
+    let mut summaries = list(repository, cluster).await?;
+    for summary in summaries.iter_mut().filter(|summary| clock::is_future(summary.at)) {
+        summary.at = summary.at.min(summary.stored_at);
+    }
+    summaries.sort_by_cached_key(ReportSummary::known_time);
+    Ok(summaries)
+}
+
 /// Reads a report; `None` if it is not one that this program reads.
 ///
 /// # Errors
@@ -203,7 +222,7 @@ pub async fn newest(
     kind: ReportKind,
     passed: bool,
 ) -> Result<Option<StoredReport>, StoreError> {
-    let summaries = list(repository, cluster).await?;
+    let summaries = list_corrected(repository, cluster).await?;
     let Some(newest) = summaries.iter().rfind(|summary| summary.kind == kind && (summary.passed || !passed)) else {
         return Ok(None);
     };

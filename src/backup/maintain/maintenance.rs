@@ -6,6 +6,8 @@
 //! The time of the last run comes from the reports in the repository. A run is therefore not repeated after a failover,
 //! and a missed run is made up once. No data object is removed unless [`MaintenanceSettings::keep`] sets a retention
 //! policy. A removal that fails for lack of permission is retried daily, and reported once it matters.
+//!
+//! A remembered time in the future postpones nothing. Pruning waits while the clock has just jumped ahead.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +25,7 @@ use crate::backup::format::marker::MarkerError;
 use crate::backup::format::report::{self, ReportKind, ReportSummary};
 use crate::backup::format::seal::{Identities, KeyError};
 use crate::backup::store::repository::{Repository, StoreError};
-use crate::clock;
+use crate::clock::{self, SteadyClock};
 use crate::types::{ClusterId, WallTime};
 use crate::{host, latest_value};
 
@@ -155,6 +157,9 @@ impl Maintainer {
         state: &mut MaintenanceState,
         now: WallTime,
     ) -> Result<(), MaintenanceError> {
+        // A directory has the time of this machine, so all its objects would look old.
+        let has_clock_jumped = clock::wall().is_future_at(state.steady.read(clock::wall()));
+        state.forget_future(now);
         if !*active.borrow() {
             // This node is on standby. Only the archiving node reports pruning and trimming failures.
             state.active_since = None;
@@ -166,13 +171,14 @@ impl Maintainer {
         let began = *state.active_since.get_or_insert(now);
         let last = |kind: ReportKind, tried: WallTime| {
             let reported_at =
-                summaries.iter().rfind(|summary| summary.kind == kind).map_or(state.since, |summary| summary.at);
+                summaries.iter().rfind(|summary| summary.kind == kind).and_then(ReportSummary::known_time);
+            let reported_at = reported_at.or(Some(state.since).filter(|at| !at.is_future_at(now))).unwrap_or_default();
             // Count a run that left no report too, so that an expensive verification is not retried at every poll.
             reported_at.max(tried)
         };
         let verify = is_due(&self.care.verify, last(ReportKind::Verify, state.verified), began, now);
         let prune = is_due(&self.care.prune, last(ReportKind::Prune, state.pruned), began, now);
-        let keep = self.care.keep.as_ref().filter(|_| prune);
+        let keep = self.care.keep.as_ref().filter(|_| prune && !has_clock_jumped);
         let trim = state.trim_at <= now;
         if !verify && !trim && keep.is_none() {
             return Ok(());
@@ -322,16 +328,29 @@ struct MaintenanceState {
     untrimmed: Option<(WallTime, String)>,
     /// The level of each verification, by the name of its report.
     levels: BTreeMap<String, u8>,
+    steady: SteadyClock,
 }
 
 impl MaintenanceState {
+    /// Forgets the times that a clock has left while it was ahead.
+    fn forget_future(&mut self, now: WallTime) {
+        self.archive_start.take_if(|at| at.is_future_at(now));
+        self.active_since.take_if(|at| at.is_future_at(now));
+        let latest_trim = after(now, TRIM_RETRY_INTERVAL);
+        for (at, limit) in [(&mut self.verified, now), (&mut self.pruned, now), (&mut self.trim_at, latest_trim)] {
+            if at.is_future_at(limit) {
+                *at = WallTime::ZERO;
+            }
+        }
+    }
+
     /// Reads the reports, and derives the health from them.
     async fn read_health(
         &mut self,
         repository: &Repository,
         cluster: ClusterId,
     ) -> Result<(ArchiveHealth, Vec<ReportSummary>), StoreError> {
-        let summaries = report::list(repository, cluster).await?;
+        let summaries = report::list_corrected(repository, cluster).await?;
         self.since = repository.head(layout::REPOSITORY).await?.stored_at;
         let since = match self.archive_start {
             Some(start) => start,
@@ -351,12 +370,12 @@ impl MaintenanceState {
             }
             let level = self.level(repository, summary).await?;
             match (summary.kind, summary.passed) {
-                (ReportKind::Drill, true) => health.drilled = health.drilled.max(Some(summary.at)),
+                (ReportKind::Drill, true) => health.drilled = health.drilled.max(summary.known_time()),
                 (_, true) => {
                     passed = passed.max(level);
-                    health.verified = health.verified.max(Some(summary.at));
+                    health.verified = health.verified.max(summary.known_time());
                     if level >= Level::Content.number() {
-                        health.read = health.read.max(Some(summary.at));
+                        health.read = health.read.max(summary.known_time());
                     }
                 }
                 // A pass at a lower level does not clear a failure at a higher one.

@@ -100,9 +100,10 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
     let segments = catalogue.segments();
     let mut plan = RetentionPlan::default();
     let ago = |span: Duration| now.get().saturating_sub(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+    let times = times_of(&fulls, now);
     // The window needs the last snapshot before its start, or all snapshots if none is that old. Search from the
     // oldest, so that a newer snapshot with a wrong timestamp is not mistaken for an old one.
-    let window = fulls.iter().position(|full| time(full) > ago(keep.window));
+    let window = times.iter().position(|time| *time > ago(keep.window));
     let window = window.unwrap_or(fulls.len()).saturating_sub(1);
     for (full, at) in fulls.iter().zip(0..) {
         if at >= window {
@@ -116,11 +117,11 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
         (keep.monthly, Reason::Monthly),
     ] {
         let mut periods = BTreeSet::new();
-        for full in fulls.iter().rev() {
+        for (full, time) in fulls.iter().zip(&times).rev() {
             if periods.len() == number as usize {
                 break;
             }
-            if periods.insert(period(reason, time(full))) {
+            if periods.insert(period(reason, *time)) {
                 plan.keep(full, reason);
             }
         }
@@ -141,10 +142,10 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
     }
     let mut all: Vec<&Object> = fulls.into_iter().chain(segments).collect();
     all.sort_by_key(|object| object.last.index);
-    // An object without timestamps counts as being as old as the next one.
+    // An object without timestamps, or from the future, counts as being as old as the next one.
     let mut at = now.get();
     for object in all.iter().rev() {
-        at = object.times.map_or(at, |(_, last)| last);
+        at = object.times.map(|(_, last)| last).filter(|last| !WallTime::new(*last).is_future_at(now)).unwrap_or(at);
         if !keep.object_lock.is_zero() && at > ago(keep.object_lock) {
             plan.keep(object, Reason::Locked);
         }
@@ -153,9 +154,18 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
     plan
 }
 
-/// When a snapshot was made.
-fn time(full: &Object) -> u64 {
-    full.times.map_or(0, |(_, last)| last)
+/// When each snapshot was made. One from the future would keep all later ones in the window. It gets the time of the next
+/// one that is not from the future, which is the latest that it can have been made.
+fn times_of(fulls: &[&Object], now: WallTime) -> Vec<u64> {
+    let mut times: Vec<u64> = fulls.iter().map(|full| full.times.map_or(0, |(_, last)| last)).collect();
+    let mut next = None;
+    for time in times.iter_mut().rev() {
+        match WallTime::new(*time).is_future_at(now) {
+            true => *time = next.unwrap_or(*time),
+            false => next = Some(*time),
+        }
+    }
+    times
 }
 
 /// Which hour, day, week or month a time belongs to.
@@ -253,6 +263,17 @@ mod tests {
         let plan =
             plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..newest_only() }, now);
         assert_eq!(fulls_kept(&plan, &catalogue), [6, 7, 8, 9, 10]);
+    }
+
+    #[test]
+    fn a_snapshot_from_the_future_is_kept_no_longer_than_the_next_one() {
+        let mut objects = history(10, 1);
+        objects[4] = object(Kind::Full, None, 20, Some(MONDAY + 50_000 * HOUR_MS));
+        let catalogue = catalogue(objects);
+        let now = WallTime::new(MONDAY + 10 * HOUR_MS);
+        let kept = |keep: RetentionPolicy| fulls_kept(&plan(&catalogue, &keep, now), &catalogue);
+        assert_eq!(kept(RetentionPolicy { window: hours(3), object_lock: hours(1), ..newest_only() }), [7, 8, 9]);
+        assert_eq!(kept(RetentionPolicy { window: hours(8), ..newest_only() }), [1, 2, 3, 4, 5, 6, 7, 8, 9]);
     }
 
     #[test]

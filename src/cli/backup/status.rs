@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::cli::Failure;
 use crate::cli::output::{Format, heading, known};
 use crate::cli::support::connect::Global;
+use crate::cli::support::fields::ago;
 use crate::clock;
 use crate::config::{Span, wait};
 use crate::wire::{ArchivingFailureInfo, BackupInfo};
@@ -100,10 +101,6 @@ fn problems(backup: &BackupInfo) -> Vec<String> {
 
 fn row(backup: &BackupInfo) -> Vec<String> {
     let span = |ms: u64| humantime::format_duration(Duration::from_millis(ms)).to_string();
-    let ago = |at: u64| {
-        let age = clock::wall().get().saturating_sub(at) / 1_000;
-        format!("{} ago", humantime::format_duration(Duration::from_secs(age)))
-    };
     // Show FAILED if the last failed verification or drill is newer than the last successful one of the same kind.
     let proofs = backup.proofs.as_ref();
     let last_check = |kind: &str, at: Option<u64>| match (at, proofs.and_then(|proofs| proofs.failed.as_ref())) {
@@ -159,7 +156,7 @@ impl Run {
             let (full, under_way, archiver) = snapshot_status().await?;
             let is_idle = !under_way && archiver == Some(accepted.node);
             // Without new writes the snapshot keeps its timestamp, so an idle archiver also counts as done.
-            let done = |at: u64| Some(at) > before || is_idle && clock::now() >= settled;
+            let done = |at: u64| Some(at) != before || is_idle && clock::now() >= settled;
             if let Some(full) = full.filter(|full| done(full.time_unix_ms)) {
                 match out.format {
                     Format::Json => out.json(&full)?,

@@ -2,12 +2,10 @@
 //!
 //! The exit code is 0 only if every member answered and none has an alarm.
 
-use std::time::Duration;
-
 use crate::cli::Failure;
 use crate::cli::output::{Format, heading};
 use crate::cli::support::connect::Global;
-use crate::clock;
+use crate::cli::support::fields::ago;
 use crate::wire::AlarmInfo;
 
 /// Show the active alarms of all members
@@ -47,8 +45,7 @@ impl Alarms {
 }
 
 fn row(alarm: &AlarmInfo) -> Vec<String> {
-    let age = clock::wall().get().saturating_sub(alarm.since_unix_ms) / 1_000;
-    let since = format!("{} ago", humantime::format_duration(Duration::from_secs(age)));
+    let since = ago(alarm.since_unix_ms);
     vec![alarm.name.clone(), alarm.subject.clone(), alarm.node.clone(), since, alarm.detail.clone()]
 }
 

@@ -11,6 +11,7 @@ use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::{Format, Output, heading, known};
 use crate::cli::support::connect::Global;
+use crate::cli::support::fields::ago;
 use crate::cli::terminal;
 use crate::client::Client;
 use crate::clock;
@@ -106,11 +107,6 @@ fn activity(member: &ReplicaInfo) -> String {
         None if member.state == ReplicaState::Unknown => "no answer".to_owned(),
         None => "idle".to_owned(),
     }
-}
-
-fn ago(unix_ms: u64) -> String {
-    let seconds = clock::wall().get().saturating_sub(unix_ms) / 1_000;
-    format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
 }
 
 fn row(member: &ReplicaInfo) -> Vec<String> {

@@ -2,6 +2,8 @@
 //!
 //! Both forms use the same names. Times are RFC 3339 in UTC.
 
+use std::time::Duration;
+
 use serde_json::{Map, Value};
 
 use super::connect::Global;
@@ -9,6 +11,7 @@ use crate::backup::plan::rfc3339;
 use crate::cli::Failure;
 pub(in crate::cli) use crate::cli::output::Field;
 use crate::cli::output::Format;
+use crate::clock;
 pub(in crate::cli) use crate::types::units::format_size as size;
 use crate::types::{WallTime, escape};
 
@@ -39,6 +42,15 @@ pub(in crate::cli) fn print(global: &Global, fields: Vec<Field>) -> Result<(), F
         Format::Text => out.text(&lines(&fields, Value::to_string))?,
     }
     out.finish()
+}
+
+/// Formats the age of a time. A time in the future has none.
+pub(in crate::cli) fn ago(unix_ms: u64) -> String {
+    if clock::is_future(WallTime::new(unix_ms)) {
+        return "in the future (wrong clock)".to_owned();
+    }
+    let seconds = clock::wall().get().saturating_sub(unix_ms) / 1_000;
+    format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
 }
 
 /// Formats a time as RFC 3339 in UTC.

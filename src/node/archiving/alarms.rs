@@ -69,7 +69,7 @@ fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
     // A broken archive and missing recipients have their own alarms.
     let is_broken = |error: &String| status.broken.as_ref().is_some_and(|broken| broken.error == *error);
     if let Some(ArchivingFailure { since, error }) = &trouble
-        && age(*since) >= FAILING_GRACE
+        && target.age(*since) >= FAILING_GRACE
         && !is_broken(error)
         && *error != ArchiveError::NoRecipients.to_string()
     {
@@ -95,7 +95,7 @@ fn plaintext(target: &BackupTarget, plaintext_peers: &[String]) -> Option<Cause>
     let url = &target.url;
     let detail = match verdict {
         // The members apply a change of a declared target at slightly different times.
-        _ if age(since) < FAILING_GRACE => return None,
+        _ if target.age(since) < FAILING_GRACE => return None,
         Verdict::Refused(reason) => format!("this node does not write to {url}: {reason}"),
         Verdict::Tolerated => format!("this node is encrypted, but continues the plaintext archive in {url}"),
         _ if plaintext_peers.is_empty() => return None,
@@ -108,7 +108,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
     let status: ArchiverStatus = target.status();
     let settings = &target.settings;
     let mut causes: Vec<Cause> = failing(target, &status).into_iter().collect();
-    if let Some(Gap { after, until, since }) = status.gap.filter(|gap| age(gap.since) < GAP_ALARM_FOR) {
+    if let Some(Gap { after, until, since }) = status.gap.filter(|gap| target.age(gap.since) < GAP_ALARM_FOR) {
         let end = until.map_or("the full snapshot that is being uploaded".to_owned(), |until| format!("entry {until}"));
         causes.push(Cause {
             name: AlarmName::BackupGap,
@@ -120,7 +120,9 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
             action: "keep the object store reachable, or let the nodes keep more log (--snapshot-log-bytes)",
         });
     }
-    causes.extend(broken_or_lost(target.handle.broken().as_ref(), status.lost.as_ref(), &target.url));
+    causes.extend(broken_or_lost(target.handle.broken().as_ref(), status.lost.as_ref(), &target.url, |since| {
+        target.age(since)
+    }));
     let bound = BEHIND_MAX.max(settings.flush_interval * BEHIND_FLUSHES_MAX);
     if let Some(rpo) = rpo.filter(|rpo| settings.log && *rpo > bound) {
         causes.push(Cause {
@@ -157,6 +159,7 @@ fn broken_or_lost(
     broken: Option<&(BrokenCause, ArchiverFailure)>,
     lost: Option<&ArchiveLoss>,
     url: &str,
+    age: impl Fn(WallTime) -> Duration,
 ) -> Option<Cause> {
     if let Some((BrokenCause::RolledBack, ArchiverFailure { since, error })) = broken {
         return Some(Cause {
@@ -267,7 +270,10 @@ fn failed_or_overdue_check(health: &ArchiveHealth, schedule: &Schedule, url: &st
 
 #[cfg(test)]
 mod tests {
+    use prometheus_client::metrics::histogram::Histogram;
+
     use super::*;
+    use crate::backup::settings::TargetSettings;
 
     fn days_ago(days: u64) -> WallTime {
         WallTime::new(clock::wall().get() - days * 24 * 3_600 * 1_000)
@@ -278,7 +284,7 @@ mod tests {
         let failing = ArchiverFailure { since: days_ago(9), error: "manifest 7 is missing".to_owned() };
         let lost = ArchiveLoss { since: days_ago(0), what: "manifest 7 is missing".to_owned(), upto: None };
         let alarm = |broken, lost| {
-            broken_or_lost(broken, lost, "file:///b").map(|cause| (cause.name.as_str(), cause.since, cause.action))
+            broken_or_lost(broken, lost, "file:///b", age).map(|cause| (cause.name.as_str(), cause.since, cause.action))
         };
         let unreadable = (BrokenCause::Unreadable, failing.clone());
         let (name, since, action) = alarm(Some(&unreadable), Some(&lost)).unwrap();
@@ -321,5 +327,16 @@ mod tests {
         assert_eq!(name(&refused), None, "a failed prune does not affect verification");
         let alarm = unpruned(&refused, "file:///b").unwrap();
         assert!(alarm.name.as_str() == "backup_unpruned" && alarm.detail.contains("AccessDenied"), "{}", alarm.detail);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_that_began_in_the_future_raises_its_alarm() {
+        let target = BackupTarget::new(TargetSettings::sample(), Histogram::new([1.0]));
+        let since = WallTime::new(u64::MAX / 2);
+        let failure = ArchiverFailure { since, error: "no space".to_owned() };
+        let status = ArchiverStatus { failing: Some(failure), ..ArchiverStatus::default() };
+        assert!(failing(&target, &status).is_none());
+        tokio::time::advance(FAILING_GRACE).await;
+        assert!(failing(&target, &status).is_some());
     }
 }

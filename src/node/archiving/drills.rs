@@ -23,8 +23,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::context::ArchiverContext;
 use super::target::{self, BackupTarget};
+use crate::backup::format::report::{self, ReportKind, ReportSummary};
 use crate::backup::layout::cluster_name;
-use crate::backup::report::{self, ReportKind};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::schedule::Schedule;
 use crate::backup::settings::TargetSettings;
@@ -91,6 +91,9 @@ pub(super) async fn run(
         if active.wait_for(|active| *active).await.is_err() {
             return;
         }
+        if clock::is_future(last) {
+            last = clock::wall();
+        }
         let is_due = |last| schedule.next_after(last).is_some_and(|due| due <= clock::wall());
         if !is_due(last) {
             continue;
@@ -132,11 +135,11 @@ pub(super) async fn run(
 
 /// When the last drill of an archive ended, on any machine and with any result; zero if there was none.
 async fn last_drill_time(repository: &Repository, cluster: ClusterId) -> Result<WallTime, StoreError> {
-    let summaries = report::list(repository, cluster).await?;
+    let summaries = report::list_corrected(repository, cluster).await?;
     Ok(summaries
         .iter()
         .filter(|summary| summary.kind == ReportKind::Drill)
-        .map(|summary| summary.at)
+        .filter_map(ReportSummary::known_time)
         .max()
         .unwrap_or_default())
 }

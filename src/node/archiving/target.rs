@@ -2,6 +2,7 @@
 //!
 //! Reading the status never waits for the store.
 
+use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -51,6 +52,8 @@ pub(super) struct BackupTarget {
     /// Why the last drill could not run on this node.
     drill_trouble: Mutex<Option<ArchivingFailure>>,
     pub(super) window_requests: WindowRequests,
+    /// When each time in the status was first found to be in the future.
+    future_times: Mutex<BTreeMap<WallTime, Instant>>,
 }
 
 impl BackupTarget {
@@ -71,12 +74,22 @@ impl BackupTarget {
             declared: None,
             drill_trouble: Mutex::new(None),
             window_requests: WindowRequests::default(),
+            future_times: Mutex::default(),
         }
     }
 
     /// Creates a target that was declared through the API.
     pub(super) fn declared(settings: TargetSettings, exposure: Histogram, declaration: Bytes) -> Self {
         Self { declared: Some(declaration), ..Self::new(settings, exposure) }
+    }
+
+    /// The age of a time in this target's status. One from the future ages from the moment at which that was noticed.
+    pub(super) fn age(&self, since: WallTime) -> Duration {
+        let now = clock::wall();
+        match now.get().checked_sub(since.get()) {
+            Some(millis) => Duration::from_millis(millis),
+            None => self.future_times.lock().entry(since).or_insert_with(clock::now).elapsed(),
+        }
     }
 
     /// Whether a peer's status refers to this target.

@@ -20,7 +20,7 @@ use futures::future::join_all;
 use super::feed_hold::{self, HoldSpace};
 use super::read::barrier_error;
 use super::submit::Submitter;
-use crate::clock::{self, Instant};
+use crate::clock::{self, Instant, SteadyClock};
 use crate::host;
 use crate::host::tasks::Task;
 use crate::node::cluster::format_level::FormatLevel;
@@ -251,6 +251,8 @@ impl Compactor {
         let Some(raft) = self.context.started().cloned() else { return };
         let inputs = (Arc::clone(self), raft, submitter, data_dir);
         let work = Task::restarting("compaction", inputs, move |(compactor, raft, submitter, data_dir)| async move {
+            let mut steady = SteadyClock::default();
+            steady.read(raft.clocks().stamp());
             let mut retained = Revision::ZERO;
             let mut due = clock::now() + INTERVAL;
             loop {
@@ -260,7 +262,8 @@ impl Compactor {
                     due = clock::now() + INTERVAL;
                     // Some file systems report a size of zero.
                     let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
-                    let input = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
+                    let input =
+                        RetentionInput { applied: &applied, now: steady.read(raft.clocks().stamp()), disk_bytes };
                     retained = history.compact_to(&input).unwrap_or_default();
                 }
                 let requested = Revision::new(compactor.manual.0.load(Ordering::Relaxed));

@@ -113,7 +113,9 @@ pub(in crate::state) fn commit_effects(
     applied.quotas.note(&usage);
     if applied.level >= Level::COMPACTION && !records.is_empty() {
         let bytes = records.iter().map(VersionedRecord::payload_len).sum();
-        applied.timeline.note(at, reply.revision, bytes);
+        if applied.timeline.note(at, reply.revision, bytes) {
+            store.recent_times.lock().correct(reply.revision, at);
+        }
         store.recent_times.lock().note(reply.revision, at);
     }
     if !records.is_empty() {

@@ -46,6 +46,15 @@ impl RecentTimes {
         self.seconds.push_back(Second { first: (revision, at), last: (revision, at) });
     }
 
+    /// Forgets the times after `at`, which were wrong. Their revisions count as written between the time before and `at`.
+    pub(in crate::state) fn correct(&mut self, revision: Revision, at: WallTime) {
+        let kept = self.seconds.partition_point(|second| second.first.1 <= at);
+        self.seconds.truncate(kept);
+        if let Some(second) = self.seconds.back_mut() {
+            second.last = (revision, at);
+        }
+    }
+
     /// Narrows the timeline's bounds of a revision.
     pub(in crate::state) fn refine(&self, revision: Revision, mut coarse: TimeBounds) -> TimeBounds {
         if let Some((_, at)) = self.opened.filter(|(newest, _)| revision <= *newest) {
@@ -98,5 +107,17 @@ mod tests {
         };
         let expected = [[1, 5_100], [5_100; 2], [5_100, 5_900], [5_900; 2], [9_000; 2], [9_000; 2]];
         assert_eq!([1, 2, 3, 4, 5, 7].map(bounds), expected);
+    }
+
+    #[test]
+    fn revisions_get_their_own_times_again_after_a_correction() {
+        let mut times = RecentTimes::default();
+        for (revision, at) in [(1, 1_000), (2, 9_000_000), (3, 3_000)] {
+            times.note(Revision::new(revision), WallTime::new(at));
+        }
+        times.correct(Revision::new(4), WallTime::new(4_000));
+        times.note(Revision::new(5), WallTime::new(5_000));
+        let latest = |revision| times.refine(Revision::new(revision), TimeBounds::default()).latest.unwrap().get();
+        assert_eq!([1, 2, 3, 4, 5].map(latest), [1_000, 4_000, 4_000, 4_000, 5_000]);
     }
 }

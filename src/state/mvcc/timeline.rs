@@ -1,7 +1,11 @@
 //! Maps time and total bytes written to revisions, for history retention by age and by size.
 //!
-//! Times are the commands' timestamps, and a sample is kept only if it is later than all earlier ones. The timeline is
-//! the same on every member. Its size is bounded: in a long history, samples are about a hundredth of its length apart.
+//! Times are the commands' timestamps, and a sample is kept only if it is later than all earlier ones. Its size is
+//! bounded: in a long history, samples are about a hundredth of its length apart.
+//!
+//! If the timestamps fall far back, the clock is wrong now or was wrong before. The time that lasts longer wins: the
+//! later samples are dropped once the earlier time has outlasted them. No outcome and no hash depends on the timeline,
+//! so members of versions without that rule may have other samples.
 
 use std::sync::Arc;
 
@@ -12,6 +16,12 @@ use crate::types::{Revision, WallTime};
 /// The most samples that are kept, and the least time between two, in milliseconds.
 const SAMPLES_MAX: usize = 256;
 const SAMPLE_INTERVAL_MIN_MS: u64 = 60_000;
+
+/// A smaller step back of the timestamps is waited out. A larger one must last at least this long to be believed.
+const STEP_BACK_MS: u64 = 10 * 60_000;
+
+/// The most that the time between two samples counts for their clock, because that clock may have jumped again.
+const SAMPLE_WEIGHT_MAX_MS: u64 = 24 * 3_600_000;
 
 /// The revision and the total bytes written at one time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +43,7 @@ pub(crate) struct TimeBounds {
 /// Samples of revisions over time. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
-    /// The latest time that a change was stamped with.
+    /// The latest time that a change was stamped with. If it is before the last sample, the clock was set back to it.
     latest: WallTime,
     /// Bytes of keys and values written since counting began.
     written: u64,
@@ -41,10 +51,48 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Records a change that created `revision` and wrote `bytes`.
-    pub(in crate::state) fn note(&mut self, at: WallTime, revision: Revision, bytes: usize) {
-        self.latest = self.latest.max(at);
+    /// Records a change that created `revision` and wrote `bytes`. Returns whether later samples were dropped as wrong.
+    pub(in crate::state) fn note(&mut self, at: WallTime, revision: Revision, bytes: usize) -> bool {
         self.written = self.written.saturating_add(bytes as u64);
+        let is_behind =
+            at.get().saturating_add(STEP_BACK_MS) < self.samples.last().map_or(self.latest, |last| last.at).get();
+        if is_behind && !self.step_back(at, revision) {
+            return false;
+        }
+        self.latest = self.latest.max(at);
+        self.sample_if_due(at, revision);
+        is_behind
+    }
+
+    /// Drops the samples after `at`, and returns true, if the timestamps have stayed behind them for long enough.
+    fn step_back(&mut self, at: WallTime, revision: Revision) -> bool {
+        if self.samples.is_empty() {
+            Arc::make_mut(&mut self.samples).push(Sample { at: self.latest, revision, written: self.written });
+        }
+        if self.set_back_to().is_none_or(|since| at < since) {
+            self.latest = at;
+        }
+        let kept = self.samples.partition_point(|sample| sample.at <= at);
+        let weight = |pair: &[Sample]| (pair[1].at.get() - pair[0].at.get()).min(SAMPLE_WEIGHT_MAX_MS);
+        let later_lasted: u64 = self.samples[kept..].windows(2).map(weight).sum();
+        let has_outlasted = at.get() - self.latest.get() >= later_lasted.max(STEP_BACK_MS);
+        if has_outlasted {
+            Arc::make_mut(&mut self.samples).truncate(kept);
+        }
+        has_outlasted
+    }
+
+    /// The time that the clock was set back to, while it is open whether that time or the samples are wrong.
+    pub(in crate::state) fn set_back_to(&self) -> Option<WallTime> {
+        self.samples.last().is_some_and(|last| self.latest < last.at).then_some(self.latest)
+    }
+
+    /// The latest timestamp that is believed.
+    fn latest(&self) -> WallTime {
+        self.samples.last().map_or(self.latest, |last| last.at.max(self.latest))
+    }
+
+    fn sample_if_due(&mut self, at: WallTime, revision: Revision) {
         let span = |first: &Sample, last: &Sample| last.at.get() - first.at.get();
         let is_due = match &self.samples[..] {
             [] => true,
@@ -59,6 +107,10 @@ impl Timeline {
         };
         if !is_due {
             return;
+        }
+        if !self.samples.is_empty() {
+            // An earlier release may have left a time from the future here.
+            self.latest = at;
         }
         let samples = Arc::make_mut(&mut self.samples);
         samples.push(Sample { at, revision, written: self.written });
@@ -93,7 +145,7 @@ impl Timeline {
     /// revision.
     #[must_use]
     pub fn revision_at(&self, time: WallTime, newest: Revision) -> Option<Revision> {
-        if !self.samples.is_empty() && self.latest <= time {
+        if !self.samples.is_empty() && self.latest() <= time {
             return Some(newest);
         }
         self.samples.iter().rev().find(|sample| sample.at <= time).map(|sample| sample.revision)
@@ -103,7 +155,7 @@ impl Timeline {
     /// revision.
     pub(in crate::state) fn bounds_of(&self, revision: Revision, newest: Revision) -> TimeBounds {
         let next = self.samples.partition_point(|sample| sample.revision < revision);
-        let now = Sample { at: self.latest, revision: newest, written: self.written };
+        let now = Sample { at: self.latest(), revision: newest, written: self.written };
         let after = self.samples.get(next).copied().unwrap_or(now);
         let latest = Some(after.at).filter(|at| *at != WallTime::ZERO);
         // A sample without written bytes has the time when sampling began, not that of its revision.
@@ -114,13 +166,13 @@ impl Timeline {
     /// The first revision of a window that begins at about `time`, and the time at which it really begins. `None` if no
     /// sample is that old. `newest` is the current revision.
     pub(in crate::state) fn window_start(&self, time: WallTime, newest: Revision) -> Option<(Revision, WallTime)> {
-        if self.latest != WallTime::ZERO && self.latest < time {
+        if self.latest() != WallTime::ZERO && self.latest() < time {
             return Some((newest.next(), time));
         }
         let (older, newer) = self.samples.split_at(self.samples.partition_point(|sample| sample.at <= time));
         let first = older.first()?;
         let before = older.last()?;
-        let span = self.latest.get().saturating_sub(first.at.get());
+        let span = self.latest().get().saturating_sub(first.at.get());
         let interval = SAMPLE_INTERVAL_MIN_MS.max(span / SAMPLES_MAX as u64 * 2);
         // A long gap between two samples is idle time. The writes before it are not recent.
         let start = newer.first().filter(|_| time.get() - before.at.get() > interval).unwrap_or(before);
@@ -224,5 +276,37 @@ mod tests {
         timeline.note(WallTime::new(MINUTE), Revision::new(11), 10);
         assert_eq!((&timeline.samples, timeline.latest), (&before, WallTime::new(10 * MINUTE)));
         assert_eq!(timeline.written, 110);
+    }
+
+    #[test]
+    fn sampling_resumes_after_a_timestamp_from_the_future() {
+        let at = |minute: u64| WallTime::new(minute * MINUTE);
+        for is_compacted in [false, true] {
+            let mut timeline = written(100);
+            timeline.note(at(5_000_000), Revision::new(101), 10);
+            if is_compacted {
+                timeline.forget_before(Revision::new(102));
+            }
+            let corrected = (102..200).filter(|minute| timeline.note(at(*minute), Revision::new(*minute), 10));
+            assert_eq!(corrected.collect::<Vec<_>>(), [112]);
+            let revision_at = |minute| timeline.revision_at(at(minute), Revision::new(199)).map(Revision::get);
+            assert_eq!([150, 200].map(revision_at), [Some(150), Some(199)]);
+            assert_eq!(revision_at(105), (!is_compacted).then_some(100));
+            assert_eq!(timeline.revision_within(100), Some(Revision::new(189)));
+        }
+    }
+
+    #[test]
+    fn changes_that_a_clock_in_the_past_has_stamped_do_not_count_as_old() {
+        let at = |minute: u64| WallTime::new(minute * MINUTE);
+        let mut timeline = written(200);
+        // For an hour, the clock is three hours behind.
+        for minute in 201..=260 {
+            assert!(!timeline.note(at(minute - 180), Revision::new(minute), 10));
+            assert_eq!(timeline.revision_at(at(150), Revision::new(minute)), Some(Revision::new(150)));
+        }
+        timeline.note(at(261), Revision::new(261), 10);
+        assert_eq!(timeline.set_back_to(), None);
+        assert_eq!(timeline.revision_at(at(230), Revision::new(261)), Some(Revision::new(200)));
     }
 }

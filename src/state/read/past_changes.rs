@@ -168,7 +168,10 @@ impl StateView {
     pub(crate) fn time_of(&self, revision: Revision) -> TimeBounds {
         let applied = self.store.published.load();
         let coarse = applied.timeline.bounds_of(revision, applied.revision);
-        self.store.recent_times.lock().refine(revision, coarse)
+        let bounds = self.store.recent_times.lock().refine(revision, coarse);
+        // Later times may be wrong while the clock is set back, so an undo must call its revision approximate.
+        let earliest = applied.timeline.set_back_to().map_or(bounds.earliest, |at| bounds.earliest.min(Some(at)));
+        TimeBounds { earliest, ..bounds }
     }
 
     /// The newest revision that is known to have existed at a time; zero if there is none.

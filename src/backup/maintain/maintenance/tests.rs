@@ -305,3 +305,51 @@ async fn a_failed_verification_is_not_cleared_by_passing_at_a_lower_level() {
     verified(2, true, REPORTS_MIN + 1).await;
     assert!(!failed(&maintainer).await);
 }
+
+#[tokio::test]
+async fn times_from_the_future_postpone_no_run_and_hide_no_failure() {
+    let repository = archive().await.repository;
+    let (maintainer, _dir) = maintainer(&repository, Some(RetentionPolicy::default()));
+    let future = in_minutes(5_000_000);
+    for kind in [ReportKind::Verify, ReportKind::Drill, ReportKind::Prune] {
+        let passed =
+            report::StoredReport { level: Some(4), ..report::StoredReport::new(kind, "n1", true, future, future) };
+        report::write(&repository, CLUSTER, &passed).await.unwrap();
+    }
+    let failed = report::StoredReport::new(
+        ReportKind::Verify,
+        "n1",
+        false,
+        clock::wall(),
+        after(clock::wall(), Duration::from_millis(1)),
+    );
+    report::write(&repository, CLUSTER, &failed).await.unwrap();
+    let health = ArchiveHealth::read(&repository, CLUSTER).await.unwrap();
+    assert!(health.failed.is_some() && health.verified.max(health.drilled) <= Some(clock::wall()), "{health:?}");
+
+    let mut state = MaintenanceState {
+        active_since: Some(future),
+        verified: future,
+        pruned: future,
+        trim_at: future,
+        ..MaintenanceState::default()
+    };
+    let active = latest_value::Sender::new(true);
+    let now = in_minutes(8);
+    for now in [in_minutes(2), now] {
+        maintainer.run_due(&active.subscribe(), &mut state, now).await.unwrap();
+    }
+    assert_eq!([state.verified, state.pruned], [now; 2]);
+    assert!(state.trim_at < future);
+}
+
+#[tokio::test]
+async fn nothing_is_pruned_right_after_the_clock_has_jumped_ahead() {
+    let repository = archive().await.repository;
+    let (maintainer, _dir) = maintainer(&repository, Some(RetentionPolicy::default()));
+    let mut state = long_active();
+    state.steady.read(WallTime::new(clock::wall().get() - 60 * MINUTE));
+    let now = in_minutes(2);
+    maintainer.run_due(&latest_value::Sender::new(true).subscribe(), &mut state, now).await.unwrap();
+    assert_eq!([state.verified, state.pruned], [now, WallTime::ZERO]);
+}

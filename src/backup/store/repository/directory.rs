@@ -38,7 +38,10 @@ impl DirectoryId {
     }
 
     pub(crate) fn replaces_at(self, now: WallTime) -> bool {
-        self.replaces_until.is_some_and(|until| now <= until)
+        // The clock of `backup init` may be somewhat ahead, but one that was far ahead must not allow it for good.
+        self.replaces_until
+            .and_then(|until| until.get().checked_sub(now.get()))
+            .is_some_and(|left| left <= 12 * REPLACEMENT_MILLIS)
     }
 
     pub(crate) fn encode(self) -> Bytes {
@@ -94,6 +97,7 @@ mod tests {
         let in_minutes = |minutes: u64| WallTime::new(clock::wall().get() + minutes * 60_000);
         let replacement: DirectoryId = serde_json::from_slice(&DirectoryId::replacement().encode()).unwrap();
         assert!(replacement.replaces_at(in_minutes(0)) && !replacement.replaces_at(in_minutes(6)));
+        assert!(!replacement.replaces_at(WallTime::ZERO), "it was made by a clock that was years ahead");
         assert!(!DirectoryId::first().replaces_at(in_minutes(0)));
     }
 

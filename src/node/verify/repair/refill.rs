@@ -15,6 +15,7 @@ use crate::clock;
 use crate::host;
 use crate::node::verify::{DifferenceReport, Verifier, VerifyPhase};
 use crate::replica::condition::Event;
+use crate::types::WallTime;
 
 /// A machine that needs more repairs than this in [`REPAIRS_WINDOW_MS`] keeps corrupting its data.
 const REPAIRS_MAX: usize = 3;
@@ -67,7 +68,8 @@ impl Verifier {
         self.record_fault().await;
         let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
         let mut earlier = host::blocking(move || evidence.repairs()).await?;
-        earlier.retain(|one| one.detected_at != detected_at && one.repaired_at.is_some_and(|at| at.get() > since));
+        let is_recent = |at: WallTime| at.get() > since && !clock::is_future(at);
+        earlier.retain(|one| one.detected_at != detected_at && one.repaired_at.is_some_and(is_recent));
         if earlier.len() < REPAIRS_MAX {
             let report = self.refill(attempts).await?;
             self.finish(DifferenceReport { repaired_at: Some(clock::wall()), ..report }).await?;

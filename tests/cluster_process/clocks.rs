@@ -11,6 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::disk::{Disk, Fault};
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::cluster_process::setup::alone;
+use crate::cluster_process::verification::quorate;
 
 /// How far the clock is ahead, in seconds.
 const AHEAD: u64 = 7_200;
@@ -96,4 +98,35 @@ async fn a_leader_whose_clock_runs_ahead_raises_an_alarm_and_uses_the_time_of_th
 
     disks[leader].clear(Fault::ClockAhead(AHEAD));
     until(other, "/v1/alarms", |reply: &AlarmsReply| !has_alarm(reply)).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_change_of_users_alone_causes_a_scheduled_snapshot_also_after_the_clock_was_years_ahead() {
+    const DAY: u64 = 86_400;
+    let mut cluster = alone(&[]).await;
+    let disks = Disk::under(&mut cluster);
+    cluster.start_all().await;
+    let (node, archive) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
+    let run = async |line: &str| {
+        let (code, output) = quorate(node, "", line).await;
+        assert_eq!(code, 0, "{line}: {output}");
+        output
+    };
+    let await_snapshot = async |days_ahead: u64| {
+        let is_of_that_day = |at: u64| at.abs_diff(clock::wall().get() + days_ahead * DAY * 1_000) < DAY * 500;
+        let holds = |backup: &BackupInfo| backup.full.is_some_and(|full| is_of_that_day(full.time_unix_ms));
+        until(node, "/v1/backups/main", holds).await;
+    };
+    run(&format!("backup add main {} data=full", archive.path().display())).await;
+    await_snapshot(0).await;
+
+    run("auth user set ada").await;
+    disks[0].set(Fault::ClockAhead(2_000 * DAY));
+    await_snapshot(2_000).await;
+    disks[0].clear(Fault::ClockAhead(0));
+    let status = run("backup status").await;
+    assert!(status.contains("in the future"), "{status}");
+
+    run("auth user set bob").await;
+    await_snapshot(0).await;
 }

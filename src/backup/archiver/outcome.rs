@@ -170,7 +170,7 @@ impl<S: LogSource> Worker<'_, S> {
         let is_listed = self.append_full(&stored, drops).await?;
         self.absent = None;
         let object = stored.object;
-        self.full_name = self.chain.newest_full().map(|full| full.name.clone());
+        self.note_newest_full();
         self.bridging = false;
         self.urgent = true;
         self.handle.clear_snapshot_request();

@@ -24,6 +24,7 @@ use crate::backup::format::layout::Kind;
 use crate::backup::format::manifest::Object;
 use crate::backup::format::marker;
 use crate::backup::format::protection::Protection;
+use crate::backup::format::segment::StateMark;
 use crate::backup::maintain::required::RequiredObjects;
 use crate::clock::{self, Instant};
 use crate::types::{LogPosition, Revision, WallTime};
@@ -73,6 +74,8 @@ pub(super) struct Worker<'a, S> {
     pub(super) full: Option<(LogPosition, Revision)>,
     /// The name of the newest full snapshot in the chain.
     pub(super) full_name: Option<String>,
+    /// The state in that snapshot.
+    full_state: Option<StateMark>,
     /// A required object that is missing. While this is set, the snapshot `absent.full` does not count as archived.
     pub(super) absent: Option<MissingObject>,
     /// Whether log uploads are paused until a full snapshot bridges a gap.
@@ -116,6 +119,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             archived: Revision::ZERO,
             full: None,
             full_name: None,
+            full_state: None,
             absent,
             bridging: false,
             jobs: FuturesUnordered::new(),
@@ -200,11 +204,9 @@ impl<'a, S: LogSource> Worker<'a, S> {
 
     /// Derives the worker's position and the published status from the manifest chain.
     pub(super) fn sync_with_chain(&mut self) {
+        self.note_newest_full();
         let segments = self.chain.segments();
-        let newest = self.newest_full();
-        let name = newest.map(|full| full.name.clone());
-        let newest = newest.and_then(full_status);
-        self.full_name = name;
+        let newest = self.newest_full().and_then(full_status);
         let full = newest.map(|full| full.position);
         let log = segments.last().map(|last| LogPosition::from(last.last));
         // Entries between the last log segment and the full snapshot must still be uploaded. Without them, the states
@@ -226,6 +228,12 @@ impl<'a, S: LogSource> Worker<'a, S> {
             status.objects = objects;
             status.object_bytes = bytes;
         });
+    }
+
+    pub(super) fn note_newest_full(&mut self) {
+        let newest = self.newest_full().map(|full| (full.name.clone(), full.state.map(StateMark::from)));
+        self.full_state = newest.as_ref().and_then(|(_, state)| *state);
+        self.full_name = newest.map(|(name, _)| name);
     }
 
     pub(super) fn schedule_full(&mut self, after: WallTime) {
@@ -277,13 +285,17 @@ impl<'a, S: LogSource> Worker<'a, S> {
     }
 
     fn is_full_due(&self) -> bool {
-        let Some((_, newest)) = self.full else {
+        let Some((newest, _)) = self.full else {
             // A snapshot that is older than the missing object can't replace it.
             let gone = self.absent.as_ref().map_or(0, |absent| absent.last);
             return self.context.source.reached().is_some_and(|reached| reached.position.index.get() >= gone);
         };
-        // Skip a scheduled snapshot if the state is unchanged, or if this node lags behind the archive.
-        let changed = self.context.source.reached().is_some_and(|reached| reached.state.revision > newest);
+        // Skip a scheduled snapshot if the state is unchanged, or if this node lags behind the archive. The hash covers
+        // users and leases, but not quotas or members. Without the log, only a snapshot can archive those.
+        let changed = self.context.source.reached().is_some_and(|reached| {
+            reached.position.index > newest.index
+                && (Some(reached.state) != self.full_state || !self.context.settings.log)
+        });
         // A snapshot from the future has an unknown age, and may be overdue.
         let due = self.full_at.is_some_and(|at| at <= clock::wall()) || clock::is_future(self.scheduled_from);
         self.bridging || self.handle.is_snapshot_requested() || (due && changed)
@@ -321,10 +333,9 @@ impl<'a, S: LogSource> Worker<'a, S> {
         }
     }
 
-    /// Without log archiving, the archive is up to date only while its newest snapshot has the current revision.
+    /// Without log archiving, the archive is up to date only while its newest snapshot has the current state.
     fn update_snapshot_only_coverage(&mut self, now: Instant) {
-        let reached = self.context.source.reached().map(|reached| reached.state.revision);
-        if self.full.map(|(_, newest)| newest) == reached && reached.is_some() {
+        if self.context.source.reached().is_some_and(|reached| Some(reached.state) == self.full_state) {
             self.covered(now, None);
         }
     }

@@ -134,6 +134,7 @@ impl Node {
         request: Option<RequestId>,
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
+        self.await_rollback_check(deadline).await?;
         self.0.writer.write(&self.1, txn, ChangeOrder::ByKey, principal, request, deadline).await
     }
 
@@ -148,6 +149,7 @@ impl Node {
         request: Option<RequestId>,
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
+        self.await_rollback_check(deadline).await?;
         self.0.writer.write(&self.1, txn, ChangeOrder::AsWritten, principal, request, deadline).await
     }
 

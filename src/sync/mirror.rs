@@ -15,6 +15,8 @@ use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 /// How often all keys are compared by default, in milliseconds.
 const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 
+const ADD_AGAIN: &str = "if that is intended, promote the mirror and add it again with overwrite";
+
 impl SyncRunner {
     /// Runs one round.
     pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
@@ -105,6 +107,11 @@ impl SyncRunner {
         self.observe_revision(newest);
         check_source_identity(at, self.node.status_without_sizes().cluster_id, cluster, newest)
             .map_err(Interrupt::Failed)?;
+        if at.source.is_some() && source.was_rolled_back(at.revision, newest).await? {
+            return Err(Interrupt::Failed(format!(
+                "the source was rolled back to an earlier copy: it has lost data; {ADD_AGAIN}"
+            )));
+        }
         Ok(newest)
     }
 
@@ -202,13 +209,12 @@ pub(super) fn check_source_identity(
     if source == own {
         return Err("the source is this cluster itself".to_owned());
     }
-    let again = "if that is intended, promote the mirror and add it again with overwrite";
     if let Some(known) = at.source.filter(|known| *known != source) {
-        return Err(format!("the source was cluster {known} and is {source} now; {again}"));
+        return Err(format!("the source was cluster {known} and is {source} now; {ADD_AGAIN}"));
     }
     if newest < at.revision {
         let was = at.revision;
-        return Err(format!("the source is at revision {newest} and was at {was}: it has lost data; {again}"));
+        return Err(format!("the source is at revision {newest} and was at {was}: it has lost data; {ADD_AGAIN}"));
     }
     Ok(())
 }

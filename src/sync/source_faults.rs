@@ -12,6 +12,7 @@ use super::source::Source;
 use super::switchover::is_denied;
 use crate::clock;
 use crate::state::{Digest, MirrorProgress};
+use crate::types::fencing::UNSEEN_REVISIONS;
 use crate::types::{AlarmName, KeyRange, Revision};
 use crate::wire::{AlarmInfo, AlarmsAndFault, Code, ReplicaInfo, ReplicaState, ScrubResult};
 
@@ -91,6 +92,19 @@ impl Source {
         faults.extend(fault_revision.filter(|revision| *revision > handled.compared).map(SourceFault::Recorded));
         faults.retain(|fault| !handled.faults.contains(fault));
         Ok((!faults.is_empty()).then_some(faults))
+    }
+
+    /// Whether the source has skipped from `revision` to `newest` because it was rolled back. The fault of a replica skips
+    /// far less.
+    pub(super) async fn was_rolled_back(&self, revision: Revision, newest: Revision) -> Result<bool, Interrupt> {
+        let is_far = |later: u64| later.saturating_sub(revision.get()) > UNSEEN_REVISIONS / 2;
+        if !is_far(newest.get()) {
+            return Ok(false);
+        }
+        match self.client.alarms_and_fault().await {
+            Err(error) if is_denied(&error) || error.code() == Some(Code::NotFound) => Ok(false),
+            response => Ok(response?.value.fault_revision.is_some_and(is_far)),
+        }
     }
 
     pub(super) async fn wait_for_fault(&self, handled: &HandledFaults) -> SourceFaults {

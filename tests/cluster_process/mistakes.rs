@@ -3,12 +3,15 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
+use quorate::wire::PutReply;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::alarms::{await_alarm_output, await_no_alarms};
 use crate::cluster_process::process::{Member, PATIENCE, POLL, files, http};
 use crate::cluster_process::setup::alone;
+use crate::cluster_process::verification::{quorate, until};
 
 /// Runs a shell script in `dir`, and returns all its output. The script must succeed.
 fn shell(dir: &Path, script: &str) -> String {
@@ -65,6 +68,43 @@ async fn a_node_on_an_older_copy_of_its_data_leaves_the_archive_alone_and_acknow
     cluster.start_all().await;
     await_alarm_output(&cluster.nodes[0], &["backup_broken", "differs from the cluster's"]).await;
     assert_eq!(manifests(), before);
+}
+
+#[apply(concurrent_test!)]
+async fn a_node_on_an_older_copy_repeats_no_revision_and_its_mirror_keeps_the_lost_keys() {
+    let (mut cluster, mut standby) = (alone(&[]).await, alone(&[]).await);
+    cluster.start_all().await;
+    standby.start_all().await;
+    let (dir, url) = (cluster.dir.path().to_owned(), cluster.nodes[0].url(""));
+    let write = async |key: &str| {
+        let reply = http().put(format!("{url}/v1/kv/{key}")).timeout(PATIENCE).send().await.unwrap();
+        reply.json::<PutReply>().await.unwrap().revision
+    };
+    shell(&dir, &format!("mkdir archive; \"$Q\" backup add main \"$PWD/archive\" --endpoint {url}"));
+    write("k/first?durability=offsite").await;
+    cluster.nodes[0].terminate().await;
+    shell(&dir, "cp -a n1 copy");
+    cluster.start_all().await;
+    write("k/lost").await;
+    let mut issued = write("k/last?durability=offsite").await;
+    let on_standby = async |line: &str| quorate(&standby.nodes[0], "", line).await;
+    assert_eq!(on_standby(&format!("sync add dr --from {url} --data k/")).await.0, 0);
+    until("the copy", async || (on_standby("get k/lost").await.0 == 0).then_some(())).await;
+
+    for _ in ["once", "again"] {
+        cluster.nodes[0].terminate().await;
+        shell(&dir, "rm -r n1; cp -a copy n1");
+        let began = Instant::now();
+        cluster.start_all().await;
+        let first = write("other").await;
+        assert!(first > issued || began.elapsed() >= Duration::from_secs(3), "{first} after {issued}");
+        await_alarm_output(&cluster.nodes[0], &["backup_broken", "rolled back"]).await;
+        let next = write("other").await;
+        assert!(next > issued, "{next} after {issued}");
+        issued = next;
+    }
+    until("the mirror stops", async || on_standby("sync list").await.1.find("the source was rolled back")).await;
+    assert_eq!(on_standby("get k/lost").await.0, 0);
 }
 
 #[apply(concurrent_test!)]

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::ArchiveError;
 use super::jobs::{JobOutcome, LogUpload, UploadedObject};
-use super::source::{AppliedState, LogSource};
+use super::rollback;
+use super::source::{AppliedState, LogSource, SourceError};
 use super::status::{ArchivedPosition, Gap, UploadStats};
 use super::worker::{MaxByPosition as _, Worker, full_status};
 use crate::backup::format::catalogue::{Catalogue, CatalogueError};
@@ -276,6 +277,13 @@ impl<S: LogSource> Worker<'_, S> {
     async fn overtaken(&mut self) -> Result<(), ArchiveError> {
         tracing::debug!(backup = self.context.settings.name, "another node has continued the archive");
         self.handle.update_status(|status| status.overtaken += 1);
+        // A machine that was reverted with its memory is overtaken by its own past. The next attempt reports that.
+        let end = self.chain.objects().map(|object| object.last.index).max().unwrap_or_default();
+        if rollback::detect(&*self.context.source, &self.chain, end).await.is_some() {
+            return Err(ArchiveError::Source(SourceError::Failed(
+                "the archive has entries that this cluster lacks".to_owned(),
+            )));
+        }
         self.verify_and_sync().await
     }
 }

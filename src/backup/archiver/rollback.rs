@@ -83,7 +83,8 @@ impl RollbackCheck {
     }
 }
 
-async fn detect(source: &impl LogSource, chain: &Catalogue, end: u64) -> Option<String> {
+/// The error message if the archive, which ends at entry `end`, contradicts the cluster.
+pub(super) async fn detect(source: &impl LogSource, chain: &Catalogue, end: u64) -> Option<String> {
     let applied = || source.reached().map(|reached| reached.position.index.get());
     if applied() < Some(end) && source.catch_up().await && applied()? < end {
         return Some(format!("{ROLLED_BACK}: the archive reaches entry {end}, which the cluster lacks"));

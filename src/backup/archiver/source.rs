@@ -7,7 +7,7 @@ use crate::backup::format::segment::StateMark;
 use crate::backup::store::transfer::ContentOpener;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
-use crate::types::{ClusterId, LogIndex, LogPosition};
+use crate::types::{ClusterId, LogIndex, LogPosition, Revision};
 
 /// The last entry that the node has applied, and its state at that moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +78,12 @@ pub trait LogSource: Send + Sync + 'static {
     /// Waits until everything that the cluster has committed is applied here. Returns false if the source can't know.
     fn catch_up(&self) -> impl Future<Output = bool> + Send {
         std::future::ready(false)
+    }
+
+    /// Moves a rolled-back cluster past all revisions that it may have issued before, unless that was done. `archived` is
+    /// the highest one in the archive.
+    fn skip_lost_revisions(&self, _archived: Revision) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
     }
 
     /// A snapshot that holds at least what is applied now.

@@ -20,6 +20,7 @@ mod messages;
 mod metrics;
 mod offsite;
 mod plaintext;
+mod rollback;
 mod selection;
 mod source;
 mod status_exchange;
@@ -72,6 +73,9 @@ use crate::types::{LogIndex, NodeId, Revision};
 
 /// A peer whose last status is older than this counts as down.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest that a sole voter delays writes after its start, until it has compared itself with its archives.
+const ROLLBACK_CHECK_WAIT: Duration = Duration::from_secs(3);
 
 /// How often a request for a snapshot checks whether an archiving node was chosen.
 const SELECTION_POLL: Duration = Duration::from_millis(250);
@@ -134,6 +138,7 @@ struct ArchivingState {
     /// Whether this node has received every peer's status, or waited long enough. Until then it does not archive.
     settled: AtomicBool,
     had_leader_at: Mutex<Option<Instant>>,
+    started_at: Instant,
 }
 
 /// The last status received from a peer.
@@ -251,6 +256,7 @@ impl Archiving {
             board,
             settled: AtomicBool::new(false),
             had_leader_at: Mutex::default(),
+            started_at: clock::now(),
         }));
         archiving.apply_declarations();
         if !archiving.list().iter().any(|target| target.settings.log) {
@@ -285,6 +291,18 @@ impl Archiving {
         tasks.spawn(Task::restarting("backup targets", inputs, |(source, context, targets, tasks)| {
             thread::run(source, context, targets, tasks)
         }));
+    }
+
+    /// Whether writes must wait, because only an archive can show that a sole voter has started on an older copy.
+    pub(super) fn awaits_rollback_check(&self) -> bool {
+        let is_waiting = self.0.started_at.elapsed() < ROLLBACK_CHECK_WAIT
+            && self.list().iter().any(|target| target.is_unread())
+            && self.0.peers.raft.storing_roster().voters.len() == 1;
+        if is_waiting {
+            // Choose the archiver now, instead of at the next status exchange.
+            self.0.send_now.notify_one();
+        }
+        is_waiting
     }
 
     /// The targets that this node could archive to, at present.

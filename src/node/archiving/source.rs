@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::rollback;
 use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
 use crate::backup::segment::StateMark;
 use crate::backup::transfer::ContentOpener;
@@ -17,7 +18,7 @@ use crate::node::datadir::directory::Directory;
 use crate::node::verify::{Confirmation, Verifier};
 use crate::raft::{CommittedError, RaftNode};
 use crate::state::LogEntry;
-use crate::types::{ClusterId, LogIndex, LogPosition};
+use crate::types::{ClusterId, LogIndex, LogPosition, Revision};
 
 /// The timeout for creating a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(1);
@@ -134,6 +135,11 @@ impl LogSource for RaftSource {
             }
         };
         AbortOnDropHandle::new(self.runtime.spawn(wait)).await.is_ok()
+    }
+
+    async fn skip_lost_revisions(&self, archived: Revision) {
+        let skip = rollback::skip_lost_revisions(self.raft.clone(), archived);
+        let _ = AbortOnDropHandle::new(self.runtime.spawn(skip)).await;
     }
 
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {

@@ -177,6 +177,14 @@ impl BackupTarget {
         self.opened_at.get().unwrap_or(&self.began).elapsed()
     }
 
+    /// Whether the archiver has neither begun to archive nor failed.
+    pub(super) fn is_unread(&self) -> bool {
+        let status = self.status();
+        status.archived.is_none()
+            && !status.full_under_way
+            && self.failure(&status).or_else(|| self.refusal()).is_none()
+    }
+
     pub(super) fn is_healthy(&self, status: &ArchiverStatus) -> bool {
         status.healthy && self.open_error.lock().is_none() && self.refusal().is_none()
     }

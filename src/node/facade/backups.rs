@@ -1,6 +1,8 @@
 //! The methods of [`Node`] for backup targets and off-site writes. Each forwards to `archiving`.
 
-use crate::clock::Instant;
+use std::time::Duration;
+
+use crate::clock::{self, Instant};
 use crate::node::archiving::Archiving;
 use crate::node::{
     Alarm, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, Node, WriteError,
@@ -8,10 +10,25 @@ use crate::node::{
 use crate::state::{Txn, TxnReply};
 use crate::types::{NodeId, Revision};
 
+/// How often a waiting write checks whether the archives were read.
+const ROLLBACK_CHECK_POLL: Duration = Duration::from_millis(10);
+
 /// Backups and off-site writes.
 impl Node {
     fn archiving(&self) -> Result<&Archiving, String> {
         self.0.context.running(&self.0.archiving)
+    }
+
+    /// Delays a write while it could get a revision that was issued before a rollback.
+    pub(super) async fn await_rollback_check(&self, deadline: Instant) -> Result<(), WriteError> {
+        let is_starting = || self.0.context.started().is_some();
+        while self.0.archiving.get().map_or_else(is_starting, Archiving::awaits_rollback_check) {
+            if clock::now() + ROLLBACK_CHECK_POLL >= deadline {
+                return Err(WriteError::NotReady("it is comparing its data with its archives".to_owned()));
+            }
+            Box::pin(tokio::time::sleep(ROLLBACK_CHECK_POLL)).await;
+        }
+        Ok(())
     }
 
     /// The status of all backup targets, as reported by this node and the members that it reaches.

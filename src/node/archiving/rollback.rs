@@ -1,0 +1,45 @@
+//! Keeps revisions, and so fencing tokens, rising after an archive has shown that the cluster runs on an older copy.
+//!
+//! The cluster skips to the revision that a restore would take (`types::fencing`). So a second rollback to the same copy
+//! repeats no revision either. The skip is recorded as the fault of a replica, so feeds report a gap.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use crate::clock;
+use crate::raft::RaftNode;
+use crate::state::command::Command;
+use crate::types::Revision;
+use crate::types::fencing::UNSEEN_REVISIONS;
+
+/// How far one command skips. `apply` ignores a skip of [`UNSEEN_REVISIONS`] or more.
+const STEP: u64 = UNSEEN_REVISIONS - 1;
+
+/// How many commands are proposed together, and the time that they get.
+const STEPS_AT_ONCE: usize = 256;
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the archive.
+pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision) {
+    let applied = raft.reader().applied();
+    if applied.mirrors.fault_revision() > archived {
+        return;
+    }
+    let from = applied.revision;
+    let target = archived.max(from).above_unseen(raft.clocks().stamp()).get();
+    let mut reached = from.get();
+    while reached < target {
+        let steps = std::iter::successors(Some(reached), |at| (*at < target).then(|| target.min(at + STEP)));
+        let deadline = clock::now() + TIMEOUT;
+        let skip = |to| raft.submit(Command::replica_fault(Revision::new(to), false), deadline);
+        join_all(steps.skip(1).take(STEPS_AT_ONCE).map(skip)).await;
+        let _ = raft.read_barrier(deadline).await;
+        let revision = raft.reader().applied().mirrors.fault_revision().get();
+        if revision <= reached {
+            return tracing::warn!(revision, target, "can't skip the revisions that a rollback has lost");
+        }
+        reached = revision;
+    }
+    tracing::warn!(from = from.get(), to = reached, "skipped the revisions that a rollback has lost");
+}

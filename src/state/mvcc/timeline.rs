@@ -292,7 +292,7 @@ mod tests {
             let revision_at = |minute| timeline.revision_at(at(minute), Revision::new(199)).map(Revision::get);
             assert_eq!([150, 200].map(revision_at), [Some(150), Some(199)]);
             assert_eq!(revision_at(105), (!is_compacted).then_some(100));
-            assert_eq!(timeline.revision_within(100), Some(Revision::new(189)));
+            assert_eq!(timeline.revision_within(110), Some(Revision::new(188)));
         }
     }
 

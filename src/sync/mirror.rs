@@ -107,7 +107,7 @@ impl SyncRunner {
         self.observe_revision(newest);
         check_source_identity(at, self.node.status_without_sizes().cluster_id, cluster, newest)
             .map_err(Interrupt::Failed)?;
-        if at.source.is_some() && source.was_rolled_back(at.revision, newest).await? {
+        if at.revision > Revision::ZERO && source.was_rolled_back(at.revision, newest).await? {
             return Err(Interrupt::Failed(format!(
                 "the source was rolled back to an earlier copy: it has lost data; {ADD_AGAIN}"
             )));

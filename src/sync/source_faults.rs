@@ -94,8 +94,8 @@ impl Source {
         Ok((!faults.is_empty()).then_some(faults))
     }
 
-    /// Whether the source has skipped from `revision` to `newest` because it was rolled back. The fault of a replica skips
-    /// far less.
+    /// Whether the source has skipped from `revision` to `newest` because it was rolled back. The fault of a replica
+    /// skips far less.
     pub(super) async fn was_rolled_back(&self, revision: Revision, newest: Revision) -> Result<bool, Interrupt> {
         let is_far = |later: u64| later.saturating_sub(revision.get()) > UNSEEN_REVISIONS / 2;
         if !is_far(newest.get()) {

@@ -80,8 +80,8 @@ pub trait LogSource: Send + Sync + 'static {
         std::future::ready(false)
     }
 
-    /// Moves a rolled-back cluster past all revisions that it may have issued before, unless that was done. `archived` is
-    /// the highest one in the archive.
+    /// Moves a rolled-back cluster past all revisions that it may have issued before, unless that was done. `archived`
+    /// is the highest one in the archive.
     fn skip_lost_revisions(&self, _archived: Revision) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }

@@ -154,8 +154,8 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
     plan
 }
 
-/// When each snapshot was made. One from the future would keep all later ones in the window. It gets the time of the next
-/// one that is not from the future, which is the latest that it can have been made.
+/// When each snapshot was made. One from the future would keep all later ones in the window. It gets the time of the
+/// next one that is not from the future, which is the latest that it can have been made.
 fn times_of(fulls: &[&Object], now: WallTime) -> Vec<u64> {
     let mut times: Vec<u64> = fulls.iter().map(|full| full.times.map_or(0, |(_, last)| last)).collect();
     let mut next = None;

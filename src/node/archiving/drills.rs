@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::context::ArchiverContext;
 use super::target::{self, BackupTarget};
-use crate::backup::format::report::{self, ReportKind, ReportSummary};
+use crate::backup::report::{self, ReportKind, ReportSummary};
 use crate::backup::layout::cluster_name;
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::schedule::Schedule;

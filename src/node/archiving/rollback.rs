@@ -1,7 +1,7 @@
 //! Keeps revisions, and so fencing tokens, rising after an archive has shown that the cluster runs on an older copy.
 //!
-//! The cluster skips to the revision that a restore would take (`types::fencing`). So a second rollback to the same copy
-//! repeats no revision either. The skip is recorded as the fault of a replica, so feeds report a gap.
+//! The cluster skips to the revision that a restore would take (`types::fencing`). So a second rollback to the same
+//! copy repeats no revision either. The skip is recorded as the fault of a replica, so feeds report a gap.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ const STEP: u64 = UNSEEN_REVISIONS - 1;
 const STEPS_AT_ONCE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the archive.
+/// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the
+/// archive.
 pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision) {
     let applied = raft.reader().applied();
     if applied.mirrors.fault_revision() > archived {

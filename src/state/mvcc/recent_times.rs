@@ -46,7 +46,8 @@ impl RecentTimes {
         self.seconds.push_back(Second { first: (revision, at), last: (revision, at) });
     }
 
-    /// Forgets the times after `at`, which were wrong. Their revisions count as written between the time before and `at`.
+    /// Forgets the times after `at`, which were wrong. Their revisions count as written between the time before and
+    /// `at`.
     pub(in crate::state) fn correct(&mut self, revision: Revision, at: WallTime) {
         let kept = self.seconds.partition_point(|second| second.first.1 <= at);
         self.seconds.truncate(kept);

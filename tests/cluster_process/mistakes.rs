@@ -78,7 +78,7 @@ async fn a_node_on_an_older_copy_repeats_no_revision_and_its_mirror_keeps_the_lo
     let (dir, url) = (cluster.dir.path().to_owned(), cluster.nodes[0].url(""));
     let write = async |key: &str| {
         let reply = http().put(format!("{url}/v1/kv/{key}")).timeout(PATIENCE).send().await.unwrap();
-        reply.json::<PutReply>().await.unwrap().revision
+        reply.json::<PutReply>().await.unwrap().mod_revision
     };
     shell(&dir, &format!("mkdir archive; \"$Q\" backup add main \"$PWD/archive\" --endpoint {url}"));
     write("k/first?durability=offsite").await;

@@ -178,7 +178,7 @@ async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacte
     });
     let leader = cluster.leader().await;
     let http = Http::new(&cluster.nodes[(leader + 1) % 3].url);
-    let before = http.put("k/0", "before the feed").await.revision;
+    let before = http.put("k/0", "before the feed").await.mod_revision;
     let declared = json!({ "sink": receiver.url, "data": [{ "from": "k/" }], "changes_only": true });
     add(&http, "/v1/syncs/hook", declared).await;
     for value in 0..5 {

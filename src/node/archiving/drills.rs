@@ -23,8 +23,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::context::ArchiverContext;
 use super::target::{self, BackupTarget};
-use crate::backup::report::{self, ReportKind, ReportSummary};
 use crate::backup::layout::cluster_name;
+use crate::backup::report::{self, ReportKind, ReportSummary};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::schedule::Schedule;
 use crate::backup::settings::TargetSettings;

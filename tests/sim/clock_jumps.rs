@@ -6,7 +6,7 @@ use rand::RngExt as _;
 
 use crate::sim::invariants::Violation;
 use crate::sim::machine::{Archiving, Crash, Settings, WALL_BEGIN};
-use crate::sim::plan::{DIRECTORY, Plan};
+use crate::sim::plan::{BUCKET, Plan};
 use crate::sim::run_through;
 use crate::sim::storage::{MEMBERS, put, scripted};
 use crate::sim::world::World;
@@ -20,7 +20,7 @@ pub(crate) fn plan(seed: u64) -> Option<Plan> {
 
 fn jumping_clocks(seed: u64) -> Plan {
     let plan = scripted(seed, script);
-    let archive = Some(Archiving { flush: 200, flush_bytes: 1 << 20, full: "0 3 * * *", url: DIRECTORY });
+    let archive = Some(Archiving { flush: 200, flush_bytes: 1 << 20, full: "0 3 * * *", url: BUCKET });
     Plan { settings: Settings { archive, ..plan.settings }, ..plan }
 }
 
@@ -28,18 +28,27 @@ fn set_clocks(world: &mut World, days_ahead: u64) {
     (0..MEMBERS).for_each(|place| world.machines[place].skew = (days_ahead * DAY_MS).cast_signed());
 }
 
-/// Writes, and waits for a full snapshot that has the write and was made on the day that the clocks show.
-fn await_full_snapshot(world: &mut World, days_ahead: u64, invariant: &'static str) -> Result<(), Violation> {
+/// Commits a write on all members, and returns its revision.
+fn write(world: &mut World) -> Result<Revision, Violation> {
+    world.commit(0, &put(0, &world.now.to_string().into()))?;
     let leader = world.settle()?;
-    world.commit(leader, &put(0, &world.now.to_string().into()))?;
-    let written = world.status_of(leader).revision;
+    Ok(world.status_of(leader).revision)
+}
+
+/// Waits for a full snapshot that has a write, and was made on the day that the clocks show.
+fn await_full_snapshot(
+    world: &mut World,
+    written: Revision,
+    days_ahead: u64,
+    invariant: &'static str,
+) -> Result<(), Violation> {
     let begin = WALL_BEGIN + days_ahead * DAY_MS;
     let is_wanted =
         |(revision, at): (Revision, WallTime)| revision >= written && (begin..begin + DAY_MS).contains(&at.get());
     world.until(invariant, |world| {
         let newest =
             |node: Node| async move { node.backups().await.ok()?.pop()?.full.map(|full| (full.revision, full.at)) };
-        Ok(world.run_on(leader, newest)?.is_some_and(is_wanted))
+        Ok(world.run_on(0, newest)?.is_some_and(is_wanted))
     })
 }
 
@@ -48,9 +57,11 @@ fn script(world: &mut World) -> Result<(), Violation> {
         |node: Node| async move { node.backups().await.is_ok_and(|all| all.iter().any(|one| one.full.is_some())) };
     world.until("an archive begins", |world| world.run_on(0, has_snapshot))?;
     for day in 1..=2 {
-        let years_ahead = world.random.random_range(400..20_000);
-        set_clocks(world, years_ahead);
-        await_full_snapshot(world, years_ahead, "a clock that is ahead makes a snapshot due")?;
+        let far_ahead = world.random.random_range(400..20_000);
+        let written = write(world)?;
+        set_clocks(world, far_ahead);
+        await_full_snapshot(world, written, far_ahead, "a clock that is ahead makes a snapshot due")?;
+        let written = write(world)?;
         // The wrong time is first remembered in memory, and then only in the archive.
         if day == 2 {
             (0..MEMBERS).try_for_each(|place| world.crash(place, Crash::Kill, None))?;
@@ -59,7 +70,7 @@ fn script(world: &mut World) -> Result<(), Violation> {
         if day == 2 {
             (0..MEMBERS).try_for_each(|place| world.boot(place))?;
         }
-        await_full_snapshot(world, day, "a time in the future postpones no schedule")?;
+        await_full_snapshot(world, written, day, "a time in the future postpones no schedule")?;
     }
     Ok(())
 }

@@ -185,14 +185,14 @@ async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacte
         http.put("k/1", value.to_string()).await;
     }
     let newest = http.revision().await;
-    let compact = async |path, revision: u64| {
-        let body = json!({ "revision": revision }).to_string();
-        http.send("POST", path, &[("content-type", "application/json")], body).await
-    };
-    assert_eq!(compact("/v3/kv/compaction", newest).await.status(), 200);
-    let reply: Value = compact("/v1/compact", newest).await.json().await.unwrap();
+    let body = |revision: u64| json!({ "revision": revision }).to_string();
+    let compact = async |revision| http.send("POST", "/v1/compact", &[], body(revision)).await;
+    let etcd = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
+    let request = etcd.post(format!("{}/v3/kv/compaction", cluster.nodes[leader].url)).body(body(newest));
+    assert_eq!(request.header("content-type", "application/json").send().await.unwrap().status(), 200);
+    let reply: Value = compact(newest).await.json().await.unwrap();
     assert_eq!(reply["compacted_revision"], before);
-    assert_eq!(compact("/v1/compact", newest + 1).await.status(), 400);
+    assert_eq!(compact(newest + 1).await.status(), 400);
 
     cluster.stop(leader).await;
     is_away.store(false, Ordering::Relaxed);

@@ -15,6 +15,8 @@ use crate::wire::{SyncDeclaration, SyncInfo, SyncPart, SyncState};
 /// How often all keys are compared by default, in milliseconds.
 const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 
+const ADD_AGAIN: &str = "if that is intended, promote the mirror and add it again with overwrite";
+
 impl SyncRunner {
     /// Runs one round.
     pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
@@ -67,7 +69,8 @@ impl SyncRunner {
         let verify_at = WallTime::new(compared_at.get().saturating_add(declaration.verify_ms.unwrap_or(VERIFY_MS)));
         // `compared_at` is the timestamp of a command. By a clock that is ahead, the next comparison could always
         // be due.
-        if self.node.command_time() >= verify_at {
+        let now = self.node.command_time();
+        if now >= verify_at || compared_at.is_future_at(now) {
             // Compare at the mirror's own revision, so that newer changes at the source don't count as differences. The
             // watch replicates them afterwards.
             return self.begin_comparing(&progress, progress.revision).await.map(drop);
@@ -104,6 +107,11 @@ impl SyncRunner {
         self.observe_revision(newest);
         check_source_identity(at, self.node.status_without_sizes().cluster_id, cluster, newest)
             .map_err(Interrupt::Failed)?;
+        if at.revision > Revision::ZERO && source.was_rolled_back(at.revision, newest).await? {
+            return Err(Interrupt::Failed(format!(
+                "the source was rolled back to an earlier copy: it has lost data; {ADD_AGAIN}"
+            )));
+        }
         Ok(newest)
     }
 
@@ -201,13 +209,12 @@ pub(super) fn check_source_identity(
     if source == own {
         return Err("the source is this cluster itself".to_owned());
     }
-    let again = "if that is intended, promote the mirror and add it again with overwrite";
     if let Some(known) = at.source.filter(|known| *known != source) {
-        return Err(format!("the source was cluster {known} and is {source} now; {again}"));
+        return Err(format!("the source was cluster {known} and is {source} now; {ADD_AGAIN}"));
     }
     if newest < at.revision {
         let was = at.revision;
-        return Err(format!("the source is at revision {newest} and was at {was}: it has lost data; {again}"));
+        return Err(format!("the source is at revision {newest} and was at {was}: it has lost data; {ADD_AGAIN}"));
     }
     Ok(())
 }

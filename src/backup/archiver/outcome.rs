@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use super::ArchiveError;
 use super::jobs::{JobOutcome, LogUpload, UploadedObject};
-use super::source::{AppliedState, LogSource};
+use super::rollback;
+use super::source::{AppliedState, LogSource, SourceError};
 use super::status::{ArchivedPosition, Gap, UploadStats};
 use super::worker::{MaxByPosition as _, Worker, full_status};
 use crate::backup::format::catalogue::{Catalogue, CatalogueError};
 use crate::backup::format::manifest::Object;
 use crate::clock;
-use crate::types::{LogPosition, Revision, WallTime};
+use crate::types::{LogPosition, Revision};
 
 /// How many times an append is attempted when other nodes keep appending first.
 const APPEND_TRIES: u32 = 16;
@@ -170,7 +171,7 @@ impl<S: LogSource> Worker<'_, S> {
         let is_listed = self.append_full(&stored, drops).await?;
         self.absent = None;
         let object = stored.object;
-        self.full_name = self.chain.newest_full().map(|full| full.name.clone());
+        self.note_newest_full();
         self.bridging = false;
         self.urgent = true;
         self.handle.clear_snapshot_request();
@@ -186,8 +187,9 @@ impl<S: LogSource> Worker<'_, S> {
         // Another node may have uploaded a newer snapshot in the meantime.
         self.full = self.full.max(newest.map(|full| (full.position, full.revision)));
         // Schedule from the end of the upload, so that a slow upload does not make the next one due at once.
-        let made_at = newest.map_or(WallTime::ZERO, |full| full.at).max(clock::wall());
-        self.full_at = self.context.settings.full.next_after(made_at);
+        self.schedule_full(
+            newest.map(|full| full.at).filter(|at| !clock::is_future(*at)).unwrap_or_default().max(clock::wall()),
+        );
         let backup = &self.context.settings.name;
         let position = object.last.index;
         tracing::info!(backup, position, bytes = object.bytes, "full snapshot archived");
@@ -295,6 +297,13 @@ impl<S: LogSource> Worker<'_, S> {
     async fn overtaken(&mut self) -> Result<(), ArchiveError> {
         tracing::debug!(backup = self.context.settings.name, "another node has continued the archive");
         self.handle.update_status(|status| status.overtaken += 1);
+        // A machine that was reverted with its memory is overtaken by its own past. The next attempt reports that.
+        let end = self.chain.objects().map(|object| object.last.index).max().unwrap_or_default();
+        if rollback::detect(&*self.context.source, &self.chain, end).await.is_some() {
+            return Err(ArchiveError::Source(SourceError::Failed(
+                "the archive has entries that this cluster lacks".to_owned(),
+            )));
+        }
         self.verify_and_sync().await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Reading the status never waits for the store.
 
+use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, PeerTargetStatus, VerificationStatus};
-use super::plaintext::{ADVICE, Verdict};
+use super::verdict::{ADVICE, Verdict};
 use super::window_requests::WindowRequests;
 use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
@@ -51,6 +52,8 @@ pub(super) struct BackupTarget {
     /// Why the last drill could not run on this node.
     drill_trouble: Mutex<Option<ArchivingFailure>>,
     pub(super) window_requests: WindowRequests,
+    /// When each time in the status was first found to be in the future.
+    future_times: Mutex<BTreeMap<WallTime, Instant>>,
 }
 
 impl BackupTarget {
@@ -71,12 +74,22 @@ impl BackupTarget {
             declared: None,
             drill_trouble: Mutex::new(None),
             window_requests: WindowRequests::default(),
+            future_times: Mutex::default(),
         }
     }
 
     /// Creates a target that was declared through the API.
     pub(super) fn declared(settings: TargetSettings, exposure: Histogram, declaration: Bytes) -> Self {
         Self { declared: Some(declaration), ..Self::new(settings, exposure) }
+    }
+
+    /// The age of a time in this target's status. One from the future ages from the moment at which that was noticed.
+    pub(super) fn age(&self, since: WallTime) -> Duration {
+        let now = clock::wall();
+        match now.get().checked_sub(since.get()) {
+            Some(millis) => Duration::from_millis(millis),
+            None => self.future_times.lock().entry(since).or_insert_with(clock::now).elapsed(),
+        }
     }
 
     /// Whether a peer's status refers to this target.
@@ -162,6 +175,14 @@ impl BackupTarget {
     /// The time since this node first opened the store, or else since it learned of the target.
     pub(super) fn open_for(&self) -> Duration {
         self.opened_at.get().unwrap_or(&self.began).elapsed()
+    }
+
+    /// Whether the archiver has neither begun to archive nor failed.
+    pub(super) fn is_unread(&self) -> bool {
+        let status = self.status();
+        status.archived.is_none()
+            && !status.full_under_way
+            && self.failure(&status).or_else(|| self.refusal()).is_none()
     }
 
     pub(super) fn is_healthy(&self, status: &ArchiverStatus) -> bool {

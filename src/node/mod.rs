@@ -82,8 +82,8 @@ pub use lifecycle::recover::{
     UnfinishedRecovery,
 };
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
-pub(crate) use lifecycle::restore::{ClusterBuilder, OverlappedRestore};
-pub(crate) use lifecycle::restore::{state_of_snapshot, unchecked_state_at};
+pub(crate) use lifecycle::restore::{BuiltRestore, ClusterBuilder, OverlappedRestore};
+pub(crate) use lifecycle::restore::{access_at, state_of_snapshot, unchecked_state_at};
 pub use lifecycle::start_error::StartError;
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,

@@ -89,7 +89,7 @@ fn prepare(preparation: Preparation<'_>, config: &ResolvedConfig, notifier: &Not
     block_on(2, async {
         let _heartbeat = notifier.watch_runtime();
         let probes = listen_for_probes(config).await?;
-        let result = Box::pin(preparation.run()).await;
+        let result = Box::pin(preparation.run(config)).await;
         if let Some(probes) = probes {
             probes.stop().await;
         }

@@ -59,12 +59,13 @@ pub use raft_node::{CommittedError, OpenError, RaftIdentity, RaftNode, RaftRole,
 pub use read::barrier::BarrierError;
 #[cfg(test)]
 pub(crate) use recover::tests::fixture;
+pub(crate) use recover::{
+    Access, FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, stored_auth_status,
+    survey_except,
+};
 pub use recover::{
     DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
     begin_snapshot, create_cluster, first_engine, recover, survey,
-};
-pub(crate) use recover::{
-    FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, stored_auth_status, survey_except,
 };
 pub use rollback::findings::LostEntries;
 pub(crate) use rollback::markers::disputed_entry;

@@ -9,13 +9,13 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::{Plan, RestorePoint};
 use crate::clock;
 use crate::node::{Directory, NewCluster, PendingRecovery, RecoverError, RecoverOptions, RestoreError, Survivor};
-use crate::raft::{RecoveredState, RevisionBump, SalvageReport, WitnessLocation};
+use crate::raft::{RecoveredState, RevisionBump, SalvageReport};
 use crate::types::{Member, Revision, WallTime};
 
 /// The state of a new cluster. The old data is unchanged until [`Self::finish`], and dropping it removes the new data.
 pub(crate) struct BuiltRecovery<'a> {
     // The state closes its files before `pending` removes them.
-    state: RecoveredState,
+    pub(super) state: RecoveredState,
     pending: PendingRecovery<'a>,
     raise: RevisionBump,
 }
@@ -52,8 +52,7 @@ impl<'a> BuiltRecovery<'a> {
         seen: Revision,
         observer: &dyn Observer,
     ) -> Result<Self, Error> {
-        let ArchivedSource { repository, catalogue, identities, .. } = source;
-        let archive = ArchiveSource { repository, catalogue, identities, observer };
+        let archive = source.archive(observer);
         let attempt = async |plan: &Plan| {
             let pending = PendingRecovery::replace(directory, plan.cluster, member.clone())?;
             let state = Box::pin(state_at_point(&pending, archive, plan)).await?;
@@ -68,20 +67,9 @@ impl<'a> BuiltRecovery<'a> {
         Ok(Self { state, pending, raise: RevisionBump::To(plan.new_revision(clock::wall())) })
     }
 
-    /// The witness in the last membership that was read.
-    pub(crate) fn witness(&self) -> Option<WitnessLocation> {
-        self.state.witness()
-    }
-
     /// When the last write that is kept was proposed; `None` if none follows the snapshot.
     pub(super) const fn last_write_at(&self) -> Option<WallTime> {
         self.state.last_command_at
-    }
-
-    /// Records the requested point, and the witness to add again, in the new data.
-    pub(super) fn record(&mut self, point: String, witness: Option<WitnessLocation>) {
-        self.state.record.point = Some(point);
-        self.state.record.witness = witness;
     }
 
     /// Fails if a value that is needed is corrupt. With `may_salvage` it deletes those keys, and returns the report.

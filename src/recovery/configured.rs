@@ -4,14 +4,65 @@
 
 use std::path::{Path, PathBuf};
 
+use super::error::Error;
 use super::files::key::KeyOptions;
 use super::observer::Observer;
 use crate::backup::address::normal;
 use crate::backup::seal::Identities;
 use crate::backup::target::{Options, add_default_options};
-use crate::config::{BaseUrl, HostPort, Name, NodeSettings, archive_config};
-use crate::node::ArchiveLocation;
+use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, ResolvedConfig, archive_config};
+use crate::node::{ArchiveLocation, DeclarationParser};
+use crate::telemetry::Metrics;
+use crate::tls::NodeTls;
+use crate::transport::metrics::TransportMetrics;
+use crate::transport::tcp::TcpTransport;
 use crate::types::Member;
+
+/// How a command calls the old members: at the configured addresses, with the node's certificate.
+pub(crate) struct Peers {
+    pub(super) transport: TcpTransport,
+    pub(super) addresses: Vec<String>,
+}
+
+impl Default for Peers {
+    fn default() -> Self {
+        let transport = TcpTransport::new(Metrics::new().register(TransportMetrics::register));
+        Self { transport, addresses: Vec::new() }
+    }
+}
+
+impl Peers {
+    pub(crate) fn of(config: &ResolvedConfig) -> Result<Self, Error> {
+        let tls = NodeTls::from_settings(&config.tls, config.name.as_str());
+        let transport = Self::default()
+            .transport
+            .with_tls(tls.map_err(|error| Error::usage(error.to_string()))?)
+            .with_rtt(config.rtt)
+            .with_source_ip(config.peer_source_ip)
+            .with_socket_files(config.peers_use_socket_files);
+        Ok(Self { transport, addresses: config.known_peer_addrs() })
+    }
+
+    /// From the `QUORATE_*` variables and `--config`, which may be incomplete or missing.
+    pub(crate) fn of_settings(variables: NodeSettings, key: &KeyOptions, observer: &dyn Observer) -> Self {
+        let mut settings = variables.or(key.settings().map(|file| *file).unwrap_or_default());
+        settings.name = settings.name.or_else(|| "recovery".parse().ok());
+        settings.data_dir.get_or_insert_with(|| ".".into());
+        let has_certificate = settings.tls_cert.is_some() || settings.tls_peer_cert.is_some();
+        let peers = ResolvedConfig::resolve(settings).map_err(Error::from).and_then(|config| Self::of(&config));
+        peers.unwrap_or_else(|error| {
+            if has_certificate {
+                observer.warn(&format!("the old members are called without the node's certificate: {error}"));
+            }
+            Self::default()
+        })
+    }
+}
+
+/// The parser for the declaration of a witness, which allows what `--config` allows.
+pub(super) fn declaration_parser(key: &KeyOptions) -> DeclarationParser {
+    key.settings().and_then(|settings| archive_config(&settings).ok()).map_or(DECLARE, |config| config.declare)
+}
 
 /// The settings in `--config`, unless the given name or peer address belongs to another node.
 pub(crate) fn settings_of(

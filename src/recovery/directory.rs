@@ -6,23 +6,27 @@
 
 use std::path::PathBuf;
 
+use super::access::{AccessPlan, Point};
 use super::archive::comparison::{ArchiveAccess, Archives};
+use super::archive::source::Targets;
 use super::build::BuiltRecovery;
-use super::configured::{reachable_url, settings_of, zone_of};
+use super::configured::{Peers, reachable_url, settings_of, zone_of};
 use super::error::Error;
+use super::fence::WitnessChoice;
 use super::files::key::{Encryption, KeyOptions};
 use super::files::snapshot::ReadableSnapshot;
 use super::observer::Observer;
 use super::preflight::Preflight;
-use super::warnings::{warn_of_clock, warn_of_doubtful_writes, warn_unfenced};
-use super::witness::OldWitness;
-use crate::backup::target::Options;
+use super::rules::{Choices, OldData, Purpose};
+use super::safeguards::{Conclusion, Safeguards, Surroundings};
+use super::warnings::{warn_of_clock, warn_of_doubtful_writes};
 use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, archive_config};
 use crate::node::{
-    ArchiveLocation, ConfiguredArchives, DeclarationParser, NewCluster, RecoverError, RecoverOptions, RecoverySource,
-    Survivor,
+    self, ArchiveConfig, ArchiveLocation, ConfiguredArchives, DeclarationParser, NewCluster, RecoverError,
+    RecoverOptions, RecoverySource, Survivor,
 };
 use crate::raft::{FormerMembers, LogConfig, SalvageReport, WitnessLocation};
+use crate::types::ClusterId;
 
 /// How far a recovery goes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,7 +39,7 @@ pub(crate) enum Intent {
 }
 
 /// What the operator has asked for.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Request {
     pub(crate) intent: Intent,
     pub(crate) data_dir: PathBuf,
@@ -49,9 +53,9 @@ pub(crate) struct Request {
     pub(crate) skipped_revisions: Option<u64>,
     pub(crate) accepts_lost_end: bool,
     pub(crate) may_salvage: bool,
-    pub(crate) fences_witness: bool,
-    /// Whether the backup targets of the configuration file are left out.
-    pub(crate) ignores_configured_archives: bool,
+    pub(crate) choices: Choices,
+    /// The node's backup settings, if they come from no configuration file.
+    pub(crate) configured: Option<ArchiveConfig>,
     pub(crate) key: KeyOptions,
 }
 
@@ -69,6 +73,8 @@ pub(crate) struct Source<'a> {
     request: &'a Request,
     observer: &'a dyn Observer,
     survivor: Box<Survivor>,
+    /// The cluster that the survivor's was recovered from.
+    parent: Option<ClusterId>,
     pub(crate) encryption: Encryption,
     targets: Vec<ArchiveLocation>,
     parser: DeclarationParser,
@@ -79,7 +85,8 @@ pub(crate) struct Source<'a> {
 /// A source, compared with the archives and the running members.
 pub(crate) struct Inspection<'a> {
     source: &'a Source<'a>,
-    store_options: &'a Options,
+    safeguards: Safeguards<'a>,
+    pub(crate) access: AccessPlan,
     pub(crate) archives: Archives<'a>,
     pub(crate) preflight: Preflight,
 }
@@ -88,8 +95,8 @@ pub(crate) struct Inspection<'a> {
 pub(crate) struct Outcome {
     pub(crate) created: NewCluster,
     pub(crate) salvage: Option<SalvageReport>,
-    /// The old cluster's witness, if it is known to have one.
-    pub(crate) witness: Option<WitnessLocation>,
+    /// `None` if an earlier run has built the data.
+    pub(crate) conclusion: Option<Conclusion>,
     /// The names of the former members, if they are known.
     pub(crate) removed: Vec<String>,
 }
@@ -134,7 +141,7 @@ impl Request {
                 return Ok(Opened::Finished(Box::new(Outcome {
                     created,
                     salvage,
-                    witness: None,
+                    conclusion: None,
                     removed: Vec::new(),
                 })));
             }
@@ -153,7 +160,9 @@ impl Request {
         }
         let ConfiguredArchives { targets, allow } = self.configured_archives(observer)?;
         let parser = DeclarationParser { allow, ..DECLARE };
-        let source = Source { request: self, observer, survivor, encryption, targets, parser, _snapshot: snapshot };
+        let parent = node::peek_member(&self.data_dir).ok().flatten().and_then(|stored| stored.parent);
+        let source =
+            Source { request: self, observer, survivor, parent, encryption, targets, parser, _snapshot: snapshot };
         Ok(Opened::Source(Box::new(source)))
     }
 
@@ -164,7 +173,7 @@ impl Request {
                 "a recovery of this directory was confirmed and interrupted; give --as-new-cluster to finish it",
             ));
         }
-        if self.fences_witness {
+        if self.choices.witness == WitnessChoice::Fence {
             observer.warn(
                 "the witness is fenced only if the interrupted command had --fence-witness too; if not, run \
                  'quorate recover --fence-former-witness' next",
@@ -189,23 +198,20 @@ impl Request {
         Ok((location, DeclarationParser { allow: self.configured_archives(observer)?.allow, ..DECLARE }))
     }
 
-    /// The backup settings of `--config`, followed by the targets that the node recorded at its last start.
+    /// The node's backup settings, followed by the targets that the node recorded at its last start.
     fn configured_archives(&self, observer: &dyn Observer) -> Result<ConfiguredArchives, Error> {
         let recorded = ConfiguredArchives::read(&self.data_dir);
-        let Some(file) = self.key.config.as_ref().filter(|_| !self.ignores_configured_archives) else {
-            return Ok(recorded);
+        let config = match (&self.configured, &self.key.config) {
+            (None, Some(file)) => archive_config(&NodeSettings::from_file(file)?)
+                .inspect_err(|error| {
+                    observer.warn(&format!("the backup targets in {} can't be used: {error}", file.display()));
+                })
+                .ok(),
+            (configured, _) => configured.clone(),
         };
-        match archive_config(&NodeSettings::from_file(file)?) {
-            Ok(config) => {
-                let mut configured = ConfiguredArchives::of(&config);
-                configured.targets.extend(recorded.targets);
-                Ok(configured)
-            }
-            Err(error) => {
-                observer.warn(&format!("the backup targets in {} can't be used: {error}", file.display()));
-                Ok(recorded)
-            }
-        }
+        let Some(mut configured) = config.as_ref().map(ConfiguredArchives::of) else { return Ok(recorded) };
+        configured.targets.extend(recorded.targets);
+        Ok(configured)
     }
 
     fn options(&self) -> RecoverOptions {
@@ -220,45 +226,58 @@ impl Request {
 }
 
 impl Source<'_> {
-    /// Compares the data with the archives, and checks the witness and the old members. `cluster_at` asks a client URL
-    /// for its cluster id.
+    /// Compares the data with the archives, and checks the witness and the old members.
     pub(crate) async fn inspect<'a>(
         &'a self,
-        access: &'a ArchiveAccess,
-        cluster_at: impl AsyncFn(&str) -> Option<u64>,
+        stores: &'a ArchiveAccess,
+        peers: &'a Peers,
     ) -> Result<Inspection<'a>, Error> {
         let Self { request, survivor, targets, parser, observer, .. } = self;
-        let archives = Archives::compare(access, survivor, targets.clone(), parser, *observer).await?;
-        self.check_witness(&archives, &access.options).await?;
-        let knows_config = !targets.is_empty() || request.key.config.is_some();
-        let preflight =
-            Preflight::run(cluster_at, &request.data_dir, survivor, !archives.all.is_empty(), knows_config).await;
-        Ok(Inspection { source: self, store_options: &access.options, archives, preflight })
-    }
-
-    /// Checks that the survivor's witness can be fenced, or warns that it will not be.
-    async fn check_witness(&self, archives: &Archives<'_>, options: &Options) -> Result<(), Error> {
-        let witness = self.survivor.witness();
-        if !self.request.fences_witness {
-            witness.iter().for_each(|witness| warn_unfenced(witness, self.observer));
-        } else if let Err(error) = self.open_witness(witness, options).await {
-            if archives.newest().is_none() {
-                return Err(error);
-            }
-            let reason = error.masked();
-            self.observer.warn(&format!("the recovery fails unless the archive names a newer witness: {reason}"));
-        }
-        Ok(())
-    }
-
-    async fn open_witness(&self, location: Option<WitnessLocation>, options: &Options) -> Result<OldWitness, Error> {
-        let Some(location) = location else {
-            return Err(Error::usage(
-                "this data names no witness; omit --fence-witness. If it was recovered already, run \
-                 'quorate recover --fence-former-witness' on it instead",
-            ));
+        let archives = Archives::compare(stores, survivor, targets.clone(), parser, *observer).await?;
+        let data = OldData::of_survivor(survivor, self.parent, &archives);
+        let surroundings = Surroundings {
+            transport: &peers.transport,
+            peer_addrs: &peers.addresses,
+            parser,
+            store_options: &stores.options,
+            observer: *observer,
         };
-        OldWitness::open(location, &self.parser, options).await
+        // Without an address, the recovery fails later, and the report is still of use.
+        let peer_addr = survivor.founder(&request.options()).map(|new| new.member.peer_addr).unwrap_or_default();
+        let mut safeguards = Safeguards::new(&request.choices, surroundings, &peer_addr);
+        safeguards.add_witness(survivor.witness());
+        Box::pin(safeguards.ask(&data.members)).await;
+        let refusal = safeguards.check(&data).err();
+        let mut access = AccessPlan::default();
+        if refusal.is_none() {
+            access = Box::pin(self.later_access(&archives, stores)).await?;
+            safeguards.plan_fence(archives.newest().is_some() || access.has_later_members()).await?;
+        }
+        let knows_config = !targets.is_empty() || request.key.config.is_some() || request.configured.is_some();
+        let preflight = Preflight {
+            is_copy: safeguards.is_copy(&data),
+            refusal,
+            ..Preflight::new(&safeguards.nodes, &request.data_dir, survivor, !archives.all.is_empty(), knows_config)
+        };
+        Ok(Inspection { source: self, safeguards, access, archives, preflight })
+    }
+
+    /// A snapshot file that no archive continues is a return to an earlier point.
+    async fn later_access(&self, archives: &Archives<'_>, stores: &ArchiveAccess) -> Result<AccessPlan, Error> {
+        let Self { request, survivor, observer, .. } = self;
+        let survey = survivor.survey();
+        let is_earlier = survivor.identity().is_none() && !survivor.is_from_etcd && archives.newest().is_none();
+        let Some(file) = survey.snapshot.as_ref().filter(|_| is_earlier) else { return Ok(AccessPlan::default()) };
+        let mut targets = Targets::default();
+        targets.add(archives.passed_over(), stores, *observer).await;
+        let point = Point::File(survey.cluster, file);
+        let rewinds = request.choices.rewinds_access;
+        let data_dir = (request.intent != Intent::Report).then_some(&*request.data_dir);
+        let mut access = AccessPlan::read(point, &targets.archives, None, rewinds, data_dir, *observer).await?;
+        let unreadable = archives.all.iter().filter(|archive| archive.comparison.is_err());
+        let names = unreadable.map(|archive| &archive.location.name).chain(targets.missed.iter().map(|one| &one.name));
+        names.for_each(|name| access.add_unread(format!("archive {name} can't be read")));
+        Ok(access)
     }
 }
 
@@ -279,14 +298,16 @@ impl Inspection<'_> {
             // A sole voter that is behind its archive is an old copy, and must not be started as it is. One that
             // needs a salvage may not start.
             Err(RecoverError::HasQuorum(_)) if self.archives.newest().is_some() || request.may_salvage => Ok(()),
+            Err(RecoverError::HasQuorum(_)) if request.choices.purpose == Purpose::Rehearsal => Ok(()),
             checked => checked,
         }
     }
 
-    /// Fails if the survivor or an archive forbids the recovery. [`Self::recover`] checks that too.
+    /// Fails if the survivor, a member, an archive or the witness forbids the recovery.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.permits()?;
-        self.archives.check()
+        self.preflight.refusal.clone().map_or(Ok(()), Err)?;
+        self.archives.check_key()
     }
 
     /// Builds the new cluster's data, fences the witness if that was requested, and moves the old data aside.
@@ -302,16 +323,15 @@ impl Inspection<'_> {
                 .await?;
         let salvage = built.remove_lost_values(request.may_salvage)?;
         salvage.iter().for_each(|salvage| warn_of_doubtful_writes(salvage, observer));
-        // The archived entries may have added or replaced the witness.
-        let witness = built.witness();
-        if request.fences_witness {
-            source.open_witness(witness.clone(), self.store_options).await?.fence().await?;
-        } else if witness != survivor.witness() {
-            witness.iter().for_each(|witness| warn_unfenced(witness, observer));
-        }
+        self.access.apply(&mut built.state, observer)?;
+        let data = OldData::of_survivor(survivor, source.parent, &self.archives);
+        let conclusion = match survivor.is_from_etcd {
+            true => Conclusion::default(),
+            false => Box::pin(self.safeguards.conclude(data, &mut built.state)).await?,
+        };
         let created = built.finish().await?;
         warn_of_clock(&created, observer);
         let removed = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
-        Ok(Outcome { created, salvage, witness, removed })
+        Ok(Outcome { created, salvage, conclusion: Some(conclusion), removed })
     }
 }

@@ -64,8 +64,7 @@ pub(crate) fn warn_of_doubtful_writes(SalvageReport { doubtful_writes, .. }: &Sa
 
 pub(super) fn warn_unfenced(WitnessLocation { url, folder, .. }: &WitnessLocation, observer: &dyn Observer) {
     observer.warn(&format!(
-        "the witness is not fenced, so the old cluster's other site can start and serve as a second cluster. Unless \
-         this is a rehearsal, recover with --as-new-cluster --fence-witness. After the recovery, \
-         'quorate recover --data-dir DIR --fence-former-witness' fences {url}/{folder}"
+        "the witness is not fenced, so the old cluster's other site can start and serve as a second cluster. \
+         'quorate recover --data-dir DIR --fence-former-witness' fences {url}/{folder} later"
     ));
 }

@@ -23,7 +23,9 @@ pub use access::caller::{AuthenticatedCaller, Credential, Principal};
 pub use access::permissions::{Grant, KeySpan, Permission, ScopedGrant};
 pub use access::scopes::KeyScope;
 pub use access::users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
-pub(crate) use access::users::{ClashReason, CopyContext, CopyPlan, EntryId, EntryKind, SESSION_PREFIX, UserExport};
+pub(crate) use access::users::{
+    ClashReason, CopyContext, CopyPlan, EntryId, EntryKind, SESSION_PREFIX, UserExport, UserRecords,
+};
 pub use apply::machine::StateMachine;
 pub(crate) use apply::txn::LARGE_REPLY_BYTES_MAX;
 pub use apply::txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};

@@ -37,7 +37,7 @@ pub(crate) async fn run(at: &Member, token: &str, command: &str) {
 }
 
 /// Waits until the cluster has these voters, and no other member.
-async fn await_voters(at: &Member, token: &str, names: &[&str]) {
+pub(crate) async fn await_voters(at: &Member, token: &str, names: &[&str]) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let list = quorate(at, token, "member list --output json").unwrap_or_default();

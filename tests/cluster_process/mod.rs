@@ -78,6 +78,7 @@ mod restore_steps;
 mod returning;
 mod rolled_back;
 mod runbook;
+mod safeguards;
 mod second_cluster;
 mod security_settings;
 mod series;

@@ -170,7 +170,7 @@ async fn an_encrypted_survivor_takes_the_snapshot_of_a_configured_archive_whose_
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-async fn a_recovery_finds_a_target_that_was_declared_later_and_only_warns_of_a_silent_bucket() {
+async fn a_recovery_finds_a_target_that_was_declared_later_and_refuses_to_pass_a_silent_bucket() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     declare(&cluster, "first", "").await;
     cluster.converged().await;
@@ -192,7 +192,10 @@ async fn a_recovery_finds_a_target_that_was_declared_later_and_only_warns_of_a_s
         silent.local_addr().unwrap()
     );
     fs::write(cluster.dir.path().join("config"), config).unwrap();
-    let (done, warnings) = with_warnings(&cluster, "recover --data-dir n3 --config config --as-new-cluster --yes");
+    let line = "recover --data-dir n3 --config config --as-new-cluster --yes";
+    let (code, error) = quorate(&cluster.nodes[2], "", line).unwrap_err();
+    assert!(code == 1 && error.contains("did not respond") && error.contains("--ignore-archive silent"), "{error}");
+    let (done, warnings) = with_warnings(&cluster, &format!("{line} --ignore-archive silent"));
     assert!(warnings.contains("archive silent was not compared"), "{warnings}");
     assert_eq!((&done["archives"][0]["status"], &done["source_archive"]), (&json!("unreadable"), &json!("second")));
     assert_serves(&mut cluster.nodes[2], &["offsite"], &[]).await;

@@ -31,8 +31,7 @@ pub(crate) fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i3
     if output.status.code() != Some(0) {
         return Err((output.status.code(), errors));
     }
-    // The proxy of a link accepts connections for a stopped node too.
-    assert!(errors.lines().all(|line| line.contains("old members still respond")), "{errors}");
+    assert_eq!(errors, "");
     Ok(serde_json::from_slice(&output.stdout).unwrap())
 }
 

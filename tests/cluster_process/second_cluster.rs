@@ -175,7 +175,7 @@ async fn an_old_member_does_not_stop_a_recovered_one_but_a_second_recovery_does(
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-async fn a_recovery_beside_running_members_warns_first_and_still_succeeds() {
+async fn a_report_names_the_running_members_and_the_refusal_that_they_cause() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     run(&cluster.nodes[0], "put a 1");
     cluster.converged().await;
@@ -185,8 +185,7 @@ async fn a_recovery_beside_running_members_warns_first_and_still_succeeds() {
     let preview = recover(&cluster.nodes[2], &[]).unwrap();
     let names: Vec<_> = preview["responding_members"].as_array().unwrap().iter().map(|one| &one["name"]).collect();
     assert_eq!(names, ["n1", "n2"]);
-    let (done, warnings) = with_warnings(&cluster, "recover --data-dir n3 --as-new-cluster --yes");
-    assert!(warnings.contains("second cluster") && done["responding_members"][1]["name"] == "n2", "{done} {warnings}");
+    assert!(text.contains("would be refused") && text.contains("has not lost its quorum"), "{text}");
 
     cluster.nodes[..2].iter_mut().for_each(Member::kill);
     let preview = recover(&cluster.nodes[0], &[]).unwrap();
@@ -196,7 +195,8 @@ async fn a_recovery_beside_running_members_warns_first_and_still_succeeds() {
 
 /// Recovers one node as a new cluster, while the others keep running. Returns the ids of the old and the new cluster.
 async fn split_off(cluster: &mut Cluster, at: usize) -> [String; 2] {
-    let line = format!("recover --data-dir {} --as-new-cluster --yes", cluster.nodes[at].name);
+    let line =
+        format!("recover --data-dir {} --as-new-cluster --yes --ignore-members --keep-witness", cluster.nodes[at].name);
     let (done, _) = with_warnings(cluster, &line);
     start(&mut cluster.nodes[at]).await;
     ["cluster_id", "new_cluster_id"].map(|field| done[field].to_string())

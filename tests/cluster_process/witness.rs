@@ -118,7 +118,7 @@ async fn a_site_that_lacks_writes_stays_down_and_is_recovered_without_the_witnes
     node.start();
     until(node, "doctor", "unknown, so the other site may have acknowledged writes alone").await;
     node.terminate().await;
-    quorate(node, "", "recover --data-dir n2 --as-new-cluster --yes").unwrap();
+    quorate(node, "", "recover --data-dir n2 --as-new-cluster --yes --keep-witness").unwrap();
     node.start();
     node.ready().await;
     assert!(!quorate(node, "", "member list --output json").unwrap().contains("witness"));
@@ -293,7 +293,7 @@ async fn an_intact_member_keeps_its_data_from_a_leader_whose_rollback_the_record
     await_alarm_output(intact, &["n1 was elected although it lacks committed entry"]).await;
     assert!(quorate(intact, "", "get kept --timeout 1s").is_err(), "it must not serve its own history");
     intact.terminate().await;
-    quorate(intact, "", "recover --data-dir n2 --as-new-cluster --yes").unwrap();
+    quorate(intact, "", "recover --data-dir n2 --as-new-cluster --yes --ignore-members --fence-witness").unwrap();
     intact.start();
     until(intact, "get kept", "yes").await;
 }

@@ -17,8 +17,10 @@ async fn the_old_site_serves_after_a_rehearsal_but_not_after_a_recovery_that_fen
     cluster.nodes[0].kill();
 
     let rehearsal = "recover --from copy --data-dir new --name n2 --peer-addr 127.0.0.1:1 --as-new-cluster --yes";
-    let (done, warnings) = with_warnings(&cluster, rehearsal);
-    assert!(done["witness_fenced"] == false && warnings.contains("--fence-witness"), "{done} {warnings}");
+    let (code, error) = quorate(&cluster.nodes[1], "", rehearsal).unwrap_err();
+    assert!(code == 2 && error.contains("add --rehearse"), "{error}");
+    let (done, _) = with_warnings(&cluster, &format!("{rehearsal} --rehearse --fence-witness"));
+    assert!(done["witness_fenced"] == false && done["replaces_old_cluster"] == false, "{done}");
     assert_eq!(with_warnings(&cluster, "recover --data-dir n2 --fence-witness").1, "");
     cluster.nodes[0].start();
     cluster.nodes[0].ready().await;
@@ -72,7 +74,7 @@ async fn a_forgotten_fence_is_added_while_the_recovered_node_runs() {
     let (code, error) = quorate(&cluster.nodes[1], "", line).unwrap_err();
     assert!(code == 2 && error.contains("no readable record of a former witness"), "{error}");
 
-    let (recovered, warnings) = with_warnings(&cluster, "recover --data-dir n2 --as-new-cluster --yes");
+    let (recovered, warnings) = with_warnings(&cluster, "recover --data-dir n2 --as-new-cluster --yes --keep-witness");
     assert!(warnings.contains("--fence-former-witness"), "{warnings}");
     cluster.nodes[1].start();
     cluster.nodes[1].ready().await;

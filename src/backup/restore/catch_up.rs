@@ -31,17 +31,19 @@ impl CatchUpPlan {
         committed: impl IntoIterator<Item = LogPosition>,
         is_local: impl Fn(LogPosition) -> bool,
     ) -> Option<Self> {
-        let plan = |full: Option<&Object>, after| {
-            let (end, path) = catalogue.follow(after);
-            let segments = path.into_iter().cloned().collect();
-            Self { cluster: catalogue.cluster(), full: full.cloned(), after, segments, end }
-        };
+        let plan = |full: Option<&Object>, after| Self { full: full.cloned(), ..Self::log_after(catalogue, after) };
         let archived = catalogue.objects().flat_map(|object| [object.previous, Some(object.last)]).flatten();
         let common = archived.map(LogPosition::from).chain(committed).filter(|entry| is_local(*entry)).max();
         let from_local = common.map(|after| plan(None, after));
         let from_snapshot = catalogue.newest_full().map(|full| plan(Some(full), full.last.into()));
         let useful = from_local.into_iter().chain(from_snapshot).filter(|plan| !is_local(plan.end));
         useful.max_by_key(|plan| (plan.end, std::cmp::Reverse(plan.bytes())))
+    }
+
+    /// The plan that reads only the log after an entry, as far as it has no gap.
+    pub(crate) fn log_after(catalogue: &Catalogue, after: LogPosition) -> Self {
+        let (end, path) = catalogue.follow(after);
+        Self { cluster: catalogue.cluster(), full: None, after, segments: path.into_iter().cloned().collect(), end }
     }
 
     pub(crate) fn objects(&self) -> impl Iterator<Item = &Object> {

@@ -211,6 +211,22 @@ impl Plan {
         (end.index.get() >= *self.index.end()).then(|| Self { full: full.clone(), segments, ..self })
     }
 
+    /// The plan that comes closest to this one without the object `name`, which can't be read.
+    pub(crate) fn without(&self, catalogue: &Catalogue, name: &str) -> Option<Self> {
+        let until = |index| plan(catalogue, RestorePoint::Index(LogIndex::new(index))).ok();
+        if self.full.name != name {
+            return until(self.segments.iter().find(|segment| segment.name == name)?.previous?.index);
+        }
+        let index = self.full.last.index;
+        self.clone().starting_before(catalogue, index).or_else(|| until(index.checked_sub(1)?))
+    }
+
+    /// The last archived entry that the restore certainly applies, and that a manifest names.
+    pub(crate) fn last_certain_entry(&self) -> LogPosition {
+        let applied = self.objects().filter(|object| object.last.index <= *self.index.start());
+        applied.last().unwrap_or(&self.full).last.into()
+    }
+
     /// Extends a plan for a revision with all log segments up to the next snapshot. This is needed if the manifests
     /// record revisions that are too high. `None` if there are no further segments.
     pub(crate) fn with_later_log(&self, catalogue: &Catalogue) -> Option<Self> {

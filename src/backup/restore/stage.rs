@@ -24,7 +24,7 @@ use crate::backup::format::manifest::Object;
 use crate::backup::format::seal::Identities;
 use crate::backup::format::segment::{SegmentError, SegmentReader};
 use crate::backup::store::cold;
-use crate::backup::store::repository::Repository;
+use crate::backup::store::repository::{Repository, StoreError};
 use crate::backup::store::transfer::{Destination, FetchError, fetch_to};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
@@ -98,6 +98,27 @@ pub enum StageError {
         /// What is wrong with it.
         why: String,
     },
+}
+
+impl StageError {
+    /// Whether this machine is at fault, and not the archive.
+    pub(crate) const fn is_local(&self) -> bool {
+        matches!(self, Self::Io { .. } | Self::NoRoom { .. } | Self::Fetch(FetchError::Local { .. }))
+    }
+
+    /// The name of the object that can't be read, if the error concerns only one.
+    pub(crate) fn object(&self) -> Option<&str> {
+        match self {
+            Self::Newer { name, .. }
+            | Self::Damaged { name, .. }
+            | Self::Fetch(
+                FetchError::Damaged { name, .. }
+                | FetchError::Open { name, .. }
+                | FetchError::Store(StoreError::Missing { name }),
+            ) => Some(name),
+            Self::Fetch(_) | Self::Io { .. } | Self::NoRoom { .. } => None,
+        }
+    }
 }
 
 /// A progress event of a download.

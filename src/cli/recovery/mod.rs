@@ -5,6 +5,7 @@ pub(super) mod node;
 pub(super) mod recover;
 pub(super) mod restore;
 mod restore_prefix;
+mod safeguards;
 pub(super) mod snapshot;
 pub(super) mod snapshot_file;
 pub(super) mod undo;

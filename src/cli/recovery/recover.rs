@@ -10,26 +10,26 @@ mod warnings;
 use std::io::BufRead;
 use std::path::PathBuf;
 
-use futures::future::LocalBoxFuture;
-
 pub(super) use self::arguments::ArchiveArgs;
 use self::report::{consequences, fields, text};
 pub(in crate::cli) use self::report::{result, salvage_fields};
 use super::next_steps;
+use super::safeguards::{SafeguardArgs, access_fields, conclusion_fields};
 use crate::cli::Failure;
-use crate::cli::failure::note;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
+use crate::cli::support::environment::{self, Variables};
 use crate::cli::support::fields::{Field, object};
 use crate::cli::support::progress::Console;
 use crate::cli::support::prompt;
+use crate::cli::support::repository::ClusterArg;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::process::etcd::data::node_directory;
 use crate::process::etcd::restore::Frontend;
-use crate::raft::WitnessLocation;
+use crate::recovery::configured::Peers;
 use crate::recovery::directory::{Inspection, Intent, Opened, Outcome, Request, Source};
-use crate::recovery::{Observer, OldWitness};
+use crate::recovery::{Observer, OldWitness, Purpose};
 use crate::types::ClusterId;
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
@@ -45,6 +45,10 @@ use crate::types::ClusterId;
 /// The node's log is compared with the cluster's archives, and the recovery continues from the newest data. Writes that
 /// neither has are lost. An encrypted archive that is newer needs --identity. A snapshot file is continued only from
 /// the repositories in --archive.
+///
+/// The command refuses if the quorum is not lost, if a running member has newer data, if a known archive can't be read,
+/// or if a witness would stay unfenced. Each refusal names the option that overrides it. A copy may be recovered beside
+/// a serving cluster, if its member still runs or --peer-addr is no member's.
 ///
 /// If the end of the log is corrupt or missing, so that the node does not start, the log is read up to that point.
 /// lost_end_bytes shows how much is missing, and --accept-lost-end accepts the loss.
@@ -69,12 +73,13 @@ pub(in crate::cli) struct Recover {
     /// Proceed although some values are corrupt: delete their keys, and list them
     #[arg(long, requires = "as_new_cluster")]
     pub(super) salvage: bool,
-    /// Make the old cluster's witness refuse all elections, so that its other site can't serve alone; never use it to
-    /// rehearse on a copy
+    #[command(flatten)]
+    pub(super) safeguards: SafeguardArgs,
+    /// Make only a copy, from a copied directory or a file: contact neither the old members nor the witness
     #[arg(long)]
-    pub(super) fence_witness: bool,
+    pub(super) rehearse: bool,
     /// After a recovery without --fence-witness: only fence the old cluster's witness; the node may be running
-    #[arg(long, conflicts_with_all = ["as_new_cluster", "fence_witness", "from"])]
+    #[arg(long, conflicts_with_all = ["as_new_cluster", "witness", "rehearse", "from"])]
     pub(super) fence_former_witness: bool,
     /// Recover from this snapshot file instead of a node's data
     #[arg(long, value_name = "FILE", requires_all = ["name", "peer_addr"])]
@@ -93,6 +98,8 @@ pub(in crate::cli) struct Recover {
     pub(super) bump_revision: Option<u64>,
     #[command(flatten)]
     pub(super) archives: ArchiveArgs,
+    #[command(flatten)]
+    pub(super) cluster: ClusterArg,
     #[command(flatten)]
     pub(super) encryption: EncryptionArg,
     /// Do not ask for confirmation
@@ -118,13 +125,13 @@ impl Recover {
             skipped_revisions: self.bump_revision,
             accepts_lost_end: self.accept_lost_end,
             may_salvage: self.salvage,
-            fences_witness: self.fence_witness,
-            ignores_configured_archives: self.archives.is_disabled,
+            choices: self.safeguards.choices(Purpose::Unstated, self.rehearse, self.cluster.id()),
+            configured: None,
             key: self.encryption.options(),
         }
     }
 
-    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(self, global: &Global, variables: &Variables) -> Result<(), Failure> {
         let request = self.request().with_configuration(&Console);
         if (self.as_new_cluster || self.fence_former_witness) && !self.yes {
             prompt::require_terminal()?;
@@ -133,23 +140,31 @@ impl Recover {
             return Box::pin(self.fence_after_recovery(global, &request)).await;
         }
         match Box::pin(request.open(&Console)).await? {
-            Opened::Source(source) => Box::pin(self.recover(global, &request, &source)).await,
+            Opened::Source(source) => {
+                let peers = Peers::of_settings(environment::node_settings(variables)?, &request.key, &Console);
+                Box::pin(self.recover(global, &request, &source, &peers)).await
+            }
             Opened::Finished(outcome) => print(global, &request, Vec::new(), &outcome),
             Opened::NoData(error) => Err(error.into()),
         }
     }
 
-    async fn recover(&self, global: &Global, request: &Request, source: &Source<'_>) -> Result<(), Failure> {
+    async fn recover(
+        &self,
+        global: &Global,
+        request: &Request,
+        source: &Source<'_>,
+        peers: &Peers,
+    ) -> Result<(), Failure> {
         let access = self.archives.access()?;
-        let cluster_at = async |url: &str| warnings::reported_cluster(global, url).await;
-        let mut inspection = Box::pin(source.inspect(&access, cluster_at)).await?;
+        let mut inspection = Box::pin(source.inspect(&access, peers)).await?;
         if !self.as_new_cluster {
             return report_only(global, &inspection);
         }
         inspection.check()?;
         let notice = if self.from.is_some() { encryption_notice(&source.encryption) } else { "" };
-        let fencing =
-            if self.fence_witness { "The witness will be fenced: the old cluster loses its failover.\n" } else { "" };
+        let fences = self.safeguards.fence_witness && !self.rehearse;
+        let fencing = if fences { "The witness will be fenced: the old cluster loses its failover.\n" } else { "" };
         self.confirm(global, &inspection, &(describe(&inspection) + fencing + notice))?;
         let outcome = Box::pin(inspection.recover()).await?;
         print(global, request, json_fields(&inspection), &outcome)
@@ -163,9 +178,6 @@ impl Recover {
             let mut out = global.out();
             out.text(report)?;
             out.finish()?;
-        } else if let Some(warning) = warnings::member_warning(&inspection.preflight) {
-            // The JSON report is printed only after the recovery.
-            note(&format!("warning: {warning}"));
         }
         Ok(())
     }
@@ -182,16 +194,12 @@ impl Recover {
     }
 }
 
-/// Gives etcd's `--force-new-cluster` the report and the probes of this command.
-pub(in crate::cli) struct RecoverFrontend<'a>(pub(in crate::cli) &'a Global);
+/// Gives etcd's `--force-new-cluster` the report of this command.
+pub(in crate::cli) struct RecoverFrontend;
 
-impl Frontend for RecoverFrontend<'_> {
+impl Frontend for RecoverFrontend {
     fn observer(&self) -> &dyn Observer {
         &Console
-    }
-
-    fn cluster_at<'a>(&'a self, client_url: &'a str) -> LocalBoxFuture<'a, Option<u64>> {
-        Box::pin(warnings::reported_cluster(self.0, client_url))
     }
 
     fn describe(&self, inspection: &Inspection<'_>) -> String {
@@ -202,21 +210,19 @@ impl Frontend for RecoverFrontend<'_> {
 /// The data that was found, what a recovery keeps and loses, and the warnings.
 fn describe(inspection: &Inspection<'_>) -> String {
     let found = text(&fields(inspection.survivor(), &inspection.archives));
-    found + &consequences(inspection) + &warnings::text(&inspection.preflight)
+    found + &consequences(inspection) + &inspection.access.describe() + &warnings::text(&inspection.preflight)
 }
 
 fn json_fields(inspection: &Inspection<'_>) -> Vec<Field> {
-    [fields(inspection.survivor(), &inspection.archives), warnings::fields(&inspection.preflight)].concat()
+    let found = fields(inspection.survivor(), &inspection.archives);
+    [found, access_fields(&inspection.access), warnings::fields(&inspection.preflight)].concat()
 }
 
 /// Prints the result. Only JSON repeats the `report` on the old data.
 fn print(global: &Global, request: &Request, report: Vec<Field>, outcome: &Outcome) -> Result<(), Failure> {
-    let Outcome { created, salvage, witness, removed } = outcome;
+    let Outcome { created, salvage, conclusion, removed } = outcome;
     let mut result = [result(created), salvage_fields(salvage.as_ref())].concat();
-    if let Some(WitnessLocation { url, folder, .. }) = witness {
-        result.push(("witness", format!("{url}/{folder}").into()));
-        result.push(("witness_fenced", request.fences_witness.into()));
-    }
+    result.extend(conclusion.iter().flat_map(conclusion_fields));
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(&object(report.into_iter().chain(result)))?,

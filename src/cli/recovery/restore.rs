@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::next_steps;
 use super::recover::{self, Recover};
 use super::restore_prefix::{PrefixArgs, mismatch_fields};
+use super::safeguards::{SafeguardArgs, access_fields, conclusion_fields};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
@@ -21,6 +22,7 @@ use crate::cli::Failure;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
+use crate::cli::support::environment::{self, Variables};
 use crate::cli::support::fields::{self, Field, size, time};
 use crate::cli::support::interrupt::interruptible;
 use crate::cli::support::progress::Console;
@@ -29,11 +31,12 @@ use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs,
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::node::NewCluster;
 use crate::raft::RevisionBump;
+use crate::recovery::configured::{self, Peers};
 use crate::recovery::files::scratch::{Scratch, scratch};
 use crate::recovery::replay::{self, ArchiveSource};
 use crate::recovery::restore::{self, Destination, NewNode, Outcome};
 use crate::recovery::warnings::failed_check;
-use crate::recovery::{catalogues, configured};
+use crate::recovery::{self, AccessPlan, Purpose, catalogues};
 use crate::types::{Revision, WallTime};
 
 /// Whether to preview or perform the restore.
@@ -53,7 +56,12 @@ enum Step {
 ///
 /// The new cluster has one member, whose directory must be empty. The other members then join with empty directories.
 /// The cluster has a new id, so it can't be mixed with members or archives of the old one. Its revisions continue above
-/// any that clients may have seen, and earlier history is compacted.
+/// any that clients may have seen, and earlier history is compacted. At an earlier point, its users, roles and tokens
+/// are those of the newest archived data.
+///
+/// The command refuses to take the address of a member whose cluster has not lost its quorum, to lose the writes of a
+/// running member, or to leave a witness unfenced. Each refusal names the option that overrides it. A copy at another
+/// --peer-addr may be restored beside a serving cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate restore plan --from s3://bucket/prefix --to-time 2026-11-20T09:30:00Z\n  \
@@ -97,6 +105,11 @@ pub(in crate::cli) struct Restore {
     #[arg(long)]
     plaintext: bool,
     #[command(flatten)]
+    safeguards: SafeguardArgs,
+    /// Make only a copy: contact neither the old members nor the witness
+    #[arg(long)]
+    rehearse: bool,
+    #[command(flatten)]
     subtree: PrefixArgs,
     #[command(flatten)]
     cluster: ClusterArg,
@@ -110,9 +123,14 @@ pub(in crate::cli) struct Restore {
 }
 
 impl Restore {
-    pub(in crate::cli) async fn run(mut self, global: &Global) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(mut self, global: &Global, variables: &Variables) -> Result<(), Failure> {
         self.apply_config();
         self.subtree.check(self.point.target())?;
+        if self.subtree.is_given() && (self.rehearse || self.safeguards != SafeguardArgs::default()) {
+            return Err(Failure::usage(
+                "--prefix creates no cluster; leave out --rehearse and the options for members, access and the witness",
+            ));
+        }
         let asks = self.step == Step::Run && !self.yes;
         if asks {
             require_terminal()?;
@@ -120,9 +138,10 @@ impl Restore {
         if !self.from.contains(":/") && !Path::new(&self.from).is_dir() {
             // A plan needs no data directory, so it uses a temporary one.
             let folder = if self.step == Step::Plan { Some(scratch(None)?) } else { None };
-            return self.into_recover(folder.as_ref().map(Scratch::path))?.run(global).await;
+            return Box::pin(self.into_recover(folder.as_ref().map(Scratch::path))?.run(global, variables)).await;
         }
-        let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
+        let is_whole = self.step == Step::Run && !self.subtree.is_given();
+        let node = if is_whole { Some(self.node(variables)?) } else { None };
         (self.store, self.keys) =
             with_configured_store(self.encryption.config.as_deref(), &self.from, &self.store, &self.keys);
         let repository = self.store.open(&self.from)?;
@@ -131,16 +150,19 @@ impl Restore {
         let failed = failed_check(&repository, plan.cluster, &Console).await;
         let mut fields = self.fields(&repository, &catalogue, &plan);
         fields.extend(failed.map(|finding| ("failed_check", json!(finding))));
-        if self.step == Step::Plan {
-            return Self::print_plan(global, fields, &plan);
-        }
-        let identities = replay::identities_for(&plan, &self.keys.identity)?;
+        let identities = match self.step {
+            Step::Plan => self.keys.identities()?,
+            Step::Run => replay::identities_for(&plan, &self.keys.identity)?,
+        };
         let source = ArchiveSource {
             repository: &repository,
             catalogue: &catalogue,
             identities: &identities,
             observer: &Console,
         };
+        if self.step == Step::Plan {
+            return interruptible(self.print_plan(global, fields, source, &plan)).await;
+        }
         let Some(node) = node else {
             return interruptible(self.subtree.run(global, source, &plan, after_change, asks)).await;
         };
@@ -150,9 +172,16 @@ impl Restore {
                 return print(global, Vec::new(), recover::result(&created), &created, &node);
             }
         };
-        self.confirm(global, &fields, &(explanation(&plan) + encryption_notice(&directory.encryption)), asks).await?;
-        let outcome = Box::pin(directory.restore(source, &plan, self.bump_revision)).await?;
+        let planned = Box::pin(directory.inspect(source, &plan)).await?;
+        let meaning = explanation(&plan) + &planned.access.describe() + encryption_notice(&planned.encryption);
+        self.confirm(global, &fields, &meaning, asks).await?;
+        let outcome = Box::pin(planned.run(self.bump_revision)).await?;
+        fields.extend(access_fields(&outcome.access));
         print(global, fields, result_fields(&outcome), &outcome.created, &node)
+    }
+
+    fn choices(&self) -> recovery::Choices {
+        self.safeguards.choices(Purpose::Unstated, self.rehearse, self.cluster.id())
     }
 
     fn has_point(&self) -> bool {
@@ -193,16 +222,18 @@ impl Restore {
         }
         let data_dir = match folder {
             Some(folder) => folder.to_owned(),
-            None => self.node()?.data_dir,
+            None => self.place()?.0.clone(),
         };
         Ok(Recover {
             data_dir,
             as_new_cluster: folder.is_none(),
             accept_lost_end: false,
             salvage: self.salvage,
-            fence_witness: false,
+            safeguards: self.safeguards,
+            rehearse: self.rehearse,
+            cluster: self.cluster,
             fence_former_witness: false,
-            archives: recover::ArchiveArgs::disabled(),
+            archives: recover::ArchiveArgs::of(self.keys, self.store),
             from: Some(PathBuf::from(self.from)),
             name: self.name,
             peer_addr: self.peer_addr,
@@ -230,27 +261,50 @@ impl Restore {
         }
     }
 
-    fn node(&self) -> Result<NewNode, Failure> {
-        let key = self.encryption.options();
+    /// The data directory, name and peer address of the new node.
+    fn place(&self) -> Result<(&PathBuf, &Name, &HostPort), Failure> {
         let (Some(data_dir), Some(name), Some(peer_addr)) = (&self.data_dir, &self.name, &self.peer_addr) else {
             // An unusable --config is the likelier cause.
-            key.source()?;
+            self.encryption.options().source()?;
             return Err(Failure::usage(
                 "a restore needs --data-dir, --name and --peer-addr of the new node; 'quorate restore plan' does not",
             ));
         };
-        let member = configured::first_member(&key, name, peer_addr, self.client_url.clone(), &Console);
-        Ok(NewNode { data_dir: data_dir.clone(), member, key, allows_plaintext: self.plaintext })
+        Ok((data_dir, name, peer_addr))
+    }
+
+    fn node(&self, variables: &Variables) -> Result<NewNode, Failure> {
+        let key = self.encryption.options();
+        let (data_dir, name, peer_addr) = self.place()?;
+        Ok(NewNode {
+            data_dir: data_dir.clone(),
+            member: configured::first_member(&key, name, peer_addr, self.client_url.clone(), &Console),
+            peers: Peers::of_settings(environment::node_settings(variables)?, &key, &Console),
+            key,
+            allows_plaintext: self.plaintext,
+            choices: self.choices(),
+            store_options: self.store.options()?,
+        })
     }
 
     /// Prints what a restore would do.
-    fn print_plan(global: &Global, fields: Vec<Field>, plan: &Plan) -> Result<(), Failure> {
+    async fn print_plan(
+        &self,
+        global: &Global,
+        fields: Vec<Field>,
+        source: ArchiveSource<'_>,
+        plan: &Plan,
+    ) -> Result<(), Failure> {
+        let access = &match self.subtree.is_given() {
+            true => AccessPlan::default(),
+            false => Box::pin(restore::plan_access(source, plan, self.choices().rewinds_access, None)).await?,
+        };
         let mut out = global.out();
         match out.format {
-            Format::Json => out.json(&fields::object(fields))?,
+            Format::Json => out.json(&fields::object([fields, access_fields(access)].concat()))?,
             Format::Text => {
                 out.text(&text(&fields))?;
-                out.text(&explanation(plan))?;
+                out.text(&(explanation(plan) + &access.describe()))?;
             }
         }
         out.finish()
@@ -376,7 +430,8 @@ pub(in crate::cli) fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockA
 }
 
 /// The output fields for the new cluster, and for the point that the restore reached.
-fn result_fields(Outcome { created, reached, mismatches, fetch_time, build_time }: &Outcome) -> Vec<Field> {
+fn result_fields(outcome: &Outcome) -> Vec<Field> {
+    let Outcome { created, reached, mismatches, conclusion, fetch_time, build_time, .. } = outcome;
     let millis = |time: &Duration| json!(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     let mut fields = recover::result(created);
     fields.retain(|(name, _)| *name != "old_data");
@@ -390,6 +445,7 @@ fn result_fields(Outcome { created, reached, mismatches, fetch_time, build_time 
         ("states_compared", json!(reached.compared)),
     ]);
     fields.extend(mismatch_fields(mismatches));
+    fields.extend(conclusion_fields(conclusion));
     fields.extend([("fetch_ms", millis(fetch_time)), ("build_ms", millis(build_time))]);
     fields
 }

@@ -8,7 +8,6 @@ use clap::Args as _;
 use crate::cli::help::version;
 use crate::cli::output::Format;
 use crate::cli::recovery::recover::RecoverFrontend;
-use crate::cli::support::connect::Global;
 use crate::cli::support::environment::{self, Variables};
 use crate::cli::support::progress::Console;
 use crate::cli::{Failure, Output};
@@ -25,6 +24,9 @@ use crate::process::etcd::launch::Launch;
 /// --quorate-set 'KEY = VALUE' adds one line of Quorate's configuration, and --quorate-config FILE a whole file. These
 /// and the QUORATE_* variables override etcd's flags. --print-config prints the equivalent file for 'quorate serve', and
 /// exits.
+///
+/// --force-new-cluster takes these options of 'quorate recover': --fence-witness, --keep-witness, --ignore-members,
+/// --ignore-archive, --identity and --cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate etcd --name n1 --data-dir /var/lib/etcd \\\n    \
@@ -52,7 +54,7 @@ pub(in crate::cli) fn command_line(mut words: Vec<OsString>) -> Vec<OsString> {
 
 impl Etcd {
     /// `unknown` are the unrecognized `QUORATE_*` variables.
-    pub(in crate::cli) fn run(self, global: &Global, variables: &Variables, unknown: &[String]) -> Result<(), Failure> {
+    pub(in crate::cli) fn run(self, variables: &Variables, unknown: &[String]) -> Result<(), Failure> {
         let arguments = Arguments::parse(&self.flags)?;
         if arguments.prints_version {
             // Installers read the first line.
@@ -68,7 +70,7 @@ impl Etcd {
         if prints_config {
             return print(&(variable_comments(variables) + &launch.equivalent_config(&Console)?));
         }
-        Ok(launch.run(variables, unknown, &RecoverFrontend(global))?)
+        Ok(launch.run(variables, unknown, &RecoverFrontend)?)
     }
 }
 

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use clap::Args as _;
 
+use super::forced::ForcedOptions;
 use crate::codec::secret::unquote;
 use crate::config::error::{ConfigError, invalid};
 use crate::config::settings::NodeSettings;
@@ -182,6 +183,7 @@ pub(crate) struct Arguments {
     pub(super) own_lines: Vec<String>,
     /// The value of `--quorate-config`.
     pub(super) own_file: Option<String>,
+    pub(super) forced: ForcedOptions,
     pub(crate) prints_config: bool,
     pub(crate) prints_version: bool,
 }
@@ -208,6 +210,12 @@ impl Arguments {
                 ("print-config", _) => arguments.prints_config = true,
                 ("quorate-set", _) => arguments.own_lines.push(with_quotes(value()?)),
                 ("quorate-config", _) => arguments.own_file = Some(value()?.to_owned()),
+                ("fence-witness", _) if attached.is_none() => arguments.forced.fence_witness = true,
+                ("keep-witness", _) if attached.is_none() => arguments.forced.keep_witness = true,
+                ("ignore-members", _) if attached.is_none() => arguments.forced.ignore_members = true,
+                ("ignore-archive", _) => arguments.forced.ignore_archive.push(value()?.to_owned()),
+                ("identity", _) => arguments.forced.identity.push(value()?.into()),
+                ("cluster", _) => arguments.forced.cluster = Some(value()?.to_owned()),
                 (_, Some(flag)) if SWITCHES.split(' ').any(|switch| switch == flag) => {
                     if attached == Some("") {
                         return invalid(format!("--{name}= has no value; write true or false"));

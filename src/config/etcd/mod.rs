@@ -6,6 +6,7 @@
 mod behaviour;
 mod discovery;
 mod flags;
+mod forced;
 mod member;
 mod ports;
 mod table;
@@ -21,6 +22,7 @@ pub(crate) use discovery::{Discovery, Registration};
 pub(crate) use flags::{Arguments, is_only_for_etcd};
 
 use self::flags::{Flag, Flags};
+pub(crate) use self::forced::ForcedOptions;
 use self::member::PeerUrls;
 use self::ports::ChosenPorts;
 use self::table::Table;
@@ -41,7 +43,8 @@ pub(crate) struct Translation {
     pub(crate) warnings: Vec<String>,
     /// etcd's `--wal-dir`, which a migration must read.
     pub(crate) wal_dir: Option<PathBuf>,
-    pub(crate) forces_new_cluster: bool,
+    /// `None` without `--force-new-cluster`.
+    pub(crate) forced: Option<ForcedOptions>,
     /// `serve` has no such setting.
     pub(crate) log_outputs: Vec<String>,
     /// `serve` has no such setting either.
@@ -57,7 +60,7 @@ pub(crate) struct Translation {
 
 impl Translation {
     pub(crate) fn new(arguments: Arguments, variables: &BTreeMap<OsString, OsString>) -> Result<Self, ConfigError> {
-        let Arguments { mut flags, mut own_lines, mut own_file, .. } = arguments;
+        let Arguments { mut flags, mut own_lines, mut own_file, forced, .. } = arguments;
         let mut warnings = Vec::new();
         flags.add_variables(variables)?;
         // As in etcd, a file replaces all flags and variables.
@@ -69,7 +72,7 @@ impl Translation {
             flags.ignored.extend(replaced.into_ignored());
         }
         refuse_unsupported(&mut flags)?;
-        let forces_new_cluster = flags.take_switch("force-new-cluster")?.is_some();
+        let forced = forced.if_forced(flags.take_switch("force-new-cluster")?.is_some(), &mut warnings)?;
         let mut table = Table::default();
         let ports = ports::choose(&mut flags)?;
         let peers_use_socket_files = member::name_peer_sockets(&mut flags)?;
@@ -105,7 +108,7 @@ impl Translation {
             ignored: flags.into_ignored(),
             warnings,
             wal_dir,
-            forces_new_cluster,
+            forced,
             log_outputs,
             discovery: member.discovery,
             peers_use_socket_files,

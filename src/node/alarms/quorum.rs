@@ -186,10 +186,12 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
             if missing.is_empty() { "the witness" } else { &missing }
         ),
         action: if missing.is_empty() {
-            "repair the witness's store; if it is permanently lost, run 'quorate recover'"
+            "repair the witness's store; if it is permanently lost, run 'quorate node recover'. For a node that is \
+             started with flags or by Kubernetes, see docs/operate/recovery.md instead"
         } else {
-            "start the missing members, or repair the network to them; run 'quorate recover' only if a majority of the \
-             disks is permanently lost. To save this node's data, stop it and copy its data directory"
+            "start the missing members, or repair the network to them; run 'quorate node recover' only if a majority \
+             of the disks is permanently lost. For a node that is started with flags or by Kubernetes, see \
+             docs/operate/recovery.md instead. To save this node's data, stop it and copy its data directory"
         },
     }
 }
@@ -304,6 +306,7 @@ mod tests {
         assert_eq!((subject.as_str(), cause.name.as_str()), ("cluster", "quorum_lost"));
         assert!(cause.detail.contains("1 of 3 voters are reachable, and a quorum needs 2"), "{}", cause.detail);
         assert!(cause.detail.ends_with("no response from n2, n3"), "{}", cause.detail);
+        assert!(cause.action.contains("'quorate node recover'") && !cause.action.contains("'quorate recover'"));
         assert_eq!(alarms(&mut group, &view(&ID, None)), [], "the members are back, and get time for an election");
         tokio::time::advance(GRACE).await;
         assert_eq!(alarms(&mut group, &view(&ID, None)), [("cluster".to_owned(), "no_leader")]);

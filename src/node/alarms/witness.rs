@@ -158,7 +158,7 @@ fn engaged(raft: &RaftNode, report: &WitnessReport, has_leader: bool) -> Cause {
     } else {
         (
             format!("this member can't be elected, because acknowledged writes may be stored only on {names}"),
-            "start those members, or repair the link to them; only if they are permanently lost, run 'quorate recover' \
+            "start those members, or repair the link to them; only if they are permanently lost, recover the cluster \
              here, which loses those writes",
         )
     };

@@ -322,7 +322,7 @@ impl Survivor {
     }
 
     /// The new cluster's only member: its old entry in the membership, overridden by the options.
-    fn founder(&self, options: &RecoverOptions) -> Result<InitialMember, RecoverError> {
+    pub(crate) fn founder(&self, options: &RecoverOptions) -> Result<InitialMember, RecoverError> {
         let name = self.name(options).to_owned();
         let id = self.identity.as_ref().map_or(FIRST_ID, |identity| identity.id);
         let known = self.member().map(|(_, member, _)| member.clone()).unwrap_or_default();

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use builder::ClusterBuilder;
-pub(crate) use overlapped::OverlappedRestore;
+pub(crate) use overlapped::{BuiltRestore, OverlappedRestore};
 
 use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
 use crate::backup::mismatches::HashMismatches;
@@ -29,11 +29,11 @@ use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};
-use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
+use crate::raft::{self, Access, InitialMember, LogConfig, Recovered, RecoveredState, RevisionBump};
 use crate::state::snapshot::Draft;
 use crate::state::{Level, StateConfig, StateMachine};
 use crate::storage::{self, Engine, SledConfig};
-use crate::types::{ClusterId, Member};
+use crate::types::{ClusterId, Member, Term};
 
 /// Memory for building a state, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -169,24 +169,17 @@ impl RestoreDirectory {
         raise: RevisionBump,
         on_progress: impl Fn(usize) + Send + 'static,
     ) -> Result<RestoredCluster, RestoreError> {
-        let replay = ReplayJob { staged, target, on_progress: Box::new(on_progress) };
-        self.restore_with(memory, replay, member, raise, HashMismatches::check).await
-    }
-
-    /// Runs a restore. `accept` decides whether state hash mismatches make it fail.
-    async fn restore_with(
-        self,
-        memory: BuildMemory,
-        replay: ReplayJob,
-        member: Member,
-        raise: RevisionBump,
-        accept: impl FnOnce(HashMismatches) -> Result<(), RebuildError>,
-    ) -> Result<RestoredCluster, RestoreError> {
-        let request = Request::new(replay.staged.cluster, replay.target, &member.name);
-        let founder = InitialMember { cluster: another_cluster(replay.staged.cluster), id: FIRST_ID, member };
+        let request = Request::new(staged.cluster, target, &member.name);
+        let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
-        let made = build_member(memory, replay, &founder, raise, &preparation.path(), accept).await;
-        self.conclude(preparation, &request, founder, made)
+        let member_dir = preparation.path();
+        let made = async {
+            let (state, reached, mismatches) = build_state(memory, staged, target, &member_dir, on_progress).await?;
+            mismatches.check()?;
+            Ok((state.finish(Term::default(), &founder, raise, &member_dir, LogConfig::default()).await?, reached))
+        };
+        let made = made.await;
+        self.conclude(preparation, &request, founder, made, false)
     }
 
     /// Adds the identity to the new data and swaps it in, or removes the data if building it failed.
@@ -196,6 +189,7 @@ impl RestoreDirectory {
         request: &Request,
         founder: InitialMember,
         made: Result<(Recovered, ReplaySummary), RestoreError>,
+        replaces_parent: bool,
     ) -> Result<RestoredCluster, RestoreError> {
         let member_dir = preparation.path();
         let made = made.inspect_err(|_| {
@@ -204,7 +198,11 @@ impl RestoreDirectory {
         });
         let (made, reached) = made?;
         let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
-        let lineage = Lineage::restored(ClusterId::new(request.cluster), Some(reached.position));
+        let lineage = Lineage {
+            replaces_parent,
+            parent_revision: Some(reached.revision),
+            ..Lineage::restored(ClusterId::new(request.cluster), Some(reached.position))
+        };
         write_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, Level::FIRST, lineage)?;
         preparation.write_note(&request.encode())?;
         self.swap_in(&preparation.complete()?)?;
@@ -280,32 +278,22 @@ impl UnfinishedRecovery {
     }
 }
 
-/// The files to replay, where to stop, and the callback for the number of bytes applied.
-struct ReplayJob {
+/// Builds the state in the new member's folder, and begins its snapshot.
+async fn build_state(
+    memory: BuildMemory,
     staged: StagedFiles,
     target: RestorePoint,
-    on_progress: Box<dyn Fn(usize) + Send>,
-}
-
-/// Builds the state in the new member's folder, then creates its snapshot and log.
-async fn build_member(
-    memory: BuildMemory,
-    ReplayJob { staged, target, on_progress }: ReplayJob,
-    founder: &InitialMember,
-    raise: RevisionBump,
     member_dir: &Path,
-    accept: impl FnOnce(HashMismatches) -> Result<(), RebuildError>,
-) -> Result<(Recovered, ReplaySummary), RestoreError> {
+    on_progress: impl Fn(usize) + Send + 'static,
+) -> Result<(RecoveredState, ReplaySummary, HashMismatches), RestoreError> {
     let engine = raft::first_engine(member_dir)?;
     let draft = raft::begin_snapshot(member_dir)?;
     let building =
         tokio::task::spawn_blocking(move || build(memory, &staged, target, &engine, Some(draft), on_progress));
     let built = building.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
     let (machine, draft, reached, mismatches) = built;
-    accept(mismatches)?;
     let draft = draft.expect("a draft was passed in, and the snapshot was read to its end");
-    let made = raft::create_cluster(machine, draft, founder, raise, member_dir, LogConfig::default()).await?;
-    Ok((made, reached))
+    Ok((RecoveredState::new(machine, draft), reached, mismatches))
 }
 
 /// Builds the state at a point of the archive, in a new store under `folder`. `on_progress` receives the number of log
@@ -332,6 +320,12 @@ pub(crate) fn unchecked_state_at(
 ) -> Result<(StateMachine, ReplaySummary, HashMismatches), RestoreError> {
     let (machine, _, reached, mismatches) = build(BuildMemory::AMPLE, staged, target, folder, None, |_| ())?;
     Ok((machine, reached, mismatches))
+}
+
+/// The users and the membership at a point of the archive. It needs little memory, because the node may be running.
+pub(crate) fn access_at(staged: &StagedFiles, target: RestorePoint, folder: &Path) -> Result<Access, RestoreError> {
+    let (machine, ..) = build(BuildMemory::SPARING, staged, target, folder, None, |_| ())?;
+    Ok(Access::of(&machine)?)
 }
 
 /// Loads a snapshot file into a temporary store under `folder`. Blocks on the disk.

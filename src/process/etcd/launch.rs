@@ -79,15 +79,15 @@ impl Launch {
         if !has_own_peer_addr && !translation.has_chosen_peer_port() {
             config.advertised.peer_addr = None;
         }
-        let forces_new_cluster = translation.forces_new_cluster;
+        let forced = translation.forced.take();
         let data_dir = config.data_dir.clone();
         let mode = EtcdMode {
             ignored_flags: &translation.ignored,
             log_outputs: &translation.log_outputs,
             is_migrated: facts.is_migrated(),
-            forces_new_cluster,
+            forces_new_cluster: forced.is_some(),
         };
-        let preparation = Preparation { restored, forces_new_cluster, data_dir, key, frontend };
+        let preparation = Preparation { restored, forced, data_dir, key, frontend };
         serve::run_checked(config, unknown, &translation.warnings, Some((mode, preparation)))
     }
 

@@ -3,23 +3,20 @@
 
 use std::path::{Path, PathBuf};
 
-use futures::future::LocalBoxFuture;
-
 use super::data::{has_node, node_directory};
-use crate::config::NodeSettings;
+use crate::config::etcd::ForcedOptions;
+use crate::config::{NodeSettings, ResolvedConfig};
 use crate::migrate::cluster::{EtcdDirectory, StoppedMember};
 use crate::node::{EtcdOrigin, FORCED_MARKER, RecoverError, Restorable, RestoreDirectory, requested_join};
+use crate::recovery::configured::Peers;
 use crate::recovery::directory::{Inspection, Intent, Opened, Outcome, Request};
 use crate::recovery::files::key::KeyOptions;
-use crate::recovery::{ArchiveAccess, Error, Observer};
+use crate::recovery::{ArchiveAccess, Choices, Error, Observer, Purpose, WitnessChoice, replay};
 use crate::types::escape::quoted;
 
 /// What `--force-new-cluster` shares with the command `quorate recover`.
 pub(crate) trait Frontend {
     fn observer(&self) -> &dyn Observer;
-
-    /// The cluster id in the status of the node at `client_url`.
-    fn cluster_at<'a>(&'a self, client_url: &'a str) -> LocalBoxFuture<'a, Option<u64>>;
 
     /// Describes what a recovery keeps and loses.
     fn describe(&self, inspection: &Inspection<'_>) -> String;
@@ -28,7 +25,8 @@ pub(crate) trait Frontend {
 /// The work to do on the data directory, once the settings have been checked.
 pub(in crate::process) struct Preparation<'a> {
     pub(super) restored: Option<StoppedMember<'a>>,
-    pub(super) forces_new_cluster: bool,
+    /// `None` without `--force-new-cluster`.
+    pub(super) forced: Option<ForcedOptions>,
     /// The node's directory, which is a folder in etcd's after an adoption.
     pub(super) data_dir: PathBuf,
     pub(super) key: KeyOptions,
@@ -101,17 +99,15 @@ fn apply_flags(origin: &mut EtcdOrigin, settings: &NodeSettings) -> Result<(), E
 
 impl Preparation<'_> {
     pub(in crate::process) fn is_needed(&self) -> bool {
-        self.restored.is_some() || self.forces_new_cluster
+        self.restored.is_some() || self.forced.is_some()
     }
 
     /// Blocks for a time that grows with the data. It can be repeated after a crash.
-    pub(in crate::process) async fn run(self) -> Result<(), Error> {
+    pub(in crate::process) async fn run(self, config: &ResolvedConfig) -> Result<(), Error> {
         if let Some(restored) = self.restored {
             Box::pin(adopt(restored, &self.key)).await?;
         }
-        if !self.forces_new_cluster {
-            return Ok(());
-        }
+        let Some(options) = self.forced else { return Ok(()) };
         if let Some(cluster) = requested_join(&self.data_dir) {
             tracing::warn!(%cluster, "ignoring --force-new-cluster, because 'quorate node rejoin' has requested a join");
             return Ok(());
@@ -137,15 +133,30 @@ impl Preparation<'_> {
             data_dir: node_directory(&self.data_dir),
             key: self.key,
             intent: Intent::Recover,
+            choices: Choices {
+                purpose: Purpose::Replacement,
+                witness: WitnessChoice::of(options.fence_witness, options.keep_witness),
+                ignores_members: options.ignore_members,
+                cluster: options.cluster,
+                rewinds_access: false,
+            },
+            configured: Some(config.archive.clone()),
             ..Request::default()
         };
-        let forced = Box::pin(force_new_cluster(&request, self.frontend)).await;
+        let identities = replay::read_identities(&options.identity)?;
+        let access = ArchiveAccess { ignored: options.ignore_archive, identities, ..ArchiveAccess::default() };
+        let forced = Box::pin(force_new_cluster(&request, &access, &Peers::of(config)?, self.frontend)).await;
         forced.map_err(|error| error.with("for more options than --force-new-cluster has, use 'quorate recover'"))
     }
 }
 
 /// Recovers without a confirmation. Does nothing if no quorum can have been lost.
-async fn force_new_cluster(request: &Request, frontend: &dyn Frontend) -> Result<(), Error> {
+async fn force_new_cluster(
+    request: &Request,
+    access: &ArchiveAccess,
+    peers: &Peers,
+    frontend: &dyn Frontend,
+) -> Result<(), Error> {
     let source = match Box::pin(request.open(frontend.observer())).await? {
         Opened::Source(source) => source,
         Opened::Finished(outcome) => {
@@ -157,14 +168,7 @@ async fn force_new_cluster(request: &Request, frontend: &dyn Frontend) -> Result
             return Ok(());
         }
     };
-    let access = ArchiveAccess::default();
-    let mut inspection = Box::pin(source.inspect(&access, async |url: &str| frontend.cluster_at(url).await)).await?;
-    if inspection.preflight.has_running_majority(inspection.survivor()) {
-        return Err(Error::refused(
-            "a majority of the cluster still runs, so a new cluster would split it; remove --force-new-cluster, or \
-             stop the other members",
-        ));
-    }
+    let mut inspection = Box::pin(source.inspect(access, peers)).await?;
     if matches!(inspection.permits(), Err(RecoverError::HasQuorum(_))) {
         tracing::warn!("ignoring --force-new-cluster, because this member is the only voter; remove the flag");
         return Ok(());

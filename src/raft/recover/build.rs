@@ -17,6 +17,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
+use super::access::Access;
 use super::former_members::{FormerMembers, RecoveryRecord};
 use super::salvage::{Placeholders, SalvageReport};
 use super::source::{OpenSource, blocking, listed, unreadable, unusable};
@@ -71,29 +72,44 @@ pub(crate) struct RecoveredState {
     pub(crate) machine: StateMachine,
     /// When the last known command was proposed.
     pub(crate) last_command_at: Option<WallTime>,
-    /// The last known membership, encoded.
+    /// The last known membership, encoded. It can be later than that of `machine`, which decides who may join.
     pub(crate) membership: Bytes,
     pub(crate) placeholders: Placeholders,
     pub(crate) record: RecoveryRecord,
+    /// Whether the new cluster tells the old members not to resume.
+    pub(crate) replaces_parent: bool,
     draft: Draft,
 }
 
 impl RecoveredState {
-    fn new(machine: StateMachine, draft: Draft) -> Self {
+    pub(crate) fn new(machine: StateMachine, draft: Draft) -> Self {
         Self {
             membership: machine.applied().membership.clone(),
             machine,
             last_command_at: None,
             placeholders: Placeholders::default(),
             record: RecoveryRecord::default(),
+            replaces_parent: false,
             draft,
         }
     }
 
+    /// The old cluster's last members, and whether each votes.
+    pub(crate) fn members(&self) -> Vec<(NodeId, Member, bool)> {
+        listed(decode_membership(&self.membership).unwrap_or_default().membership())
+    }
+
     /// The old cluster's last witness.
     pub(crate) fn witness(&self) -> Option<WitnessLocation> {
-        let members = listed(decode_membership(&self.membership).ok()?.membership());
-        members.iter().find_map(|(_, member, _)| WitnessLocation::from_member(member))
+        self.members().iter().find_map(|(_, member, _)| WitnessLocation::from_member(member))
+    }
+
+    /// Gives the new cluster the users and the barred members of later data.
+    pub(crate) fn adopt_access(&mut self, later: &Access) -> Result<(), RecoverError> {
+        let position = self.machine.applied().position.ok_or(RecoverError::Empty)?;
+        self.machine.adopt_users(&later.users, clock::wall())?;
+        self.machine.apply_membership(position, later.membership.clone());
+        Ok(())
     }
 
     /// Loads the surveyed snapshot, which verifies it, and applies the entries up to `until`. Without `may_link`, the
@@ -147,7 +163,7 @@ impl RecoveredState {
         let mut position = next_position(&machine, initial_member.id)?;
         position.term = position.term.max(term.next());
         let former = FormerMembers::of(&membership);
-        set_membership(&mut machine, position, initial_member, &[], &membership)?;
+        set_membership(&mut machine, position, initial_member, &[])?;
         let recovered = finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await?;
         former.write(record, into).map_err(RecoverError::io("record the former members in", into))?;
         Ok(recovered)
@@ -205,8 +221,7 @@ pub(crate) async fn create_cluster_of(
     into: &Path,
 ) -> Result<Recovered, RecoverError> {
     let position = next_position(&machine, initial_member.id)?;
-    let old = machine.applied().membership.clone();
-    set_membership(&mut machine, position, initial_member, members, &old)?;
+    set_membership(&mut machine, position, initial_member, members)?;
     finish_member(machine, draft, position, initial_member.cluster, raise, into, LogConfig::default()).await
 }
 
@@ -357,18 +372,17 @@ fn with_old_zone(initial_member: &InitialMember, machine: &StateMachine) -> Init
 }
 
 /// Applies the membership as the entry at `position`. Without `members`, the initial member is the only voter. The
-/// members in the `old` membership may return, and the names that it bars stay barred.
+/// members in the old membership may return, and the names that it bars stay barred.
 fn set_membership(
     machine: &mut StateMachine,
     position: LogPosition,
     initial_member: &InitialMember,
     members: &[(NodeId, Member, bool)],
-    old: &[u8],
 ) -> Result<(), RecoverError> {
     let alone = [(initial_member.id, with_old_zone(initial_member, machine).member, true)];
     let members = if members.is_empty() { &alone[..] } else { members };
     let mut nodes: BTreeMap<NodeId, Member> = members.iter().map(|(id, member, _)| (*id, member.clone())).collect();
-    let old = decode_membership(old).unwrap_or_default();
+    let old = decode_membership(&machine.applied().membership).unwrap_or_default();
     let old = || data_members(&old).map(|(_, member)| member);
     if let Some(first) = nodes.values_mut().next() {
         let staying = old().filter(|member| !member.is_unstarted() && member.wish != DesiredRole::Leave);

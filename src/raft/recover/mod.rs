@@ -23,6 +23,7 @@
 //! log. The result is verified and synced on return. `node::lifecycle::recover` writes the identity and swaps the
 //! directories.
 
+mod access;
 mod auth_status;
 mod build;
 mod former_members;
@@ -43,6 +44,7 @@ use crate::state::snapshot::{SnapshotError, WriteError};
 use crate::storage;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
+pub(crate) use access::Access;
 pub(crate) use auth_status::stored_auth_status;
 pub(crate) use build::{RecoveredState, create_cluster_of};
 pub use build::{begin_snapshot, create_cluster, first_engine, recover};

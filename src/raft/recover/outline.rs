@@ -10,7 +10,7 @@ use crate::raft::types::Entry;
 use crate::state::TargetChange;
 use crate::state::command::Operation;
 use crate::state::snapshot::SnapshotReader;
-use crate::types::LogPosition;
+use crate::types::{LogIndex, LogPosition};
 
 /// The log ids and backup targets of surveyed data.
 #[derive(Debug, Default)]
@@ -21,6 +21,8 @@ pub(crate) struct LogOutline {
     leader_ends: Vec<LogPosition>,
     /// The names and declarations of the backup targets that may be in use, oldest first.
     pub(crate) declarations: Vec<(String, Bytes)>,
+    /// No later entry changes users or members.
+    pub(crate) last_access_change: LogIndex,
 }
 
 impl LogOutline {
@@ -28,6 +30,7 @@ impl LogOutline {
         let mut outline = Self::default();
         if let Some(file) = survey.snapshot.clone() {
             outline.snapshot = Some(file.position);
+            outline.last_access_change = file.position.index;
             let read = move || {
                 SnapshotReader::open(&file.path)
                     .and_then(|reader| reader.without_sha256().declared_targets())
@@ -44,8 +47,14 @@ impl LogOutline {
         let position = LogPosition::from(entry.log_id);
         self.leader_ends.pop_if(|end| has_same_leader(*end, position));
         self.leader_ends.push(position);
+        if matches!(entry.payload, EntryPayload::Membership(_)) {
+            self.last_access_change = position.index;
+        }
         let EntryPayload::Normal(batch) = &entry.payload else { return Ok(()) };
         for command in batch.commands().map_err(|error| unreadable(entry.log_id.index, &error))? {
+            if matches!(command.operation, Operation::Users(_)) {
+                self.last_access_change = position.index;
+            }
             let Operation::Target(change) = command.operation else { continue };
             // After an uncommitted change, the cluster may have gone on with either declaration.
             if Some(position) <= committed {
@@ -88,7 +97,7 @@ mod tests {
     #[test]
     fn an_entry_is_contained_only_if_its_whole_log_id_matches() {
         let leader_ends = vec![at(2, 1, 15), at(4, 3, 20)];
-        let outline = LogOutline { snapshot: Some(at(2, 1, 10)), leader_ends, declarations: Vec::new() };
+        let outline = LogOutline { snapshot: Some(at(2, 1, 10)), leader_ends, ..LogOutline::default() };
         for contained in [at(1, 2, 3), at(2, 1, 10), at(2, 1, 15), at(4, 3, 16), at(4, 3, 20)] {
             assert!(outline.contains(contained), "{contained}");
         }

@@ -5,11 +5,13 @@ use crate::backup::layout::cluster_name;
 use crate::backup::marker;
 use crate::backup::plan::{revision_max_of, rfc3339};
 use crate::backup::repository::Repository;
+use crate::backup::seal::Identities;
 use crate::recovery::error::{Error, catalogue_failure, marker_failure};
 use crate::recovery::observer::Observer;
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// The part of an archive that can be read.
+#[derive(Clone)]
 pub(crate) struct ReadableArchive {
     pub(crate) catalogue: Catalogue,
     /// Says which manifest is missing, if later ones exist.
@@ -43,6 +45,16 @@ impl ReadableArchive {
 /// A cluster and its archive, or the reason why that can't be read.
 pub(crate) type ClusterArchive = (ClusterId, Result<ReadableArchive, Error>);
 
+/// One cluster's archive in one backup target, with what is needed to read it.
+pub(in crate::recovery) struct ArchivedCluster {
+    /// The backup target's name.
+    pub(in crate::recovery) name: String,
+    pub(in crate::recovery) repository: Repository,
+    pub(in crate::recovery) identities: Identities,
+    pub(in crate::recovery) cluster: ClusterId,
+    pub(in crate::recovery) read: Result<ReadableArchive, Error>,
+}
+
 /// The repository's archives: the unreadable ones first, then the others by their last write, oldest first.
 pub(crate) async fn read_all(repository: &Repository) -> Result<Vec<ClusterArchive>, Error> {
     let mut found = Vec::new();
@@ -56,7 +68,7 @@ pub(crate) async fn read_all(repository: &Repository) -> Result<Vec<ClusterArchi
     Ok(found)
 }
 
-async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, Error> {
+pub(in crate::recovery) async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, Error> {
     marker::clusters(repository).await.map_err(|error| marker_failure(repository, &error))
 }
 

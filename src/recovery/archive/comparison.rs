@@ -1,11 +1,11 @@
 //! Finds the archives of a cluster that is being recovered, and compares them with the surviving data.
 //!
-//! Comparing needs no private key, and writes nothing. An unreachable archive only causes a warning.
+//! Comparing needs no private key, and writes nothing. An archive that can't be read is listed with the reason.
 
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::stores::{ReadFailure, connect, read_catalogue};
+use super::stores::{MissedArchive, ReadFailure, connect, read_catalogue};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::catch_up::CatchUpPlan;
@@ -31,12 +31,10 @@ pub(crate) struct ArchiveAccess {
     pub(crate) ignored: Vec<String>,
     pub(crate) identities: Identities,
     pub(crate) options: Options,
-    /// Whether no archive is compared, for a restore of exactly one snapshot file.
-    pub(crate) is_disabled: bool,
 }
 
 impl ArchiveAccess {
-    pub(super) fn given_locations(&self) -> Result<Vec<ArchiveLocation>, Error> {
+    pub(in crate::recovery) fn given_locations(&self) -> Result<Vec<ArchiveLocation>, Error> {
         let location = |url: &String| {
             target::check(url).map_err(|error| Error::usage(format!("--archive: {error}")))?;
             Ok(ArchiveLocation { name: redacted(url), url: url.clone(), ..ArchiveLocation::default() })
@@ -107,9 +105,6 @@ impl<'a> Archives<'a> {
         observer: &'a dyn Observer,
     ) -> Result<Self, Error> {
         let mut archives = Self { access, survivor, parser, observer, outline: LogOutline::default(), all: Vec::new() };
-        if access.is_disabled {
-            return Ok(archives);
-        }
         let given = access.given_locations()?;
         archives.outline = survivor.outline().await?;
         let declarations = std::mem::take(&mut archives.outline.declarations);
@@ -126,7 +121,7 @@ impl<'a> Archives<'a> {
         let before = self.end();
         let declared = self.parse(declarations);
         self.add(declared).await?;
-        self.check()?;
+        self.check_key()?;
         Ok(self.end() != before)
     }
 
@@ -271,25 +266,32 @@ impl<'a> Archives<'a> {
             let ArchiveLocation { name, url, .. } = &archive.location;
             let advice = match archive.is_ignored {
                 true if self.access.ignored.contains(name) => "omit --ignore-archive to keep them".to_owned(),
-                true => format!("give --archive {} to keep them", redacted(url)),
+                true => format!("to keep them, give --archive {} to 'quorate recover'", redacted(url)),
                 false => "they follow a gap, which 'quorate backup show' lists".to_owned(),
             };
             self.observer.warn(&format!("archive {name} has entries up to {last} that are not recovered; {advice}"));
         }
     }
 
-    /// Fails if the recovery would lose writes that the operator may be able to get.
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        let blocks = |archive: &&Archive| {
-            !archive.is_ignored && archive.comparison.as_ref().is_err_and(|error| error.is_reachable)
+    /// The archives that could not be compared, unless the operator does not want their writes.
+    pub(in crate::recovery) fn missed(&self) -> Vec<MissedArchive> {
+        let missed = |archive: &Archive| {
+            let failure = archive.comparison.as_ref().err()?.clone();
+            Some(MissedArchive { name: archive.location.name.clone(), failure })
         };
-        if let Some(Archive { location: ArchiveLocation { name, .. }, .. }) = self.all.iter().find(blocks) {
-            return Err(Error::usage(format!(
-                "archive {name} is reachable, but can't be read; nothing was changed. If access is denied, give --config \
-                 or --credentials-file. If it is corrupt, see 'quorate backup verify'. To continue without it, give \
-                 --ignore-archive {name}"
-            )));
-        }
+        self.all.iter().filter(|archive| !archive.is_ignored).filter_map(missed).collect()
+    }
+
+    /// The archives that have data after a snapshot file, which the recovery does not continue from.
+    pub(in crate::recovery) fn passed_over(&self) -> Vec<ArchiveLocation> {
+        let is_later = |found: &Comparison| self.unreached(found).is_some() || found.successor.is_some();
+        let later =
+            self.all.iter().filter(|archive| archive.is_ignored && archive.comparison.as_ref().is_ok_and(is_later));
+        later.map(|archive| archive.location.clone()).collect()
+    }
+
+    /// Fails if the newest archive needs a private key, and none was given.
+    pub(in crate::recovery) fn check_key(&self) -> Result<(), Error> {
         self.newest().map_or(Ok(()), |archive| archive.check_key())
     }
 }

@@ -97,7 +97,7 @@ pub(crate) fn identities_for(plan: &Plan, files: &[PathBuf]) -> Result<Identitie
     Ok(identities)
 }
 
-pub(super) fn lacks_key(plan: &Plan, identities: &Identities) -> bool {
+pub(in crate::recovery) fn lacks_key(plan: &Plan, identities: &Identities) -> bool {
     identities.is_empty() && plan.objects().any(|object| is_encrypted(&object.name))
 }
 

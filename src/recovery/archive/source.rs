@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 
-use super::catalogues::{self, ClusterArchive, ReadableArchive};
+use super::catalogues::{self, ArchivedCluster, ClusterArchive, ReadableArchive};
 use super::comparison::ArchiveAccess;
-use super::replay;
-use super::stores::{READ_TIMEOUT, ReadFailure, connect, within};
+use super::replay::{self, ArchiveSource};
+use super::stores::{MissedArchive, READ_TIMEOUT, ReadFailure, connect, within};
 use crate::backup::address::normal;
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::cluster_name;
@@ -19,10 +19,11 @@ use crate::backup::marker;
 use crate::backup::plan::{self, Plan, RestorePoint};
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
-use crate::node::{ArchiveLocation, StoredMember};
+use crate::backup::target::redacted;
+use crate::node::{ArchiveLocation, DeclarationParser, StoredMember};
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
-use crate::types::{ClusterId, Revision, WallTime};
+use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// The archived data that a restore takes.
 pub(in crate::recovery) struct ArchivedSource {
@@ -43,11 +44,75 @@ pub(in crate::recovery) struct Wanted<'a> {
     pub(in crate::recovery) stored: Option<&'a StoredMember>,
 }
 
-/// A backup target that could be read.
-struct Target {
-    location: ArchiveLocation,
-    repository: Repository,
-    clusters: Vec<ClusterArchive>,
+/// The backup targets that were looked at.
+#[derive(Default)]
+pub(in crate::recovery) struct Targets {
+    /// The normalized URLs.
+    seen: BTreeSet<String>,
+    pub(in crate::recovery) archives: Vec<ArchivedCluster>,
+    pub(in crate::recovery) missed: Vec<MissedArchive>,
+}
+
+impl Targets {
+    /// Reads the locations that are neither known nor ignored.
+    pub(in crate::recovery) async fn add(
+        &mut self,
+        mut locations: Vec<ArchiveLocation>,
+        access: &ArchiveAccess,
+        observer: &dyn Observer,
+    ) {
+        locations
+            .retain(|location| !access.ignored.contains(&location.name) && self.seen.insert(normal(&location.url)));
+        let reads = join_all(locations.iter().map(|location| read_target(location, access))).await;
+        for (location, read) in locations.into_iter().zip(reads) {
+            match read {
+                Ok(archives) => self.archives.extend(archives),
+                Err(failure) => self.miss(location.name, failure, observer),
+            }
+        }
+    }
+
+    /// Like [`Self::add`], for the stored declarations of targets with their names.
+    pub(in crate::recovery) async fn add_declared(
+        &mut self,
+        declarations: Vec<(String, Vec<u8>)>,
+        parser: &DeclarationParser,
+        access: &ArchiveAccess,
+        observer: &dyn Observer,
+    ) {
+        let mut locations = Vec::new();
+        for (name, declaration) in declarations {
+            match parser.parse_stored(&declaration) {
+                Ok(settings) => locations.push(ArchiveLocation::of(&settings)),
+                Err(_) if access.ignored.contains(&name) || self.missed.iter().any(|other| other.name == name) => {}
+                Err(reason) => self.miss(name, reason.into(), observer),
+            }
+        }
+        self.add(locations, access, observer).await;
+    }
+
+    fn miss(&mut self, name: String, failure: ReadFailure, observer: &dyn Observer) {
+        observer.warn(&format!("archive {name} can't be read: {}", failure.reason));
+        self.missed.push(MissedArchive { name, failure });
+    }
+
+    /// The targets that may have entries of `cluster` after `end`.
+    pub(in crate::recovery) fn missed_after(&self, cluster: ClusterId, end: LogPosition) -> Vec<MissedArchive> {
+        let missed = |archive: &ArchivedCluster| {
+            let reason = match &archive.read {
+                Err(error) => error.message.clone(),
+                Ok(ReadableArchive { gap: Some(gap), .. }) => gap.clone(),
+                Ok(ReadableArchive { catalogue, .. }) => {
+                    let last = catalogue.end().filter(|last| *last > end)?;
+                    let url = redacted(archive.repository.url());
+                    format!("only the restored data names it. To take its entries up to {last}, give --archive {url}")
+                }
+            };
+            Some(MissedArchive { name: archive.name.clone(), failure: reason.into() })
+        };
+        let own = self.archives.iter().filter(|archive| archive.cluster == cluster);
+        self.missed.iter().cloned().chain(own.filter_map(missed)).collect()
+    }
 }
 
 /// What decides between clusters.
@@ -59,15 +124,24 @@ struct Rank {
     has_point: bool,
 }
 
-/// Reads all targets, and plans the restore from the one that reaches furthest.
+/// Plans the restore from the target that reaches furthest.
 pub(in crate::recovery) async fn find(
-    locations: Vec<ArchiveLocation>,
-    access: &ArchiveAccess,
+    targets: &Targets,
     wanted: &Wanted<'_>,
     observer: &dyn Observer,
 ) -> Result<ArchivedSource, Error> {
-    let targets = read_targets(locations, access, observer).await?;
-    let clusters = || targets.iter().flat_map(|target| &target.clusters);
+    if targets.archives.is_empty() {
+        let unreadable =
+            targets.missed.iter().map(|missed| format!(" Archive {}: {}.", missed.name, missed.failure.reason));
+        return Err(Error::usage(format!(
+            "this needs an archive, and none was found; nothing was changed.{} Give a repository with --archive URL. \
+             If another node still has its data, run this command there",
+            unreadable.collect::<String>()
+        )));
+    }
+    let all: Vec<ClusterArchive> =
+        targets.archives.iter().map(|archive| (archive.cluster, archive.read.clone())).collect();
+    let clusters = || all.iter();
     let ranks: Vec<Rank> = clusters().filter_map(|archive| rank(archive, wanted.point)).collect();
     // A cluster that can't be read anywhere may be the newest.
     let is_lost = |cluster| !clusters().any(|(other, read)| *other == cluster && read.is_ok());
@@ -89,7 +163,7 @@ pub(in crate::recovery) async fn find(
     };
     let revisions = clusters().filter_map(|(cluster, read)| catalogues::highest_revision(*cluster, read, observer));
     let highest = revisions.max().unwrap_or_default();
-    let mut source = best_source(targets, cluster, access, wanted.point, observer)?;
+    let mut source = best_source(targets, cluster, wanted.point, observer)?;
     source.plan.revision_archived_max = highest;
     if let Some((at, finding)) = ArchiveHealth::read(&source.repository, cluster).await.ok().and_then(|of| of.failed) {
         observer.warn(&format!("archive {} failed a check at {}: {finding}", source.name, plan::rfc3339(at)));
@@ -97,42 +171,17 @@ pub(in crate::recovery) async fn find(
     Ok(source)
 }
 
-async fn read_targets(
-    mut locations: Vec<ArchiveLocation>,
-    access: &ArchiveAccess,
-    observer: &dyn Observer,
-) -> Result<Vec<Target>, Error> {
-    locations.extend(access.given_locations()?);
-    let mut seen = BTreeSet::new();
-    locations.retain(|location| !access.ignored.contains(&location.name) && seen.insert(normal(&location.url)));
-    let reads = join_all(locations.iter().map(|location| read_target(location, access))).await;
-    let mut targets = Vec::new();
-    for (ArchiveLocation { name, .. }, read) in locations.iter().zip(reads) {
-        match read {
-            Ok(target) => targets.push(target),
-            Err(ReadFailure { reason, is_reachable: true }) => {
-                return Err(Error::usage(format!(
-                    "archive {name} is reachable, but can't be read: {reason}; nothing was changed. If access is denied, \
-                     give --credentials-file. To continue without it, give --ignore-archive {name}"
-                )));
-            }
-            Err(ReadFailure { reason, .. }) => observer.warn(&format!("archive {name} can't be read: {reason}")),
-        }
-    }
-    if targets.iter().all(|target| target.clusters.is_empty()) {
-        return Err(Error::usage(
-            "this needs an archive, and none was found; nothing was changed. Give a repository with --archive URL. If \
-             another node still has its data, run this command there",
-        ));
-    }
-    Ok(targets)
-}
-
-async fn read_target(location: &ArchiveLocation, access: &ArchiveAccess) -> Result<Target, ReadFailure> {
+async fn read_target(location: &ArchiveLocation, access: &ArchiveAccess) -> Result<Vec<ArchivedCluster>, ReadFailure> {
     let (repository, _) = connect(location, &access.options, async |store| Ok(marker::clusters(store).await?)).await?;
     let read = async { Ok(catalogues::read_all(&repository).await.map_err(|error| error.message)?) };
-    let clusters = within(READ_TIMEOUT, read).await?;
-    Ok(Target { location: location.clone(), repository, clusters })
+    let archived = |(cluster, read)| ArchivedCluster {
+        name: location.name.clone(),
+        repository: repository.clone(),
+        identities: access.identities_for(location),
+        cluster,
+        read,
+    };
+    Ok(within(READ_TIMEOUT, read).await?.into_iter().map(archived).collect())
 }
 
 fn rank((cluster, read): &ClusterArchive, point: RestorePoint) -> Option<Rank> {
@@ -165,23 +214,25 @@ fn choose(ranks: &[Rank], stored: Option<&StoredMember>) -> Option<ClusterId> {
 
 /// Of the targets that have the point, the one whose archive reaches furthest. Among equals, one that can be decrypted.
 fn best_source(
-    targets: Vec<Target>,
+    targets: &Targets,
     cluster: ClusterId,
-    access: &ArchiveAccess,
     point: RestorePoint,
     observer: &dyn Observer,
 ) -> Result<ArchivedSource, Error> {
     let mut sources = Vec::new();
     let mut failure = None;
-    for Target { location, repository, clusters } in targets {
-        let Some((_, read)) = clusters.into_iter().find(|(other, _)| *other == cluster) else { continue };
-        match read.and_then(|archive| plan_from(archive, &repository, point, observer)) {
-            Ok((catalogue, plan)) => {
-                let identities = access.identities_for(&location);
-                sources.push(ArchivedSource { name: location.name, repository, catalogue, plan, identities });
-            }
+    for archive in targets.archives.iter().filter(|archive| archive.cluster == cluster) {
+        let ArchivedCluster { name, repository, identities, read, .. } = archive;
+        match read.clone().and_then(|archive| plan_from(archive, repository, point, observer)) {
+            Ok((catalogue, plan)) => sources.push(ArchivedSource {
+                name: name.clone(),
+                repository: repository.clone(),
+                catalogue,
+                plan,
+                identities: identities.clone(),
+            }),
             Err(error) => {
-                let error = Error { message: format!("archive {}: {}", location.name, error.message), ..error };
+                let error = Error { message: format!("archive {name}: {}", error.message), ..error };
                 if let Some(earlier) = failure.replace(error) {
                     observer.warn(&earlier.message);
                 }
@@ -207,6 +258,15 @@ fn plan_from(
 }
 
 impl ArchivedSource {
+    pub(in crate::recovery) fn archive<'a>(&'a self, observer: &'a dyn Observer) -> ArchiveSource<'a> {
+        ArchiveSource {
+            repository: &self.repository,
+            catalogue: &self.catalogue,
+            identities: &self.identities,
+            observer,
+        }
+    }
+
     fn lacks_key(&self) -> bool {
         replay::lacks_key(&self.plan, &self.identities)
     }

@@ -17,10 +17,35 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const READ_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Why a store's contents can't be read.
+#[derive(Debug, Clone)]
 pub(crate) struct ReadFailure {
     pub(crate) reason: String,
     /// Whether the store denies access or has corrupt contents, as opposed to being unreachable or gone.
-    pub(super) is_reachable: bool,
+    pub(in crate::recovery) is_reachable: bool,
+}
+
+/// A known archive that may have writes that a recovery would not take.
+#[derive(Debug, Clone)]
+pub(in crate::recovery) struct MissedArchive {
+    pub(in crate::recovery) name: String,
+    pub(in crate::recovery) failure: ReadFailure,
+}
+
+impl MissedArchive {
+    pub(in crate::recovery) fn refusal(&self) -> Error {
+        let Self { name, failure: ReadFailure { reason, is_reachable } } = self;
+        let way_out =
+            format!("To continue without it, and lose the writes that only it has, give --ignore-archive {name}");
+        match is_reachable {
+            true => Error::usage(format!(
+                "archive {name} is reachable, but can't be read: {reason}; nothing was changed. If access is denied, \
+                 check the credentials. If it is corrupt, see 'quorate backup verify'. {way_out}"
+            )),
+            false => Error::refused(format!(
+                "archive {name} may have newer writes, but can't be used: {reason}; nothing was changed. {way_out}"
+            )),
+        }
+    }
 }
 
 impl From<String> for ReadFailure {

@@ -1,7 +1,6 @@
 //! `quorate node recover` and `quorate node rejoin`, which work on the configured node of this machine.
 
 pub(super) mod check;
-pub(super) mod fence;
 pub(super) mod nodes;
 pub(super) mod plan;
 pub(super) mod procedure;

@@ -2,6 +2,8 @@
 
 use crate::backup::plan::RestorePoint;
 use crate::backup::point_in_time::ClockAnomaly;
+use crate::recovery::access::AccessPlan;
+use crate::recovery::fence::FencePlan;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
 /// What a recovery will do.
@@ -11,6 +13,7 @@ pub(crate) struct Plan {
     pub(crate) cluster: ClusterId,
     pub(crate) source: Source,
     pub(crate) fence: FencePlan,
+    pub(crate) access: AccessPlan,
     /// The other nodes that still run an earlier cluster.
     pub(crate) old_members: Vec<String>,
     /// Whether one of them serves.
@@ -38,16 +41,4 @@ pub(crate) enum Source {
         bytes: u64,
         clock_anomaly: Option<ClockAnomaly>,
     },
-}
-
-/// What happens to the old cluster's witness.
-#[derive(Debug)]
-pub(crate) enum FencePlan {
-    NoWitness,
-    /// The witnesses at these URLs are fenced.
-    Fence(Vec<String>),
-    /// Only the archived data can show whether there is a witness.
-    IfArchived,
-    /// The operator has chosen to leave it as it is.
-    Keep,
 }

@@ -4,37 +4,43 @@
 //! data is complete, a failure changes nothing but the witness, and starts the node again. A repetition finishes an
 //! interrupted swap, and otherwise only checks the result.
 
-use std::cell::Cell;
-
 use super::check::{self, Check};
-use super::fence::{Fence, WitnessChoice};
-use super::nodes::{self, Nodes};
-use super::plan::{FencePlan, Plan, Source};
+use super::nodes;
+use super::plan::{Plan, Source};
 use super::site::Site;
 use crate::backup::plan::RestorePoint;
 use crate::node::{
-    self, ArchiveLocation, Directory, DirectoryError, NewCluster, RecoverError, RecoverOptions, RecoverySource,
-    StoredMember, Survivor,
+    self, Directory, DirectoryError, NewCluster, RecoverError, RecoverOptions, RecoverySource, StoredMember, Survivor,
 };
 use crate::raft::{self, FormerMembers, LogConfig, SalvageReport};
+use crate::recovery::access::{AccessPlan, Point};
 use crate::recovery::archive::catalogues::is_id_of;
 use crate::recovery::archive::comparison::{ArchiveAccess, Archives};
-use crate::recovery::archive::source::{self, Wanted};
+use crate::recovery::archive::source::{self, ArchivedSource, Targets, Wanted};
 use crate::recovery::build::BuiltRecovery;
 use crate::recovery::error::Error;
+use crate::recovery::fence::FencePlan;
 use crate::recovery::files::key::check_plaintext_restore;
-use crate::types::{ClusterId, LogPosition, Revision, WallTime};
+use crate::recovery::rules::{Choices, OldData};
+use crate::recovery::safeguards::{Conclusion, Safeguards, Surroundings};
+use crate::types::{ClusterId, Revision, WallTime};
 
 /// What the operator has asked for.
 pub(crate) struct Request {
     pub(crate) point: RestorePoint,
-    /// The id of the cluster to take, if the archive has several.
-    pub(crate) cluster: Option<String>,
-    pub(crate) witness: WitnessChoice,
+    pub(crate) choices: Choices,
     pub(crate) may_salvage: bool,
     /// Whether the archive of an encrypted cluster may be restored on a node without a key.
     pub(crate) allows_plaintext: bool,
     pub(crate) access: ArchiveAccess,
+}
+
+impl Request {
+    /// What a repetition is recognized by. The same point with other access is another request.
+    fn point_record(&self) -> String {
+        let is_rewound = self.choices.rewinds_access && self.point != RestorePoint::Latest;
+        format!("{}{}", self.point, if is_rewound { " with its access" } else { "" })
+    }
 }
 
 /// The result of a recovery.
@@ -46,14 +52,23 @@ pub(crate) struct Outcome {
     pub(crate) created: Option<NewCluster>,
     pub(crate) last_write_at: Option<WallTime>,
     pub(crate) salvage: Option<SalvageReport>,
-    pub(crate) has_fenced: bool,
+    pub(crate) conclusion: Conclusion,
+    pub(crate) access: AccessPlan,
     /// `None` if the operator must start the node.
     pub(crate) check: Option<Check>,
 }
 
 impl Outcome {
-    const fn repeated(cluster: ClusterId) -> Self {
-        Self { cluster, created: None, last_write_at: None, salvage: None, has_fenced: false, check: None }
+    fn repeated(cluster: ClusterId) -> Self {
+        Self {
+            cluster,
+            created: None,
+            last_write_at: None,
+            salvage: None,
+            conclusion: Conclusion::default(),
+            access: AccessPlan::default(),
+            check: None,
+        }
     }
 }
 
@@ -69,12 +84,23 @@ pub(crate) async fn recover(site: &Site<'_>, request: &Request, confirm: Confirm
         // This node counts toward its cluster's quorum.
         nodes::wait_while_starting(site).await;
     }
-    let nodes = if site.is_rehearsal { Nodes::default() } else { Nodes::ask(site, stored.as_ref(), None).await };
-    let run = Run { site, request, confirm, stored: stored.as_ref(), nodes, has_stopped_node: Cell::new(false) };
-    let mut outcome = Box::pin(run.create_cluster()).await.inspect_err(|_| run.start_old_node())?;
+    let surroundings = Surroundings {
+        transport: &site.transport,
+        peer_addrs: &site.peer_addrs,
+        parser: &site.parser,
+        store_options: &request.access.options,
+        observer: site.observer,
+    };
+    let mut safeguards =
+        Safeguards::new(&request.choices, surroundings, &site.member.peer_addr).on_node(stored.as_ref());
+    Box::pin(safeguards.ask(&[])).await;
+    let mut run = Run { site, request, confirm, stored: stored.as_ref(), safeguards, has_stopped_node: false };
+    let created = Box::pin(run.create_cluster()).await;
+    let mut outcome = created.inspect_err(|_| run.start_old_node())?;
     outcome.salvage = outcome.salvage.or(salvage);
     if !site.is_rehearsal && site.enable()? {
-        outcome.check = Some(Box::pin(check::run(site, outcome.cluster, stored.as_ref(), outcome.has_fenced)).await?);
+        let has_fenced = outcome.conclusion.has_fenced;
+        outcome.check = Some(Box::pin(check::run(site, outcome.cluster, stored.as_ref(), has_fenced)).await?);
     }
     Ok(outcome)
 }
@@ -100,24 +126,24 @@ struct Run<'a> {
     request: &'a Request,
     confirm: Confirm<'a>,
     stored: Option<&'a StoredMember>,
-    nodes: Nodes,
-    has_stopped_node: Cell<bool>,
+    safeguards: Safeguards<'a>,
+    has_stopped_node: bool,
 }
 
 impl Run<'_> {
-    async fn create_cluster(&self) -> Result<Outcome, Error> {
+    async fn create_cluster(&mut self) -> Result<Outcome, Error> {
         let wants_newest = self.request.point == RestorePoint::Latest;
         let repeated = self.repeated_cluster();
         // The newest state may be needed again, after the recovered cluster has lost its quorum too.
-        let is_enough = |cluster: &ClusterId| !wants_newest || self.nodes.has_quorum(*cluster);
+        let is_enough = |cluster: &ClusterId| !wants_newest || self.safeguards.nodes.has_quorum(*cluster);
         if let Some(cluster) = repeated.filter(is_enough) {
             return Ok(Outcome::repeated(cluster));
         }
-        let is_wanted = |cluster| self.request.cluster.as_deref().is_none_or(|text| is_id_of(text, cluster));
+        let request = self.request;
+        let is_wanted = |cluster| request.choices.cluster.as_deref().is_none_or(|text| is_id_of(text, cluster));
         let own = self.stored.filter(|stored| wants_newest && (is_wanted(stored.cluster) || repeated.is_some()));
         let Some(own) = own else { return Box::pin(self.restore()).await };
-        self.check_nodes(own.cluster)?;
-        let mut fence = self.fence()?;
+        self.safeguards.check(&OldData { cluster: own.cluster, parent: own.parent, ..OldData::default() })?;
         self.stop()?;
         let Some(survivor) = self.open_survivor().await? else { return Box::pin(self.restore()).await };
         if repeated.is_some() && survivor.has_quorum() {
@@ -130,43 +156,16 @@ impl Run<'_> {
                 own.cluster
             )));
         }
-        if !self.has_stopped_node.get() && survivor.survey().lost_end.is_none() {
-            self.nodes.check_start_is_not_enough(own.cluster, &self.site.member.name)?;
-        }
-        fence.add(survivor.witness())?;
-        Box::pin(self.continue_survivor(&survivor, fence)).await
+        Box::pin(self.continue_survivor(&survivor)).await
     }
 
     /// This node's cluster, if the same request has created it here.
     fn repeated_cluster(&self) -> Option<ClusterId> {
         let stored = self.stored?;
         let is_same_source = |text| stored.parent.is_some_and(|parent| is_id_of(text, parent));
-        let is_same = FormerMembers::read_point(&self.site.data_dir)? == self.request.point.to_string()
-            && self.request.cluster.as_deref().is_none_or(is_same_source);
+        let is_same = FormerMembers::read_point(&self.site.data_dir)? == self.request.point_record()
+            && self.request.choices.cluster.as_deref().is_none_or(is_same_source);
         is_same.then_some(stored.cluster)
-    }
-
-    /// Refuses to take the data of `source` if the running nodes show that this is a mistake.
-    fn check_nodes(&self, source: ClusterId) -> Result<(), Error> {
-        self.nodes.check_not_recovered(source, self.parent_of(source))?;
-        if self.request.point == RestorePoint::Latest { self.nodes.check_quorum_lost(source) } else { Ok(()) }
-    }
-
-    /// Asks the nodes again, because a confirmation or a download can take hours. Meanwhile another node may have been
-    /// recovered, this node may have joined it, or the old members may have returned. `end` is the last entry that a
-    /// recovery of the newest state keeps.
-    async fn check_nodes_again(&self, source: ClusterId, end: Option<LogPosition>) -> Result<(), Error> {
-        if self.site.is_rehearsal {
-            return Ok(());
-        }
-        let nodes = Box::pin(Nodes::ask(self.site, self.stored, None)).await;
-        nodes.check_not_recovered(source, self.parent_of(source))?;
-        // A member that only restarts again and again must not discard the work.
-        let has_returned = self.request.point == RestorePoint::Latest && nodes.has_quorum(source);
-        if has_returned {
-            nodes.check_quorum_lost(source)?;
-        }
-        end.map_or(Ok(()), |end| nodes.check_none_newer(source, end))
     }
 
     /// The directory is not locked while the plan of a restore waits, so another run may have finished meanwhile.
@@ -186,26 +185,22 @@ impl Run<'_> {
         self.stored.filter(|stored| stored.cluster == source).and_then(|stored| stored.parent)
     }
 
-    fn fence(&self) -> Result<Fence<'_>, Error> {
-        let mut fence = Fence::new(self.site, self.request.witness, &self.request.access.options);
-        fence.add(self.nodes.witnesses())?;
-        Ok(fence)
-    }
-
-    fn stop(&self) -> Result<(), Error> {
-        if self.site.stop()? {
-            self.has_stopped_node.set(true);
+    /// Returns whether the node was running.
+    fn stop(&mut self) -> Result<bool, Error> {
+        let was_running = self.site.stop()?;
+        if was_running {
+            self.has_stopped_node = true;
             self.site
                 .observer
                 .note("stopped the service; if you interrupt this command, repeat it or start the service");
         }
         // A running node may have changed its keyring.
-        self.site.unlock()
+        self.site.unlock().map(|()| was_running)
     }
 
     /// Undoes [`Self::stop`] after a failure.
     fn start_old_node(&self) {
-        let is_startable = self.has_stopped_node.get() && !node::has_unfinished_swap(&self.site.data_dir);
+        let is_startable = self.has_stopped_node && !node::has_unfinished_swap(&self.site.data_dir);
         if let Some(Err(error)) = self.site.service.filter(|_| is_startable).map(|service| service.start()) {
             self.site.observer.warn(&error.message);
         }
@@ -228,12 +223,12 @@ impl Run<'_> {
     }
 
     /// Recovers the newest state from the node's data and the archives.
-    async fn continue_survivor(&self, survivor: &Survivor, fence: Fence<'_>) -> Result<Outcome, Error> {
-        let site = self.site;
+    async fn continue_survivor(&mut self, survivor: &Survivor) -> Result<Outcome, Error> {
+        let Self { site, request, .. } = *self;
         let survey = survivor.survey();
         let configured = site.archives.targets.clone();
         let mut archives =
-            Archives::compare(&self.request.access, survivor, configured, &site.parser, site.observer).await?;
+            Archives::compare(&request.access, survivor, configured, &site.parser, site.observer).await?;
         self.check_survivor(survivor, &archives)?;
         let source = match archives.newest() {
             Some(newest) => Source::NodeAndArchive {
@@ -248,7 +243,8 @@ impl Run<'_> {
                 has_unread_archive: archives.all.iter().any(|archive| archive.comparison.is_err()),
             },
         };
-        self.confirm(survey.cluster, source, fence.plan(archives.newest().is_some()).await?)?;
+        let fence = self.safeguards.plan_fence(archives.newest().is_some()).await?;
+        self.confirm(survey.cluster, source, fence, AccessPlan::default())?;
         let options = RecoverOptions {
             peer_addr: Some(site.member.peer_addr.clone()),
             client_url: Some(site.member.client_url.clone()),
@@ -256,17 +252,16 @@ impl Run<'_> {
             ..RecoverOptions::default()
         };
         let built = BuiltRecovery::of_survivor(survivor, &options, &mut archives, None, site.observer).await?;
-        self.swap_in(survey.cluster, Some(archives.end()), built, fence).await
+        let data = OldData::of_survivor(survivor, self.parent_of(survey.cluster), &archives);
+        self.swap_in(data, built, AccessPlan::default()).await
     }
 
-    fn check_survivor(&self, survivor: &Survivor, archives: &Archives<'_>) -> Result<(), Error> {
-        let cluster = survivor.survey().cluster;
-        if let Some(successor) = archives.successor().filter(|_| self.request.cluster.is_none()) {
-            return Err(Error::refused(format!(
-                "the archive also holds cluster {successor}, which seems to have replaced this node's cluster {cluster}; \
-                 nothing was changed. If it runs, run 'quorate node rejoin'. Otherwise choose one with --cluster"
-            )));
-        }
+    fn check_survivor(&mut self, survivor: &Survivor, archives: &Archives<'_>) -> Result<(), Error> {
+        let mut data = OldData::of_survivor(survivor, self.parent_of(survivor.survey().cluster), archives);
+        // A node that was running has already shown that starting it is not enough.
+        data.startable.take_if(|_| self.has_stopped_node);
+        self.safeguards.add_witness(survivor.witness());
+        self.safeguards.check(&data)?;
         if survivor.has_quorum() && archives.newest().is_none() && !self.site.is_rehearsal {
             return Err(RecoverError::HasQuorum(self.site.member.name.clone()).into());
         }
@@ -276,33 +271,51 @@ impl Run<'_> {
                  docs/runbooks.md#a-member-lost-acknowledged-entries"
             ));
         }
-        archives.check()?;
-        self.nodes.check_none_newer(cluster, archives.end())
+        archives.check_key()
+    }
+
+    /// Reads the targets that the configuration, the running members and the stopped node name.
+    async fn read_targets(&self, survivor: Option<&Survivor>) -> Result<Targets, Error> {
+        let Self { site, request, .. } = *self;
+        let mut targets = Targets::default();
+        targets
+            .add(
+                [site.archives.targets.clone(), request.access.given_locations()?].concat(),
+                &request.access,
+                site.observer,
+            )
+            .await;
+        let reported = self.safeguards.nodes.states().flat_map(|state| &state.declarations);
+        let mut declarations: Vec<_> =
+            reported.map(|declaration| (declared_name(declaration), declaration.clone())).collect();
+        if let Some(survivor) = survivor {
+            let outline = survivor.outline().await.unwrap_or_default();
+            declarations
+                .extend(outline.declarations.into_iter().map(|(name, declaration)| (name, declaration.to_vec())));
+        }
+        targets.add_declared(declarations, &site.parser, &request.access, site.observer).await;
+        Ok(targets)
+    }
+
+    fn archived_data(&self, found: &ArchivedSource, targets: &Targets) -> OldData {
+        let cluster = found.plan.cluster;
+        let is_earlier_point = self.request.point != RestorePoint::Latest;
+        let end = found.catalogue.end().filter(|_| !is_earlier_point);
+        let missed = end.map_or_else(|| targets.missed.clone(), |end| targets.missed_after(cluster, end));
+        OldData { cluster, parent: self.parent_of(cluster), is_earlier_point, end, missed, ..OldData::default() }
     }
 
     /// Restores the requested point from an archive, in place of any data that the node has.
-    async fn restore(&self) -> Result<Outcome, Error> {
-        let site = self.site;
-        let point = self.request.point;
-        let mut fence = self.fence()?;
-        let mut declarations: Vec<Vec<u8>> = self.nodes.states().flat_map(|state| state.declarations.clone()).collect();
-        let mut seen = self.nodes.highest_revision();
-        if let Some(survivor) = self.stopped_survivor().await {
-            fence.add(survivor.witness())?;
-            let outline = survivor.outline().await.unwrap_or_default();
-            declarations.extend(outline.declarations.iter().map(|(_, declaration)| declaration.to_vec()));
-            seen = seen.max(survivor.survey().revision_max());
-        }
-        let declared = declarations.iter().filter_map(|declaration| site.parser.parse_stored(declaration).ok());
-        let locations =
-            site.archives.targets.iter().cloned().chain(declared.map(|target| ArchiveLocation::of(&target)));
-        let wanted = Wanted { point, cluster: self.request.cluster.as_deref(), stored: self.stored };
-        let found = source::find(locations.collect(), &self.request.access, &wanted, site.observer).await?;
+    async fn restore(&mut self) -> Result<Outcome, Error> {
+        let Self { site, request, stored, .. } = *self;
+        let point = request.point;
+        let survivor = self.stopped_survivor().await;
+        let targets = Box::pin(self.read_targets(survivor.as_deref())).await?;
+        let wanted = Wanted { point, cluster: request.choices.cluster.as_deref(), stored };
+        let found = source::find(&targets, &wanted, site.observer).await?;
         let plan = &found.plan;
-        self.check_nodes(plan.cluster)?;
-        if let Some(end) = found.catalogue.end().filter(|_| point == RestorePoint::Latest) {
-            self.nodes.check_none_newer(plan.cluster, end)?;
-        }
+        self.safeguards.add_witness(survivor.as_ref().and_then(|survivor| survivor.witness()));
+        self.safeguards.check(&self.archived_data(&found, &targets))?;
         found.check_key()?;
         if !site.has_key() && !self.request.allows_plaintext {
             check_plaintext_restore(&found.catalogue)?;
@@ -314,12 +327,20 @@ impl Run<'_> {
             bytes: plan.bytes(),
             clock_anomaly: plan.astray,
         };
-        let is_continued = point == RestorePoint::Latest || self.stored.is_none();
-        self.confirm(plan.cluster, source, fence.plan(is_continued).await?)?;
-        self.replace_data(&found, seen, fence).await
+        let fence = self.safeguards.plan_fence(point == RestorePoint::Latest || stored.is_none()).await?;
+        let start = Point::Archived(found.archive(site.observer), plan);
+        let own = survivor.as_deref().map(|survivor| (survivor, stored.and_then(|stored| stored.parent)));
+        let rewinds = request.choices.rewinds_access;
+        let reading = AccessPlan::read(start, &targets.archives, own, rewinds, Some(&site.data_dir), site.observer);
+        let mut access = Box::pin(reading).await?;
+        targets.missed.iter().for_each(|missed| access.add_unread(format!("archive {} can't be read", missed.name)));
+        let own_revision = survivor.map(|survivor| survivor.survey().revision_max());
+        self.confirm(plan.cluster, source, fence, access.clone())?;
+        Box::pin(self.replace_data(&found, targets, access, own_revision)).await
     }
 
-    /// The data of a node that does not run. For an earlier point it is no source, but knows the witness and the targets.
+    /// The data of a node that does not run. For an earlier point it is no source, but knows the witness, the targets
+    /// and the newest access.
     async fn stopped_survivor(&self) -> Option<Box<Survivor>> {
         if self.stored.is_none() || node::is_directory_in_use(&self.site.data_dir) {
             return None;
@@ -330,46 +351,76 @@ impl Run<'_> {
         }
     }
 
+    /// `own_revision` is known if the node's data was read for the plan.
     async fn replace_data(
-        &self,
-        found: &source::ArchivedSource,
-        seen: Revision,
-        fence: Fence<'_>,
+        &mut self,
+        found: &ArchivedSource,
+        mut targets: Targets,
+        mut access: AccessPlan,
+        own_revision: Option<Revision>,
     ) -> Result<Outcome, Error> {
-        let end = found.catalogue.end().filter(|_| self.request.point == RestorePoint::Latest);
-        self.check_nodes_again(found.plan.cluster, end).await?;
+        let Self { site, request, .. } = *self;
+        let seen = self.safeguards.nodes.highest_revision().max(own_revision.unwrap_or_default());
+        Box::pin(self.safeguards.check_again(&self.archived_data(found, &targets))).await?;
         self.check_same_cluster()?;
-        self.stop()?;
-        self.site.unlock_for_writing()?;
-        let directory = Directory::open(&self.site.data_dir)?;
-        let building = BuiltRecovery::of_archive(&directory, &self.site.member, found, seen, self.site.observer);
-        self.swap_in(found.plan.cluster, end, Box::pin(building).await?, fence).await
+        if self.stop()? || own_revision.is_none() {
+            self.add_own_access(&mut access).await?;
+        }
+        let (cluster, reached) = access.reached();
+        if let Some((last, name)) = self.safeguards.nodes.newer_than(cluster, reached) {
+            access.add_unread(format!("{name} has entries up to {last}, and only those up to {reached} were read"));
+        }
+        site.unlock_for_writing()?;
+        let directory = Directory::open(&site.data_dir)?;
+        let mut built =
+            Box::pin(BuiltRecovery::of_archive(&directory, &site.member, found, seen, site.observer)).await?;
+        if request.point == RestorePoint::Latest {
+            // Without a running member or its data, only the archive knows the declared targets.
+            let declared = built.state.machine.applied().targets.iter();
+            let declared = declared.map(|(name, declaration)| (name.to_owned(), declaration.to_vec())).collect();
+            Box::pin(targets.add_declared(declared, &site.parser, &request.access, site.observer)).await;
+        }
+        access.apply(&mut built.state, site.observer)?;
+        self.swap_in(self.archived_data(found, &targets), built, access).await
     }
 
-    fn confirm(&self, cluster: ClusterId, source: Source, fence: FencePlan) -> Result<(), Error> {
-        let old_members = nodes::names(self.nodes.others());
-        let old_cluster_serves = self.nodes.others().any(nodes::serves);
-        (self.confirm)(&Plan { cluster, source, fence, old_members, old_cluster_serves })
+    /// The node's log may have changes of access that are not archived yet.
+    async fn add_own_access(&self, access: &mut AccessPlan) -> Result<(), Error> {
+        let Some(stored) = self.stored else { return Ok(()) };
+        let Some(survivor) = self.stopped_survivor().await else {
+            access.add_unread("this node's data can't be read".to_owned());
+            return Ok(());
+        };
+        access.add_survivor(&survivor, stored.parent, self.site.observer).await
     }
 
-    /// Fences before the swap, so that the new cluster never exists beside a witness that still votes.
+    fn confirm(&self, cluster: ClusterId, source: Source, fence: FencePlan, access: AccessPlan) -> Result<(), Error> {
+        let others = || self.safeguards.nodes.others();
+        let old_members = nodes::names(others());
+        let old_cluster_serves = others().any(nodes::serves);
+        (self.confirm)(&Plan { cluster, source, fence, access, old_members, old_cluster_serves })
+    }
+
     async fn swap_in(
-        &self,
-        source: ClusterId,
-        end: Option<LogPosition>,
+        &mut self,
+        data: OldData,
         mut built: BuiltRecovery<'_>,
-        mut fence: Fence<'_>,
+        access: AccessPlan,
     ) -> Result<Outcome, Error> {
         let salvage = built.remove_lost_values(self.request.may_salvage)?;
-        self.check_nodes_again(source, end).await?;
-        let witness = fence.fence(built.witness(), self.request.point == RestorePoint::Latest).await?;
-        let has_fenced = witness.is_some() && self.request.witness == WitnessChoice::Fence;
-        built.record(self.request.point.to_string(), witness);
+        let conclusion = Box::pin(self.safeguards.conclude(data, &mut built.state)).await?;
+        built.state.record.point = Some(self.request.point_record());
         let last_write_at = built.last_write_at();
         let created = built.finish().await?;
         let cluster = created.founder.cluster;
-        Ok(Outcome { cluster, created: Some(created), last_write_at, salvage, has_fenced, check: None })
+        Ok(Outcome { cluster, created: Some(created), last_write_at, salvage, conclusion, access, check: None })
     }
+}
+
+/// The name in the stored declaration of a backup target, which a running member reports without it.
+fn declared_name(declaration: &[u8]) -> String {
+    let stored: serde_json::Value = serde_json::from_slice(declaration).unwrap_or_default();
+    stored["block"]["name"].as_str().unwrap_or("unnamed").to_owned()
 }
 
 /// Whether the data is corrupt, quarantined or empty, as opposed to a fault of this machine or its settings.

@@ -5,11 +5,9 @@ use std::path::{Path, PathBuf};
 use crate::config::ResolvedConfig;
 use crate::encryption::{self, KEYRING, KeySource, Keyring};
 use crate::node::{self, ConfiguredArchives, DeclarationParser, DirectoryError, StoredMember};
+use crate::recovery::configured::Peers;
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
-use crate::telemetry::Metrics;
-use crate::tls::NodeTls;
-use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
 use crate::types::Member;
 
@@ -51,11 +49,7 @@ impl<'a> Site<'a> {
         observer: &'a dyn Observer,
         service: Option<&'a dyn Service>,
     ) -> Result<Self, Error> {
-        let tls = NodeTls::from_settings(&config.tls, config.name.as_str());
-        let transport = TcpTransport::new(Metrics::new().register(TransportMetrics::register))
-            .with_tls(tls.map_err(|error| Error::usage(error.to_string()))?)
-            .with_rtt(config.rtt)
-            .with_source_ip(config.peer_source_ip);
+        let Peers { transport, addresses: peer_addrs } = Peers::of(config)?;
         let mut archives = ConfiguredArchives::of(&config.archive);
         archives.targets.extend(ConfiguredArchives::read(&config.data_dir).targets);
         Ok(Self {
@@ -69,7 +63,7 @@ impl<'a> Site<'a> {
             },
             is_rehearsal: false,
             is_learner: config.learner,
-            peer_addrs: config.known_peer_addrs(),
+            peer_addrs,
             archives,
             parser: config.archive.declare.clone(),
             transport,

@@ -18,6 +18,7 @@ mod copy_plan;
 mod copy_state;
 mod edits;
 mod export;
+mod records;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,7 @@ pub(crate) use self::copy_state::{EntryId, EntryKind};
 pub(crate) use self::edits::SESSION_PREFIX;
 pub use self::edits::{UserEdit, swap_root_role};
 pub(crate) use self::export::UserExport;
+pub(crate) use self::records::UserRecords;
 use super::caller::{CLAIM_MAPPINGS_MAX, Principal};
 use super::permissions::{Coverage, Grant, KeySpan, Permission, ScopedGrant, covers};
 use crate::state::command::rejection::Denial;

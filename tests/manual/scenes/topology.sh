@@ -33,7 +33,8 @@ says 'stored only on n2' quorate member list
 systemctl kill quorate
 
 for n in 2 1; do on $n && rm -r /var/lib/quorate; done
-says 'Join n2 with' quorate restore --from blue.snapshot --data-dir /var/lib/quorate --name n1 --peer-addr n1.example:7481 --yes
+says 'Join n2 with' quorate restore --from blue.snapshot --data-dir /var/lib/quorate --name n1 \
+    --peer-addr n1.example:7481 --fence-witness --yes
 site 1
 ready
 lacks witness quorate member list

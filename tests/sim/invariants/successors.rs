@@ -53,7 +53,12 @@ pub(super) fn check(home: &Path, points: [(u64, Summary); 2]) -> Result<(), Viol
 
 fn run(home: &Path, line: &str, paths: &[&Path]) -> Result<Value, Violation> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.current_dir(home).env_clear().args(line.split(' ')).args(paths).args(["--yes", "--output", "json"]);
+    command.current_dir(home).env_clear().args(line.split(' ')).args(paths).args([
+        "--rehearse",
+        "--yes",
+        "--output",
+        "json",
+    ]);
     let output = command.output().expect("the program is built");
     let result = serde_json::from_slice(&output.stdout).ok().filter(|_| output.status.success());
     result.ok_or_else(|| Violation::new(NAME, format!("{line}: {}", String::from_utf8_lossy(&output.stderr))))

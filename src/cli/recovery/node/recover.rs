@@ -11,6 +11,7 @@ use super::report::{self, Report};
 use crate::backup::plan::RestorePoint;
 use crate::backup::seal::Identities;
 use crate::cli::recovery::recover::salvage_fields;
+use crate::cli::recovery::safeguards::{SafeguardArgs, access_fields};
 use crate::cli::support::connect::Global;
 use crate::cli::support::environment::Variables;
 use crate::cli::support::fields::time;
@@ -21,17 +22,19 @@ use crate::cli::{Failure, client_command, terminal};
 use crate::config::secret_file;
 use crate::encryption::KeySource;
 use crate::process::machine::Machine;
-use crate::recovery::{self, ArchiveAccess, Error, Outcome, Plan, Request, Site, WitnessChoice, warnings};
+use crate::recovery::{self, ArchiveAccess, Error, Outcome, Plan, Purpose, Request, Site, warnings};
 use crate::types::escape::quoted;
 
 /// Make this node the only member of a new cluster, after a lost quorum, lost disks or a mistake
 ///
 /// The command takes the newest data that this node and the archives have. With --to-time, --to-revision or --to-index
-/// it takes that point from an archive instead. It shows a plan, and asks for confirmation. Then it moves the old data
-/// aside, starts the service, checks the result, and prints the command for the other nodes.
+/// it takes that point from an archive instead, but keeps the newest users, roles and tokens. It shows a plan, and asks
+/// for confirmation. Then it moves the old data aside, starts the service, checks the result, and prints the command
+/// for the other nodes.
 ///
-/// It refuses if the quorum is not lost, if a running member has newer data, or if another node is recovered already.
-/// The exit code is 1 too while the old cluster still serves on other nodes.
+/// It refuses if the quorum is not lost, if a running member has newer data, if a known archive can't be read, or if
+/// another node is recovered already. Each refusal names the option that overrides it. The exit code is 1 too while the
+/// old cluster still serves on other nodes.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate node recover --identity backup.key --fence-witness\n  \
@@ -45,12 +48,8 @@ pub(in crate::cli) struct Recover {
     identity: Vec<PathBuf>,
     #[command(flatten)]
     point: PointArgs,
-    /// Make the old cluster's witness, if it has one, refuse all elections, so that its other site can't serve
-    #[arg(long, group = "witness")]
-    fence_witness: bool,
-    /// Recover without a fence, because the witness's store is gone too; make sure that the other site can't start
-    #[arg(long, group = "witness")]
-    keep_witness: bool,
+    #[command(flatten)]
+    safeguards: SafeguardArgs,
     /// Recover into this directory, which is new or a copy of a node's; the node, witness and archives stay unchanged
     #[arg(long, value_name = "DIR")]
     rehearse: Option<PathBuf>,
@@ -92,21 +91,13 @@ impl Recover {
     }
 
     fn request(&self) -> Result<Request, Failure> {
-        let witness = if self.keep_witness || self.rehearse.is_some() {
-            WitnessChoice::Keep
-        } else if self.fence_witness {
-            WitnessChoice::Fence
-        } else {
-            WitnessChoice::Unstated
-        };
         let mut identities = Identities::default();
         for file in &self.identity {
             identities.add(read_identities(file)?);
         }
         Ok(Request {
             point: self.point.target(),
-            cluster: self.cluster.id().map(str::to_owned),
-            witness,
+            choices: self.safeguards.choices(Purpose::Replacement, self.rehearse.is_some(), self.cluster.id()),
             may_salvage: self.salvage,
             allows_plaintext: self.plaintext,
             access: ArchiveAccess {
@@ -114,7 +105,6 @@ impl Recover {
                 ignored: self.ignore_archive.clone(),
                 identities,
                 options: recovery::check_options(self.store.options()?)?,
-                is_disabled: false,
             },
         })
     }
@@ -149,7 +139,7 @@ fn read_identities(file: &Path) -> Result<Identities, Failure> {
 }
 
 fn describe(outcome: Outcome, point: RestorePoint, site: &Site<'_>, machine: &Machine) -> Report {
-    let Outcome { cluster, created, last_write_at, salvage, has_fenced, check } = outcome;
+    let Outcome { cluster, created, last_write_at, salvage, conclusion, access, check } = outcome;
     let mut report = Report::new(cluster, created.is_some());
     created.iter().for_each(|created| warnings::warn_of_clock(created, &Console));
     salvage.iter().for_each(|salvage| warnings::warn_of_doubtful_writes(salvage, &Console));
@@ -173,8 +163,10 @@ fn describe(outcome: Outcome, point: RestorePoint, site: &Site<'_>, machine: &Ma
         ("revision_before", json!(made.map(|made| made.revision_before.get()))),
         ("last_write_at", json!(last_write_at.map(time))),
         ("old_data", json!(aside)),
-        ("witness_fenced", json!(has_fenced)),
+        ("witness_fenced", json!(conclusion.has_fenced)),
+        ("replaces_old_cluster", json!(created.as_ref().map(|_| conclusion.replaces_old_cluster))),
     ]);
+    report.fields.extend(access_fields(&access));
     report.fields.extend(salvage_fields(salvage.as_ref()));
     match check {
         _ if site.is_rehearsal => {

@@ -35,6 +35,7 @@ pub(super) fn plan(plan: &Plan, site: &Site<'_>) -> String {
         FencePlan::IfArchived => "Fenced:    the witness, if the archive names one.".to_owned(),
         FencePlan::NoWitness | FencePlan::Keep => "Fenced:    nothing.".to_owned(),
     });
+    lines.extend(plan.access.describe().lines().map(str::to_owned));
     if let Source::Archive { clock_anomaly: Some(anomaly), .. } = plan.source {
         lines.push(restore::warning(anomaly));
     }

@@ -17,14 +17,12 @@ pub(in crate::cli) struct ArchiveArgs {
     keys: KeyArgs,
     #[command(flatten)]
     store: StoreArgs,
-    #[arg(skip)]
-    pub(super) is_disabled: bool,
 }
 
 impl ArchiveArgs {
-    /// Compares with no archive, for a restore of exactly one snapshot file.
-    pub(in crate::cli) fn disabled() -> Self {
-        Self { is_disabled: true, ..Self::default() }
+    /// The flags of `restore`, which continues a snapshot file from no archive.
+    pub(in crate::cli) fn of(keys: KeyArgs, store: StoreArgs) -> Self {
+        Self { keys, store, ..Self::default() }
     }
 
     pub(super) fn store_options(&self) -> Result<Options, Failure> {
@@ -38,7 +36,6 @@ impl ArchiveArgs {
             ignored: self.ignore_archive.clone(),
             identities: self.keys.identities()?,
             options: self.store_options()?,
-            is_disabled: self.is_disabled,
         })
     }
 }

@@ -2,18 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::support::connect::Global;
-use crate::cli::support::connection::Connection;
 use crate::cli::support::fields::Field;
 use crate::recovery::{Preflight, RespondingMember};
-
-/// The cluster id in the status of the node at `client_url`.
-pub(super) async fn reported_cluster(global: &Global, client_url: &str) -> Option<u64> {
-    // The address of a lost machine may have a new owner, which must not get a token or a password.
-    let anonymous = Connection { token: None, token_file: None, login: None, password_file: None, ..global.given() };
-    let client = anonymous.client_once(client_url).ok()?;
-    Some(Box::pin(client.status()).await.ok()?.value.cluster_id)
-}
 
 fn member_json(member: &RespondingMember) -> Value {
     json!({ "name": member.name, "peer_addr": member.peer_addr, "confirmed": member.is_confirmed })
@@ -25,16 +15,14 @@ fn member_text(member: &RespondingMember) -> String {
 }
 
 /// The warning about old members; `None` if none responds.
-pub(super) fn member_warning(preflight: &Preflight) -> Option<String> {
+fn member_warning(preflight: &Preflight) -> Option<String> {
     let members: Vec<String> = preflight.responding.iter().map(member_text).collect();
-    (!members.is_empty()).then(|| {
-        format!(
-            "The addresses of old members still respond: {}. If a majority runs, the quorum is not lost, and a \
-                 recovery creates a second cluster. Unless this is a rehearsal, check 'quorate status' there, and stop \
-                 all old members before you recover.",
-            members.join(", ")
-        )
-    })
+    let advice = match preflight.is_copy {
+        true => "The result is only a copy: it does not replace their cluster.",
+        false => "Stop them, and let them join the new cluster afterwards.",
+    };
+    (!members.is_empty())
+        .then(|| format!("The addresses of old members still respond: {}. {advice}", members.join(", ")))
 }
 
 fn all(preflight: &Preflight) -> Vec<String> {
@@ -44,7 +32,11 @@ fn all(preflight: &Preflight) -> Vec<String> {
                  last leader lacks. A recovery keeps the writes of one history; copy the other's data directory first."
         )
     });
-    [preflight.archive_warning.map(str::to_owned), member_warning(preflight), fork].into_iter().flatten().collect()
+    let refusal = preflight.refusal.as_ref().map(|error| format!("A recovery would be refused: {}.", error.masked()));
+    [preflight.archive_warning.map(str::to_owned), member_warning(preflight), fork, refusal]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// The lines for the text report.

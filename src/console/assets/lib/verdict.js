@@ -72,7 +72,7 @@ function withoutLeader({ status }, cluster) {
       (lost.length ? ` ${tolerance(cluster)}` : ""),
     action: `Start or reconnect ${missing < down.length ? `at least ${missing} of ` : ""}${names(down)}. ` +
       `If they are running, ${status.name} may be the one cut off: open another member's console. ` +
-      "Use quorate recover only if they are lost for good.",
+      "Recover the cluster only if they are lost for good.",
   };
 }
 

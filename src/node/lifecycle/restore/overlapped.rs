@@ -9,22 +9,22 @@ use std::path::Path;
 
 use tokio::task::JoinHandle;
 
-use super::{BuildMemory, ReplayJob, Request, RestoreDirectory, RestoreError, RestoredCluster};
+use super::{BuildMemory, Request, RestoreDirectory, RestoreError, RestoredCluster, build_state};
 use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
-use crate::backup::rebuild::{self, RebuildError};
+use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
 use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Preparation};
 use crate::node::lifecycle::recover::{FIRST_ID, another_cluster};
-use crate::raft::{self, InitialMember, LogConfig, RevisionBump};
+use crate::raft::{self, InitialMember, LogConfig, RecoveredState, RevisionBump};
 use crate::state::snapshot::{Draft, SnapshotReader};
 use crate::state::{LoadError, StateMachine};
 use crate::storage::Values;
 use crate::storage::growing_file::{AbortGuard, GrowingFile};
-use crate::types::{ClusterId, Member};
+use crate::types::{ClusterId, Member, Term};
 
-/// A restore whose download is in progress. End it with [`Self::finish`] or [`Self::abandon`].
+/// A restore whose download is in progress. End it with [`Self::replay`] or [`Self::abandon`].
 pub(crate) struct OverlappedRestore {
     directory: RestoreDirectory,
     preparation: Preparation,
@@ -61,42 +61,62 @@ impl OverlappedRestore {
         let _ = fs::remove_dir_all(self.preparation.path());
     }
 
-    /// Like [`RestoreDirectory::restore`], but returns state hash mismatches instead of failing on them.
-    pub(crate) async fn finish(
+    /// Builds the state at `target`. State hash mismatches are no error.
+    pub(crate) async fn replay(
         self,
         staged: StagedFiles,
         target: RestorePoint,
-        member: Member,
-        raise: RevisionBump,
         on_progress: impl Fn(usize) + Send + 'static,
-    ) -> Result<(RestoredCluster, HashMismatches), RestoreError> {
-        let mut mismatches = HashMismatches::default();
-        let Self { directory, preparation, loading, abort: _abort } = self;
-        let Some((mut machine, draft)) = joined(loading).await else {
-            let keep = |found| {
-                mismatches = found;
-                Ok(())
+    ) -> Result<BuiltRestore, RestoreError> {
+        let Self { directory, mut preparation, loading, abort: _abort } = self;
+        let cluster = staged.cluster;
+        let built = if let Some((mut machine, draft)) = joined(loading).await {
+            let replay = move || {
+                let (reached, found) = rebuild::replay_unchecked(&mut machine, staged.steps(), target, on_progress)?;
+                Ok((RecoveredState::new(machine, draft), reached, found))
             };
-            let replay = ReplayJob { staged, target, on_progress: Box::new(on_progress) };
-            return Ok((directory.restore_with(BuildMemory::AMPLE, replay, member, raise, keep).await?, mismatches));
+            joined(tokio::task::spawn_blocking(replay)).await
+        } else {
+            preparation = swap::begin(directory.0.path())?;
+            build_state(BuildMemory::AMPLE, staged, target, &preparation.path(), on_progress).await
         };
-        let request = Request::new(staged.cluster, target, &member.name);
-        let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
-        let replay = move || {
-            rebuild::replay_unchecked(&mut machine, staged.steps(), target, on_progress)
-                .map(|reached| (machine, reached))
-        };
-        let member_dir = preparation.path();
-        let made = async {
-            let (machine, (reached, found)) = joined(tokio::task::spawn_blocking(replay)).await?;
-            mismatches = found;
-            Ok((
-                raft::create_cluster(machine, draft, &founder, raise, &member_dir, LogConfig::default()).await?,
-                reached,
-            ))
-        };
-        let made = made.await;
-        Ok((directory.conclude(preparation, &request, founder, made)?, mismatches))
+        // Best effort, to free disk space. The next attempt also removes this folder.
+        let (state, reached, mismatches) = built.inspect_err(|_| drop(fs::remove_dir_all(preparation.path())))?;
+        Ok(BuiltRestore { state, mismatches, reached, cluster, target, preparation, directory })
+    }
+}
+
+/// The restored state, which is no cluster yet. End it with [`Self::finish`] or [`Self::abandon`].
+pub(crate) struct BuiltRestore {
+    pub(crate) state: RecoveredState,
+    pub(crate) mismatches: HashMismatches,
+    reached: ReplaySummary,
+    cluster: ClusterId,
+    target: RestorePoint,
+    preparation: Preparation,
+    directory: RestoreDirectory,
+}
+
+impl BuiltRestore {
+    /// Creates the cluster, with `member` as its only member.
+    pub(crate) async fn finish(self, member: Member, raise: RevisionBump) -> Result<RestoredCluster, RestoreError> {
+        let Self { state, reached, cluster, target, preparation, directory, .. } = self;
+        let request = Request::new(cluster, target, &member.name);
+        let founder = InitialMember { cluster: another_cluster(cluster), id: FIRST_ID, member };
+        let replaces_parent = state.replaces_parent;
+        let made = state.finish(Term::default(), &founder, raise, &preparation.path(), LogConfig::default()).await;
+        let made = made.map(|made| (made, reached)).map_err(RestoreError::from);
+        directory.conclude(preparation, &request, founder, made, replaces_parent)
+    }
+
+    /// Removes the state. Downloads that are kept serve the next attempt, and keep a node from starting here.
+    pub(crate) fn abandon(self, keeps_downloads: bool) {
+        drop(self.state);
+        // Best effort. A node that finds leftovers says what to remove.
+        let _ = fs::remove_dir_all(self.preparation.path());
+        if !keeps_downloads {
+            let _ = self.directory.0.remove_stage();
+        }
     }
 }
 

@@ -203,10 +203,9 @@ async fn an_interrupted_restore_blocks_the_start_and_can_be_resumed() {
         let founder = InitialMember { cluster: another_cluster(CLUSTER), id: FIRST_ID, member: member() };
         let preparation = swap::begin(&fixture.data_dir()).unwrap();
         let raise = RevisionBump::To(fixture.plan.revision_unseen(WallTime::ZERO));
-        let replay = ReplayJob { staged, target: RestorePoint::Latest, on_progress: Box::new(|_| ()) };
-        build_member(BuildMemory::AMPLE, replay, &founder, raise, &preparation.path(), HashMismatches::check)
-            .await
-            .unwrap();
+        let folder = preparation.path();
+        let (state, ..) = build_state(BuildMemory::AMPLE, staged, RestorePoint::Latest, &folder, |_| ()).await.unwrap();
+        state.finish(Term::default(), &founder, raise, &folder, LogConfig::default()).await.unwrap();
         let identity = Identity { cluster: founder.cluster, id: FIRST_ID, name: "n1".into(), has_log: true };
         write_identity(&preparation.path(), &identity, Level::FIRST, Lineage::default()).unwrap();
         let swap = preparation.complete().unwrap();

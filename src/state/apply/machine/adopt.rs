@@ -6,13 +6,16 @@
 use std::collections::BTreeMap;
 
 use super::StateMachine;
+use crate::state::access::caller::Principal;
+use crate::state::access::users::{self, UserRecords};
+use crate::state::command::{Command, Operation};
 use crate::state::internal;
 use crate::state::internal::internal_keys::{InternalChanges, InternalKey};
 use crate::state::internal::leases::{Lease, attached};
 use crate::state::internal::mirrors;
 use crate::state::mvcc::record::{Change, VersionedRecord};
 use crate::storage::Error;
-use crate::types::{Key, LeaseId, Revision};
+use crate::types::{Key, LeaseId, Revision, WallTime};
 
 impl StateMachine {
     /// Adds the changes of a revision, which must be above the current one. Returns the records that were added: a
@@ -50,6 +53,30 @@ impl StateMachine {
         }
         let mut boundary = self.store.boundary.lock();
         internal::change(&self.store.internal, &mut self.applied, changes)?;
+        boundary.clone_from(&self.applied);
+        Ok(())
+    }
+
+    /// The users, roles and tokens of this state, for [`Self::adopt_users`] of another.
+    pub(crate) fn user_records(&self) -> Result<UserRecords, Error> {
+        UserRecords::read(&self.store.internal, &self.applied)
+    }
+
+    /// Replaces all users, roles and tokens, and whether authentication is enabled.
+    pub(crate) fn adopt_users(&mut self, later: &UserRecords, at: WallTime) -> Result<(), Error> {
+        let writes = later.writes_since(&self.user_records()?);
+        if writes.0.is_empty() {
+            return Ok(());
+        }
+        if later.level > self.applied.level {
+            // The records may have no meaning at the lower level.
+            let raise = Command { principal: Principal::System, ..Command::new(at, Operation::Raise(later.level)) };
+            self.apply_entry(self.applied.position.unwrap_or_default(), &[raise])?;
+        }
+        let mut boundary = self.store.boundary.lock();
+        internal::change(&self.store.internal, &mut self.applied, writes)?;
+        self.applied.users = later.users.clone();
+        users::stop_copying_without_mirror(&self.store.internal, &mut self.applied)?;
         boundary.clone_from(&self.applied);
         Ok(())
     }

@@ -278,6 +278,27 @@ async fn force_new_cluster_acts_only_if_the_last_start_lacked_it() {
 }
 
 #[apply(concurrent_test!)]
+async fn force_new_cluster_refuses_as_a_recovery_does_and_has_its_options() {
+    let all = [1, 2].map(Machine::new);
+    all.iter().for_each(|machine| machine.restore(&store_after(1).snapshot(), &listed(&all), 1));
+    let [first, _second] = all.each_ref().map(|machine| machine.start(&all, &[]));
+    let old = all[0].header().await;
+    let share = tempfile::tempdir().unwrap();
+    fs::create_dir(share.path().join("mounted")).unwrap();
+    all[0].run(&format!("backup add main file://{}/mounted", share.path().display())).exits_with(0);
+    all[1].header().await;
+    drop(first);
+    fs::rename(share.path().join("mounted"), share.path().join("unmounted")).unwrap();
+    let mut flags = vec!["--force-new-cluster"];
+    for option in [&["--ignore-members"][..], &["--ignore-archive", "main"]] {
+        assert_fails(all[0].start(&all, &flags), 1, &format!("give {}", option.join(" ")));
+        flags.extend(option);
+    }
+    let _first = all[0].start(&all, &flags);
+    assert_ne!(all[0].header().await.cluster_id, old.cluster_id);
+}
+
+#[apply(concurrent_test!)]
 async fn to_etcd_converts_a_cluster_a_file_and_a_point_of_an_archive_after_listing_the_differences() {
     let (_node, [machine], client) = serving(&store_after(1)).await;
     let folder = Target::new();

@@ -21,7 +21,7 @@ impl Fixture {
 
     async fn finish_and_serve(&self, restore: OverlappedRestore, staged: StagedFiles) {
         let raise = RevisionBump::To(self.plan.revision_unseen(WallTime::ZERO));
-        restore.finish(staged, self.plan.target, member(), raise, |_| ()).await.unwrap();
+        restore.replay(staged, self.plan.target, |_| ()).await.unwrap().finish(member(), raise).await.unwrap();
         self.serves().await;
     }
 }

@@ -49,6 +49,7 @@ impl ResolvedConfig {
             ("replaces", self.replaces.as_ref().map(text).into()),
             ("rejoin", self.rejoins.into()),
             ("peer_source_ip", self.peer_source_ip.map(|ip| ip.to_string()).into()),
+            ("ignore_archive", self.ignores_archive.into()),
             ("bootstrap_delay", span(self.bootstrap_delay)),
             ("remove_silent_after", self.remove_silent_after.map(span).into()),
             ("remove_silent_floor", self.remove_silent_floor.into()),

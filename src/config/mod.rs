@@ -204,6 +204,8 @@ pub(crate) struct ResolvedConfig {
     pub replaces: Option<Name>,
     /// Whether this node rejoins as a new member if its data is corrupt or missing.
     pub rejoins: bool,
+    /// Whether this node bootstraps although an archive holds a cluster, or can't be read.
+    pub ignores_archive: bool,
     /// How long the only initial member waits for calls from a running cluster before it bootstraps.
     pub bootstrap_delay: Duration,
     /// The leader removes a member that has been silent for this long; `None`: never.
@@ -334,6 +336,7 @@ impl ResolvedConfig {
             remove_silent_after: remove_silent_after(&settings, rtt)?,
             remove_silent_floor: checked!(settings.remove_silent_floor, VOTERS_MIN_DEFAULT, 1, MEMBERS_MAX, between)?,
             rejoins: settings.rejoin.unwrap_or(true),
+            ignores_archive: settings.ignore_archive.unwrap_or(false),
             replaces: settings.replaces,
             peers: settings.peers,
             join: settings.join,

@@ -142,6 +142,11 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_REJOIN", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub rejoin: Option<bool>,
+    /// With --initial-cluster: bootstrap a new, empty cluster even if a backup target holds an archive, or can't be
+    /// read [default: false]
+    #[arg(long, env = "QUORATE_IGNORE_ARCHIVE", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Bootstrap and membership")]
+    pub ignore_archive: Option<bool>,
     /// How long the only member of --initial-cluster waits before it bootstraps a cluster [default: 0s]
     ///
     /// The node exits if a running cluster calls it meanwhile, because it is then a member that has lost its data.

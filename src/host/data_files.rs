@@ -118,6 +118,10 @@ entries! {
     QUARANTINED: "" Exact "quarantined.json", Present, Moved, Moved, true;
     /// Replicas differ, and no majority decides: cluster id, member id and the ids of the others
     DISPUTED: "" Exact "disputed.json", Missing, Moved, Moved, true;
+    /// The member holds back for another cluster: both ids, an address of the other, and how they are related
+    SUCCESSOR: "" Exact "successor.json", Missing, Moved, Moved, true;
+    /// The same, for a cluster beside which the member goes on
+    IGNORED_SUCCESSOR: "" Exact "successor.ignored", Missing, Moved, Moved, true;
     /// For a backup target: the last object of an archive that is newer than the cluster, a line feed, and the error
     ROLLED_BACK: "" Suffix ".rolled-back", Refused, Kept, Moved, true;
     /// A request of `quorate auth recover` and its result (JSON), while the command runs
@@ -138,6 +142,8 @@ entries! {
     RECOVERY: "" Numbered "recovery-", Present, Kept, Kept, true;
     /// The data from before a recovery, or before a join that the operator has requested; never deleted
     BEFORE_RECOVERY: "" Numbered "before-recovery-", Present, Kept, Kept, true;
+    /// The keys that only the old cluster with this id has written (`.jsonl`) or deleted (`.deleted`); never deleted
+    UNRECOVERED: "" Prefix "unrecovered-", Missing, Kept, Kept, true;
     /// Quarantined corrupt data
     DAMAGED: "" Numbered "damaged-", Present, Kept, Kept, true;
     /// Belongs to the file system

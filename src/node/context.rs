@@ -14,11 +14,11 @@ use super::cluster::split_guard::SplitGuard;
 use super::datadir::lineage::Phase;
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::Peers;
-use super::request::{QUARANTINED, UNLOADED};
+use super::request::{QUARANTINED, ReadError, UNLOADED};
 use super::startup::search_state::{SearchSettings, SearchState};
 use crate::clock::Instant;
 use crate::host::tasks::Tasks;
-use crate::raft::{Fatal, Leader, RaftNode, Timers};
+use crate::raft::{BarrierError, Fatal, Leader, RaftNode, Timers};
 use crate::transport::Transport;
 use crate::types::{ClusterId, Member, NodeId};
 
@@ -136,7 +136,7 @@ impl Context {
         self.check_not_quarantined().map(|()| raft)
     }
 
-    /// Whether this node is past the point at which it may hold back.
+    /// Whether a client has written to the cluster, or a member was added.
     pub(super) fn is_established(&self) -> bool {
         self.started().is_some_and(|raft| self.split_guard.phase(raft) == Phase::Established)
     }
@@ -145,6 +145,31 @@ impl Context {
     pub(super) fn check_not_held_back(&self) -> Result<(), String> {
         let hold = self.started().and_then(|raft| self.split_guard.hold(raft));
         hold.map_or(Ok(()), |hold| Err(format!("{}; {}", hold.detail, hold.action)))
+    }
+
+    /// Waits until this member knows that no recovery has replaced its cluster. That takes time only after a restart, or
+    /// after it was cut off.
+    pub(super) async fn resumed(&self, raft: &RaftNode, deadline: Instant) -> Result<(), ReadError> {
+        let resumption = &self.split_guard.resumption;
+        if resumption.is_confirmed() {
+            return Ok(());
+        }
+        let waiting = async {
+            tokio::select! {
+                biased;
+                () = resumption.decided() => {}
+                () = raft.cut_off() => {}
+                () = self.tasks.stopping().cancelled() => {}
+                () = tokio::time::sleep_until(deadline) => {}
+            }
+        };
+        Box::pin(waiting).await;
+        self.check_not_held_back().map_err(ReadError::NotReady)?;
+        match (resumption.is_confirmed(), raft.leader()) {
+            (true, _) => Ok(()),
+            (false, Leader::Me) => Err(ReadError::NoQuorum),
+            (false, Leader::Other(..) | Leader::None) => Err(ReadError::NoLeader),
+        }
     }
 
     /// Fails while this replica must serve nothing from its state.
@@ -175,7 +200,7 @@ impl Context {
             None if self.local.is_rejoining() => {
                 "its data is corrupt or missing, and it is rejoining the cluster; see its log".into()
             }
-            None => "the cluster is not bootstrapped yet".into(),
+            None => self.local.bootstrap_obstacle().unwrap_or_else(|| "the cluster is not bootstrapped yet".into()),
         })
     }
 
@@ -227,6 +252,11 @@ impl Context {
         if raft.is_disk_hanging() {
             return Err("an fsync of the log has stalled; check this node's disk and the kernel log".into());
         }
+        self.resumed(raft, deadline).await.map_err(|error| match error {
+            ReadError::NotReady(reason) => reason,
+            ReadError::NoQuorum => self.explain_not_ready(BarrierError::NoQuorum.to_string()),
+            _ => self.explain_not_ready(BarrierError::NoLeader.to_string()),
+        })?;
         raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))?;
         // The barrier proves only that this node reaches the leader. A rolling restart also needs the other direction.
         if raft.is_reached_by_leader(deadline).await {

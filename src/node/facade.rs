@@ -21,7 +21,7 @@ use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers}
 use super::cluster::probes::PeerLatency;
 use super::datadir::advertised::AdvertisedLocation;
 use super::kv::compaction::{History, MirrorRetention};
-use super::kv::leases::LeaseTime;
+use super::kv::leases::{LeaseManager, LeaseTime};
 use super::lifecycle::config::NodeConfig;
 use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
 use super::request::{ReadError, ReadOptions, ReadView, WriteError};
@@ -225,8 +225,7 @@ impl Node {
     /// # Errors
     /// As [`Self::write`]. An expired or revoked lease is rejected.
     pub async fn keep_lease_alive(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
-        let leases = self.0.context.running(&self.0.leases).map_err(WriteError::NotReady)?;
-        leases.ask_leader(lease, true, deadline).await
+        self.lease_manager(deadline).await?.ask_leader(lease, true, deadline).await
     }
 
     /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`. If the
@@ -236,8 +235,14 @@ impl Node {
         leases: &[LeaseId],
         deadline: Instant,
     ) -> Result<Vec<Option<LeaseTime>>, WriteError> {
-        let manager = self.0.context.running(&self.0.leases).map_err(WriteError::NotReady)?;
-        manager.ask_leader_about(leases, true, deadline).await
+        self.lease_manager(deadline).await?.ask_leader_about(leases, true, deadline).await
+    }
+
+    async fn lease_manager(&self, deadline: Instant) -> Result<&LeaseManager, WriteError> {
+        let context = &self.0.context;
+        let raft = context.raft().map_err(WriteError::NotReady)?;
+        context.resumed(raft, deadline).await.map_err(WriteError::before)?;
+        context.member_part(&self.0.leases).map_err(WriteError::NotReady)
     }
 
     /// The remaining time of a lease.
@@ -245,8 +250,7 @@ impl Node {
     /// # Errors
     /// As [`Self::keep_lease_alive`].
     pub async fn lease_time(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
-        let leases = self.0.context.running(&self.0.leases).map_err(WriteError::NotReady)?;
-        leases.ask_leader(lease, false, deadline).await
+        self.lease_manager(deadline).await?.ask_leader(lease, false, deadline).await
     }
 
     /// The quotas in the state that this node has applied.
@@ -480,9 +484,10 @@ impl Node {
         self.0.auth.check_permissions_current()
     }
 
-    /// Whether a client has written to the cluster, or a member was added. Until then the node may hold back.
-    pub(crate) fn is_established(&self) -> bool {
-        self.0.context.is_established()
+    /// Whether the node may begin to hold back for another cluster, without being restarted or cut off first.
+    pub(crate) fn may_hold_back(&self) -> bool {
+        let guard = &self.0.context.split_guard;
+        !self.0.context.is_established() || !guard.resumption.is_confirmed() || guard.has_just_bootstrapped_alone()
     }
 
     /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.

@@ -67,6 +67,7 @@ pub(crate) use datadir::forced_start::{FORCED_MARKER, record_forced_start};
 pub use datadir::open_files::OpenFiles;
 pub(crate) use datadir::preflight::is_directory_in_use;
 pub(crate) use datadir::requests::{request_join, requested_join};
+pub(crate) use datadir::successor::{Relation, Successor};
 pub(crate) use datadir::swap::has_unfinished_swap;
 pub use datadir::unlocking::unlock;
 pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
@@ -76,11 +77,11 @@ pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::config::{NodeConfig, Origin};
 pub(crate) use lifecycle::etcd_origin::{EtcdMember, EtcdOrigin};
-pub(crate) use lifecycle::recover::PendingRecovery;
 pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
 };
+pub(crate) use lifecycle::recover::{PendingRecovery, RecoveredPart};
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub(crate) use lifecycle::restore::{ClusterBuilder, OverlappedRestore};
 pub(crate) use lifecycle::restore::{state_of_snapshot, unchecked_state_at};

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::archiving::Archiving;
 use super::cluster::leader_transfer::Transfers;
-use super::cluster::profile::Introduction;
+use super::cluster::profile::{Introduction, Profile};
 use super::cluster::view::ViewHandler;
 use super::cluster::{description, probes};
 use super::context::Context;
@@ -120,12 +120,14 @@ impl PeerHandler for PeerRouter {
 
 impl PeerRouter {
     fn answer_bootstrap(&self, is_caller_verified: bool, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        if let Ok(((Request::Probe, caller), _)) = MessageType::Bootstrap.decode::<(Request, Introduction)>(&request) {
+        if let Ok(((Request::Probe, caller), rest)) = MessageType::Bootstrap.decode::<(Request, Introduction)>(&request)
+        {
             // Without a certificate, anyone could lead an empty node to a cluster of theirs.
             if is_caller_verified {
                 self.context.search.note_caller(&caller.peer_addr);
             }
-            self.context.split_guard.note_introduction(caller);
+            let caller = Introduction { claim: postcard::from_bytes(rest).unwrap_or_default(), ..caller };
+            self.context.split_guard.note_introduction(caller, self.context.started());
         }
         let local = self.context.local.clone();
         if local.has_join_request() {
@@ -147,7 +149,9 @@ impl PeerRouter {
             (Some(MessageType::Bootstrap), _) => self.answer_bootstrap(caller.name.is_some(), request),
             (Some(MessageType::Probe), running) => {
                 let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
-                let profile = self.context.local.profile();
+                let is_cut_off = self.context.started().is_none_or(RaftNode::is_cut_off);
+                let resumption = Some(self.context.split_guard.resumption.report(is_cut_off));
+                let profile = Profile { resumption, ..self.context.local.profile() };
                 let id = self.context.started().map(RaftNode::id);
                 let added = self.context.started().map_or(0, RaftNode::added_bytes);
                 let reply = probes::echo(&request, self.free_space.report(), auth, &profile, id, added);

@@ -30,6 +30,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
         search: SearchSettings {
             peers: config.peers.iter().flat_map(Addresses::all).map(ToString::to_string).collect(),
             is_learner: config.learner,
+            ignores_archive: config.ignores_archive,
             replaces: config.replaces.as_ref().map(ToString::to_string),
         },
         watch_cache_bytes: Some(config.memory.watch_cache_bytes()),

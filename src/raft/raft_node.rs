@@ -4,6 +4,7 @@
 //! bootstrap are in `node`.
 
 mod auth;
+mod bootstrap;
 mod committed;
 mod findings;
 mod open;
@@ -19,9 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::error::{InitializeError, RaftError};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -77,37 +76,6 @@ impl RaftNode {
     #[must_use]
     pub fn handler(&self) -> Arc<dyn PeerHandler> {
         self.0.server.clone()
-    }
-
-    /// Whether this node has ever been part of a bootstrapped cluster: its log or its vote is not empty.
-    ///
-    /// # Errors
-    /// Raft has stopped.
-    pub async fn is_initialized(&self) -> Result<bool, OpenError> {
-        self.0.raft.is_initialized().await.map_err(|error| OpenError::Raft(error.to_string()))
-    }
-
-    /// Waits until [`Self::is_initialized`] holds, or Raft has stopped.
-    pub async fn wait_initialized(&self) {
-        let mut metrics = self.0.raft.metrics();
-        // Applies openraft's own condition to the metrics. Calling openraft would publish new metrics, and cause a busy
-        // loop.
-        let has_state = |metrics: &RaftMetrics<TypeConfig>| {
-            let touched = metrics.last_log_index.is_some() || metrics.vote.leader_id.term != Term::default();
-            touched || metrics.running_state.is_err()
-        };
-        while !has_state(&metrics.borrow_and_update()) && metrics.changed().await.is_ok() {}
-    }
-
-    /// Writes the first membership of a new cluster. Does nothing if the node is already initialized.
-    ///
-    /// # Errors
-    /// Raft has stopped, or this node is not among the members.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), OpenError> {
-        match self.0.raft.initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(OpenError::Raft(error.to_string())),
-        }
     }
 
     /// Lets this node serve linearizable reads under a read lease whenever it leads. That assumes that the members'

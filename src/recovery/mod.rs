@@ -44,6 +44,7 @@ pub(crate) use node::plan::{FencePlan, Plan, Source};
 pub(crate) use node::procedure::{Outcome, Request, recover};
 pub(crate) use node::rejoin::{Rejoined, rejoin};
 pub(crate) use node::site::{Service, Site};
+pub(crate) use node::unrecovered::Unrecovered;
 pub(crate) use observer::{Observer, ProgressCounter};
 pub(crate) use preflight::{Preflight, RespondingMember};
 pub(crate) use witness::OldWitness;

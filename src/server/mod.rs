@@ -56,7 +56,7 @@ use crate::host::tasks::{Task, Tasks};
 use crate::listener::ProbeThread;
 pub(crate) use crate::net::Schemes;
 use crate::net::{self, Listeners};
-use crate::node::{self, Node, NodeOptions};
+use crate::node::{self, NewBootstrap, Node, NodeOptions, SearchSettings};
 use crate::service::{Service, ServiceOptions};
 use crate::sync;
 use crate::telemetry::Metrics;
@@ -270,6 +270,27 @@ pub fn simulated_node(
     let node = Node::open_with(options, config, transport)?;
     let handler = node.peer_handler_for_raft_thread();
     Ok((node, handler))
+}
+
+/// Opens a simulated node that has the setting `peers`.
+///
+/// # Errors
+/// As [`Node::open`].
+#[doc(hidden)]
+pub fn simulated_searching_node(
+    config: &NodeConfig,
+    transport: Arc<dyn Transport>,
+    peers: Vec<String>,
+) -> Result<Node, StartError> {
+    let search = SearchSettings { peers, ..SearchSettings::default() };
+    Node::open_with(NodeOptions { search, ..NodeOptions::default() }, config, transport)
+}
+
+/// Sends such a node the operator's request to bootstrap with these members. Returns whether it has accepted.
+#[doc(hidden)]
+pub async fn simulated_bootstrap(node: Node, members: FirstMembers, deadline: crate::clock::Instant) -> bool {
+    let request = NewBootstrap { members, ignores_archive: false, ignores_silent_peers: false };
+    Box::pin(node.request_bootstrap(request, deadline)).await.is_ok()
 }
 
 impl Server {

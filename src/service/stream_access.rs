@@ -71,7 +71,7 @@ impl StreamAccess {
     /// `None` while authentication is disabled, unless the node may still hold back.
     fn recheck_after(&self) -> Option<Duration> {
         let users = self.node.users();
-        (users.auth_enabled() || !self.node.is_established()).then(|| {
+        (users.auth_enabled() || self.node.may_hold_back()).then(|| {
             let left = self.caller.expires(&users).map(|expiry| expiry.get().saturating_sub(clock::wall().get()));
             left.map_or(RECHECK_INTERVAL, |left| Duration::from_millis(left.max(1)).min(RECHECK_INTERVAL))
         })

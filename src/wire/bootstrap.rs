@@ -14,6 +14,9 @@ pub(crate) struct BootstrapRequest {
     /// Bootstrap even if a configured archive holds a cluster, or can't be read.
     #[serde(default)]
     pub(crate) ignore_archive: bool,
+    /// Bootstrap even if the node reaches no majority of its `peers`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) ignore_silent_peers: bool,
 }
 
 /// Whether a node waits for a bootstrap.

@@ -57,6 +57,7 @@ mod old_data_0_4_0;
 mod old_data_11088eb;
 mod old_data_49956c25;
 mod old_data_5ba923f3;
+mod old_members;
 mod open_files;
 mod operator;
 #[cfg(target_os = "linux")]

@@ -100,7 +100,7 @@ async fn await_reason(node: &Member, text: &str) {
     }
 }
 
-async fn await_file(node: &Member, name: &str, exists: bool) {
+pub(crate) async fn await_file(node: &Member, name: &str, exists: bool) {
     let deadline = Instant::now() + PATIENCE;
     while node.dir.join(name).exists() != exists {
         assert!(Instant::now() < deadline, "{name} of {} exists: {}", node.name, !exists);
@@ -196,6 +196,30 @@ async fn a_bootstrap_whose_nodes_and_command_are_killed_repeatedly_yields_one_cl
         let ids: Vec<_> = reply["members"].as_array().unwrap().iter().map(|member| member["id"].clone()).collect();
         assert_eq!(ids, [1, 2, 3], "{reply}");
     }
+}
+
+#[apply(concurrent_test!)]
+async fn nodes_that_are_each_told_to_bootstrap_alone_make_one_cluster() {
+    let mut cluster = prepare().await;
+    // It accepts connections, and never responds.
+    let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for node in &mut cluster.nodes {
+        node.settings.flags[1] += &format!(",{}", gone.local_addr().unwrap());
+    }
+    cluster.nodes[0].start();
+    await_reason(&cluster.nodes[0], NO_CLUSTER).await;
+    let (status, reply) = request_bootstrap(&cluster.nodes[0], &[&cluster.nodes[0]]).await;
+    assert!(status == 503 && reply.contains("--ignore-silent-peers"), "{status} {reply}");
+
+    cluster.nodes[1..].iter_mut().for_each(Member::start);
+    for node in &cluster.nodes {
+        await_reason(node, NO_CLUSTER).await;
+    }
+    let requests = cluster.nodes.iter().map(async |node| request_bootstrap(node, &[node]).await);
+    let replies = futures::future::join_all(requests).await;
+    assert!(replies.iter().any(|(status, _)| *status == 202), "{replies:?}");
+    cluster.ready().await;
+    await_members(&cluster.nodes[0], "one cluster", |members| are_voters(members, &["n1", "n2", "n3"])).await;
 }
 
 #[apply(concurrent_test!)]

@@ -7,7 +7,9 @@ use tokio::time::{Instant, sleep};
 use crate::cluster_process::alarms::reaches;
 use crate::cluster_process::membership::{await_members, cluster_of, votes};
 use crate::cluster_process::newest_data::with_warnings;
+use crate::cluster_process::old_members::rejoin;
 use crate::cluster_process::operator::quorate;
+use crate::cluster_process::peers::await_file;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 use crate::cluster_process::recovering::{await_log, recover};
 use crate::cluster_process::setup::alone;
@@ -27,7 +29,7 @@ pub(crate) async fn await_alarm(node: &Member, name: &str, detail: Option<&str>)
     }
 }
 
-async fn assert_holds_back(node: &Member, way_out: &str) {
+pub(crate) async fn assert_holds_back(node: &Member, way_out: &str) {
     await_alarm(node, "other_cluster", Some("serves no data")).await;
     let reads = ["/readyz", "/v1/kv/a", "/v1/kv/a?consistency=stale"].map(|path| http().get(node.url(path)));
     for request in reads.into_iter().chain([http().put(node.url("/v1/kv/a")).body("wrong")]) {
@@ -38,16 +40,16 @@ async fn assert_holds_back(node: &Member, way_out: &str) {
     }
 }
 
-fn run(node: &Member, line: &str) -> String {
+pub(crate) fn run(node: &Member, line: &str) -> String {
     quorate(node, "", &format!("--timeout 60s {line}")).unwrap()
 }
 
-async fn start(node: &mut Member) {
+pub(crate) async fn start(node: &mut Member) {
     node.start();
     node.ready().await;
 }
 
-fn wipe(node: &mut Member) {
+pub(crate) fn wipe(node: &mut Member) {
     node.kill();
     fs::remove_dir_all(&node.dir).unwrap();
 }
@@ -337,15 +339,23 @@ async fn a_wiped_first_member_holds_back_once_its_cluster_calls_and_then_rejoins
 }
 
 #[apply(concurrent_test!)]
-async fn a_wiped_first_member_that_took_a_write_keeps_it_readable_and_raises_the_alarm() {
+async fn a_wiped_first_member_that_took_a_write_holds_back_for_a_quorum_and_saves_the_write_when_it_rejoins() {
     let mut cluster = with_wiped_first_member().await;
     start(&mut cluster.nodes[0]).await;
     run(&cluster.nodes[0], "put a 2");
     cluster.nodes[0].kill();
     start(&mut cluster.nodes[0]).await;
-    cluster.nodes[1..].iter_mut().for_each(Member::start);
+    // One member is no quorum.
+    cluster.nodes[1].start();
     await_alarm(&cluster.nodes[0], "other_cluster", Some("calls this node as its member")).await;
     assert_eq!(run(&cluster.nodes[0], "get a"), "2");
+
+    cluster.nodes[2].start();
+    assert_holds_back(&cluster.nodes[0], "has a member with its name and peer address").await;
+    await_file(&cluster.nodes[0], "successor.json", true).await;
+    let report = rejoin(&mut cluster.nodes[0], "").await;
+    assert_eq!(report["unrecovered_writes"], 1, "{report}");
+    assert_eq!(run(&cluster.nodes[0], "get a"), "1");
 }
 
 fn use_etcd_mode(node: &mut Member, list: &str, flags: &str) {

@@ -208,6 +208,8 @@ pub(crate) struct Machine {
     pub(crate) is_damaged: bool,
     /// The disk was wiped, so later processes join instead of bootstrapping.
     pub(crate) was_emptied: bool,
+    /// The setting `peers`, which replaces the other sources of members.
+    pub(crate) peers: Vec<String>,
     /// The last step at which the disk lost data.
     pub(crate) lost_data_at: Option<u64>,
     /// Present during a graceful shutdown, and true once that has finished.
@@ -248,6 +250,7 @@ impl Machine {
             was_failed: false,
             is_damaged: false,
             was_emptied: false,
+            peers: Vec::new(),
             lost_data_at: None,
             ended: None,
             outside: None,
@@ -272,7 +275,9 @@ impl Machine {
     fn config(&self, settings: &Settings) -> NodeConfig {
         let name = |place: MachineIndex| format!("n{}", place + 1);
         let founders: BTreeMap<_, _> = (0..settings.founders).map(|place| (name(place), address(place))).collect();
-        let origin = if self.place < settings.founders && !self.was_emptied {
+        let origin = if !self.peers.is_empty() {
+            Origin::Directory
+        } else if self.place < settings.founders && !self.was_emptied {
             Origin::FirstMembers(founders)
         } else {
             // List all other machines, since any of them may be a member by then.
@@ -319,7 +324,8 @@ impl Machine {
         let transport = outbox.transport(self.place);
         let opened = match &serving {
             Some(_) => quorate::server::simulated_node(&config, transport, runtime.handle().clone()),
-            None => Node::open(&config, transport).map(|node| (node.clone(), node.peer_handler())),
+            None => quorate::server::simulated_searching_node(&config, transport, self.peers.clone())
+                .map(|node| (node.clone(), node.peer_handler())),
         };
         let (node, handler) = opened.map_err(|error| error.to_string())?;
         node.configure_verification(verification());

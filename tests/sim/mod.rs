@@ -18,6 +18,7 @@ mod machine;
 mod measures;
 mod network;
 mod old_level;
+mod one_cluster;
 mod plan;
 mod processes;
 mod repair;

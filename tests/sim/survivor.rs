@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftLogStorageExt as _};
 use quorate::node::{RecoverError, RecoverOptions, RecoverySource, Survivor};
-use quorate::raft::{LogConfig, LogRecord, LogStore};
+use quorate::raft::{LogConfig, LogMedium, LogRecord, LogStore, MemoryLog};
 use quorate::state::Change;
 use quorate::state::snapshot::SnapshotReader;
 use quorate::types::Key;
@@ -62,6 +62,45 @@ impl SurvivorCopy {
             }
         }
         assert!(is_found, "the value is not in {folder}");
+    }
+
+    /// Recovers the copy as the replacement of its cluster, and puts the result on the machine's disk.
+    pub(crate) fn replace_cluster(self, machine: &mut Machine) {
+        let (dir, log) = (self.dir.path(), MemoryLog::held());
+        machine.wipe(0);
+        machine.log = log.clone();
+        self.runtime.block_on(async {
+            let RecoverySource::Survivor(mut survivor) = Survivor::open(dir, LogConfig::default()).await.unwrap()
+            else {
+                unreachable!("this is the first attempt")
+            };
+            survivor.replaces_parent = true;
+            survivor.recover(&RecoverOptions::default()).await.unwrap();
+            let mut files = LogStore::open(&dir.join("log"), LogConfig::default()).unwrap();
+            let config = LogConfig { medium: LogMedium::Memory(log.clone()), ..LogConfig::default() };
+            let mut memory = LogStore::open(&machine.folder.join("log"), config).unwrap();
+            let (end, vote) = (files.purged().unwrap(), files.read_vote().await.unwrap().unwrap());
+            let copying = async {
+                memory.save_vote(&vote).await.unwrap();
+                memory.reset_to(end).await.unwrap();
+                memory.sync().await.unwrap();
+            };
+            let syncing = async {
+                loop {
+                    (0..log.orders()).for_each(|_| log.complete());
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::select! {
+                () = copying => {}
+                () = syncing => {}
+            }
+        });
+        for path in files(&dir.join("snapshots")).into_keys().chain([dir.join("identity")]) {
+            let copy = machine.folder.join(path.strip_prefix(dir).unwrap());
+            fs::create_dir_all(copy.parent().unwrap()).unwrap();
+            fs::copy(path, copy).unwrap();
+        }
     }
 
     /// Returns the current values of the new cluster, which must have no deleted keys.

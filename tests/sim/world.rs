@@ -215,7 +215,7 @@ fn note_panics() {
 }
 
 /// A temporary directory, in memory if `/dev/shm` exists.
-fn home() -> TempDir {
+pub(crate) fn home() -> TempDir {
     let memory = std::path::Path::new("/dev/shm");
     let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
     made.expect("a folder for temporary files")

@@ -48,7 +48,8 @@ pub(in crate::api) async fn post_bootstrap(api: &Api, call: &mut Call, body: Bod
     json(StatusCode::ACCEPTED, &reply(api.service().bootstrap.request(request).await?))
 }
 
-fn checked(BootstrapRequest { members, ignore_archive }: BootstrapRequest) -> Result<NewBootstrap, Invalid> {
+fn checked(request: BootstrapRequest) -> Result<NewBootstrap, Invalid> {
+    let BootstrapRequest { members, ignore_archive, ignore_silent_peers } = request;
     if members.is_empty() || members.len() > MEMBERS_MAX {
         return Err(Invalid::request(format!("\"members\" must have 1 to {MEMBERS_MAX} entries, such as {EXAMPLE}")));
     }
@@ -62,7 +63,7 @@ fn checked(BootstrapRequest { members, ignore_archive }: BootstrapRequest) -> Re
             )));
         }
     }
-    Ok(NewBootstrap { members, ignores_archive: ignore_archive })
+    Ok(NewBootstrap { members, ignores_archive: ignore_archive, ignores_silent_peers: ignore_silent_peers })
 }
 
 fn reply(BootstrapStatus { member, is_waiting, members, reason }: BootstrapStatus) -> BootstrapReply {

@@ -66,7 +66,8 @@ pub(in crate::cli) struct Permissions {}
 ///
 /// With --setup-secret-file, the command first bootstraps the cluster if the endpoints are new nodes that have --peers.
 /// These nodes become the members, so it waits for all of them, up to --timeout. It refuses if a cluster responds at an
-/// address that they know, or has an archive at one of their backup targets. It is safe to interrupt and to repeat.
+/// address that they know, or has an archive at one of their backup targets. A majority of their peers must respond.
+/// It is safe to interrupt and to repeat.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(in crate::cli) struct Enable {
@@ -76,9 +77,8 @@ pub(in crate::cli) struct Enable {
     /// After 'quorate init': send this setup secret, and make the context's token the administrator's; no token is printed
     #[arg(long, value_name = "FILE")]
     setup_secret_file: Option<PathBuf>,
-    /// Bootstrap a new, empty cluster even if a backup target of the nodes holds an archive, or can't be read
-    #[arg(long, requires = "setup_secret_file")]
-    ignore_archive: bool,
+    #[command(flatten)]
+    overrides: bootstrap::Overrides,
 }
 
 /// Disable authentication; users, roles and tokens are kept
@@ -371,8 +371,8 @@ impl AuthCommand {
                 }
                 print_result(global, &reply, &text)
             }
-            Self::Enable(Enable { user, setup_secret_file: Some(file), ignore_archive }) => {
-                Box::pin(setup::enable(global, &user, &file, ignore_archive)).await
+            Self::Enable(Enable { user, setup_secret_file: Some(file), overrides }) => {
+                Box::pin(setup::enable(global, &user, &file, overrides)).await
             }
             Self::Enable(Enable { user, setup_secret_file: None, .. }) => {
                 let own = NewToken::new(user.as_str(), None, None, String::new());

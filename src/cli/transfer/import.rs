@@ -13,11 +13,13 @@ use serde_json::json;
 use super::export::FormatName;
 use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
+use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;
 use crate::cli::support::prompt::optional_password;
 use crate::cli::{Failure, terminal};
 use crate::client::Client;
 use crate::config::secret_file;
+use crate::encryption::{self, DataFile};
 use crate::migrate::etcd_source::{EtcdSource, FollowEvent, FollowResult, extra_keys};
 use crate::migrate::formats::{Header, Parsed, ReadOptions, Selection, TableOptions, excerpt, summarize};
 use crate::migrate::import::{Existing, Importer, Phase};
@@ -68,6 +70,8 @@ pub(in crate::cli) struct Import {
     /// Report what would be written, and write nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    encryption: EncryptionArg,
     #[command(flatten)]
     running: EtcdArgs,
 }
@@ -228,6 +232,11 @@ impl Import {
         let bytes = if self.file == Path::new("-") {
             let mut bytes = Vec::new();
             std::io::stdin().lock().read_to_end(&mut bytes).map(|_| bytes)
+        } else if self.file.is_file() && encryption::is_encrypted_file(&self.file) {
+            // 'node rejoin' has saved it in an encrypted data directory.
+            self.encryption.options().unlock_existing(&self.file).map_err(|error| error.message)?;
+            let mut bytes = Vec::new();
+            DataFile::open(&self.file).and_then(|mut file| file.read_to_end(&mut bytes)).map(|_| bytes)
         } else if !self.file.is_dir() {
             std::fs::read(&self.file)
         } else if options == ReadOptions::default() {

@@ -18,7 +18,7 @@ pub(crate) mod settings;
 mod table;
 mod toml_tree;
 mod tree;
-pub(super) mod write;
+pub(crate) mod write;
 mod yaml;
 mod yaml_repair;
 

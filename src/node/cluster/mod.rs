@@ -7,6 +7,8 @@ pub(super) mod monitor;
 pub(super) mod neighbours;
 pub(super) mod probes;
 pub(super) mod profile;
+pub(super) mod resumption;
+pub(super) mod resumption_check;
 pub(super) mod security;
 pub(super) mod split_guard;
 mod step_down;

@@ -9,12 +9,13 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::probes::Prober;
-use super::profile::Introduction;
+use super::profile::{Claim, Introduction};
 use super::split_guard::OtherCluster;
 use crate::node::context::Context;
 use crate::node::datadir::lineage::{Lineage, Phase};
 use crate::node::lifecycle::bootstrap::{Request, Response, ask_with_profile};
 use crate::raft::RaftNode;
+use crate::types::NodeId;
 use crate::types::limits::FIRST_IDS;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +37,7 @@ impl Neighbours {
     pub(in crate::node) async fn check_before_serving(&self) {
         let lineage = self.context.local.directory().lineage();
         if lineage.parent.is_some() && lineage.phase == Phase::New {
-            self.survey(self.configured.iter().cloned().collect()).await;
+            self.survey(self.configured.iter().cloned().collect(), &BTreeMap::new()).await;
         }
     }
 
@@ -51,10 +52,22 @@ impl Neighbours {
         for round in 0..u64::MAX {
             self.context.split_guard.save(|saved| self.current_lineage(&raft, saved)).await;
             tokio::time::sleep(INTERVAL).await;
-            if raft.roster().members.len() == 1 || round.is_multiple_of(ROUNDS_PER_SURVEY) {
-                self.survey(self.unconfirmed_addresses(&raft)).await;
+            let claims = self.claims(&raft);
+            if raft.roster().members.len() == 1 || round.is_multiple_of(ROUNDS_PER_SURVEY) || !claims.is_empty() {
+                self.survey(self.unconfirmed_addresses(&raft), &claims).await;
             }
         }
+    }
+
+    /// The names of the members at whose addresses another cluster has replied, if this cluster serves.
+    fn claims(&self, raft: &RaftNode) -> BTreeMap<String, String> {
+        let serves = self.context.split_guard.resumption.is_confirmed() && self.context.leader().is_some();
+        let profiles = self.prober.profiles();
+        let is_taken = |id: &NodeId| {
+            profiles.get(id).and_then(|profile| profile.cluster).is_some_and(|id| id != self.context.cluster_id())
+        };
+        let taken = raft.roster().members.into_iter().filter(|(id, _)| serves && is_taken(id));
+        taken.map(|(_, member)| (member.peer_addr, member.name)).collect()
     }
 
     /// A member that joined later learns the origin from the others. As in etcd, its own token does not count.
@@ -64,6 +77,8 @@ impl Neighbours {
         for profile in self.prober.profiles().values().filter(|profile| profile.cluster == mine.cluster) {
             current.parent = current.parent.or(profile.lineage.parent);
             current.parent_end = current.parent_end.or(profile.lineage.parent_end);
+            current.parent_revision = current.parent_revision.or(profile.lineage.parent_revision);
+            current.replaces_parent |= profile.lineage.replaces_parent;
             current.token = current.token.or(profile.lineage.token);
             if profile.lineage.phase == Phase::Established {
                 current.phase = Phase::Established;
@@ -89,14 +104,20 @@ impl Neighbours {
         addresses
     }
 
-    async fn survey(&self, addresses: BTreeSet<String>) {
+    async fn survey(&self, addresses: BTreeSet<String>, claims: &BTreeMap<String, String>) {
         let transport = &*self.context.transport;
         let mine = Introduction {
             peer_addr: self.context.member.peer_addr.clone(),
             cluster: self.context.cluster_id(),
             lineage: self.context.local.directory().lineage(),
+            claim: None,
         };
-        let calls = addresses.iter().map(|address| ask_with_profile(transport, address, &Request::Probe, Some(&mine)));
+        let mut calls = Vec::new();
+        for address in &addresses {
+            let claim = claims.get(address).map(|name| Claim { name: name.clone(), peer_addr: address.clone() });
+            let mine = Introduction { claim, ..mine.clone() };
+            calls.push(async move { ask_with_profile(transport, address, &Request::Probe, Some(&mine)).await });
+        }
         let replies = join_all(calls).await;
         let before = self.context.split_guard.others();
         let mut others = BTreeMap::new();

@@ -9,7 +9,7 @@
 //!                                         newest format level (1), whether its disk is nearly full (1), a zero
 //!                                         (1), its spare bytes (8), and if authentication
 //!                                         is enabled its cluster (8) and applied index (8), or else zeros; then
-//!                                         an `Appendix`; more may follow
+//!                                         an `Appendix` and the tail of its profile; more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
@@ -185,8 +185,21 @@ struct Appendix {
 
 impl Appendix {
     fn read(reply: &[u8]) -> Option<Self> {
-        postcard::from_bytes(reply.get(PROFILE_OFFSET..)?).ok()
+        let (appendix, tail) = postcard::take_from_bytes::<Self>(reply.get(PROFILE_OFFSET..)?).ok()?;
+        Some(Self { profile: appendix.profile.with_tail(tail), ..appendix })
     }
+}
+
+/// The profile of the node at a member's address; `None` if it does not respond. A pooled connection may still be stuck
+/// after a partition, so this opens a new one.
+pub(super) async fn ask_profile(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Profile> {
+    let reply = transport.call_fresh(peer, Channel::Control, Bytes::from_static(PROBE_REQUEST), deadline).await.ok()?;
+    Some(read_profile(&reply))
+}
+
+fn read_profile(reply: &[u8]) -> Profile {
+    let without_appendix = || postcard::from_bytes(reply.get(PROFILE_OFFSET..)?).ok();
+    Appendix::read(reply).map(|appendix| appendix.profile).or_else(without_appendix).unwrap_or_default()
 }
 
 /// The reply to a probe or an echo request; `None` for any other message. `added` is `RaftNode::added_bytes`.
@@ -206,7 +219,7 @@ pub(in crate::node) fn echo(
         let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
         let unmeasured_bytes = added.saturating_sub(disk.measured_at);
         let appendix = Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing, unmeasured_bytes };
-        return postcard::to_io(&appendix, reply).ok().map(Bytes::from);
+        return postcard::to_io(&(appendix, profile.tail()), reply).ok().map(Bytes::from);
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
 }
@@ -307,7 +320,7 @@ impl Prober {
                 // Stale DNS has misled that connection. The next probe uses this new one.
                 answer = transport.call_fresh(&member.peer_addr, Channel::Heartbeat, request, deadline).await.ok()?;
             }
-            let profile = Profile::read(answer.get(PROFILE_OFFSET..).unwrap_or_default());
+            let profile = read_profile(&answer);
             let is_member = profile.cluster.is_none_or(|cluster| cluster == self.context.cluster_id());
             self.profiles.lock().insert(*id, profile);
             let is_member = is_member && !is_from_other_member(&answer, *id);
@@ -400,9 +413,10 @@ mod tests {
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
             let answer =
                 echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile, Some(NodeId::new(2)), 12).unwrap();
-            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 5]);
+            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 5, 0, 0, 0, 0, 0]);
             assert_eq!([2, 3].map(|id| is_from_other_member(&answer, NodeId::new(id))), [false, true]);
-            assert!(!is_from_other_member(&answer[..answer.len() - 4], NodeId::new(3)), "0.3.0 sends no id");
+            assert_eq!(read_profile(&answer[..answer.len() - 5]), profile, "0.4.0 sends no tail");
+            assert!(!is_from_other_member(&answer[..answer.len() - 9], NodeId::new(3)), "0.3.0 sends no id");
             let reported = ProbeReply::read(&answer, 12);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));

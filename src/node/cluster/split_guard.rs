@@ -1,13 +1,15 @@
-//! Keeps a cluster that was created by mistake from serving beside the real one (ADR 30).
+//! Keeps a second cluster from serving beside the real one (ADRs 30 and 35).
 //!
-//! A node holds back, which means that it serves no data and adds no member, in two cases:
+//! A node holds back, which means that it serves no data and adds no member, in these cases:
 //!
 //! - It was restored, and another copy of the same cluster runs at an address in its configuration. An established
 //!   copy also counts if it has this node in its own configuration.
 //! - It has bootstrapped an empty cluster, and another cluster calls it as a member.
+//! - It has bootstrapped alone minutes ago, and a cluster with a quorum claims it by its name and address.
+//! - A recovery has replaced its cluster while that was down (`resumption`).
 //!
-//! That is possible only until the cluster is established. Raft keeps running, so a member that holds back finds out
-//! when a client has written through another member.
+//! The first two are possible only until the cluster is established. Raft keeps running, so a member that holds back
+//! finds out when a client has written through another member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +19,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::profile::Introduction;
+use super::resumption::Resumption;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::datadir::lineage::{Lineage, Phase};
+use crate::node::datadir::successor::{Relation, Successor};
 use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::raft::RaftNode;
 use crate::state::command::{Command, Operation};
@@ -29,6 +33,9 @@ use crate::types::{ClusterId, KeyRange};
 
 /// How long a sibling's probe counts as evidence.
 const INTRODUCTION_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// For this long after its bootstrap, a lone node holds back for a cluster that claims it, even after a write.
+const CLAIM_PERIOD: Duration = Duration::from_mins(30);
 
 /// Another cluster that responds at the address of a configured member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +59,20 @@ impl Hold {
             action: "stop this node, move its data directory away, and start it with --join. In etcd mode, list all \
                      members in --initial-cluster, and set --initial-cluster-state existing. See \
                      docs/runbooks.md#two-clusters-share-addresses",
+        }
+    }
+
+    fn for_successor(Successor { cluster, address, relation }: Successor) -> Self {
+        Self {
+            detail: match relation {
+                Relation::Recovered => format!("a recovery has replaced its cluster by cluster {cluster} at {address}"),
+                Relation::Original => format!(
+                    "it has bootstrapped a new cluster, but cluster {cluster} at {address} has a member with its name \
+                     and peer address"
+                ),
+            },
+            action: "run 'quorate node rejoin' on this node. If the other cluster is the wrong one, run 'quorate node \
+                     resume' instead. See docs/runbooks.md#two-clusters-share-addresses",
         }
     }
 
@@ -80,6 +101,9 @@ impl Hold {
 /// Decides whether this node holds back.
 pub(in crate::node) struct SplitGuard {
     local: Arc<LocalIdentity>,
+    pub(in crate::node) resumption: Resumption,
+    /// When this process found its directory empty, if it did.
+    was_empty_at: Option<Instant>,
     /// Every request reads it.
     is_established: AtomicBool,
     /// By peer address.
@@ -93,6 +117,8 @@ pub(in crate::node) struct SplitGuard {
 impl SplitGuard {
     pub(in crate::node) fn new(local: Arc<LocalIdentity>) -> Self {
         Self {
+            resumption: Resumption::new(),
+            was_empty_at: local.identity_cluster().is_none().then(clock::now),
             local,
             is_established: AtomicBool::new(false),
             others: Mutex::default(),
@@ -104,8 +130,9 @@ impl SplitGuard {
     /// Why this node holds back, if it does. Cheap.
     pub(in crate::node) fn hold(&self, raft: &RaftNode) -> Option<Hold> {
         match self.phase(raft) {
-            Phase::Established => None,
             Phase::ClaimedBy(cluster) => Some(Hold::claimed_by(cluster)),
+            _ if self.resumption.is_held() => self.resumption.successors().held_for.map(Hold::for_successor),
+            Phase::Established => None,
             Phase::New => {
                 let mine = self.local.directory().lineage();
                 let sibling = self.others().into_iter().find(|(_, other)| other.lineage.is_sibling_of(&mine));
@@ -176,13 +203,34 @@ impl SplitGuard {
     }
 
     /// A new sibling holds back by itself. So a rehearsal with a copied configuration does not stop this node.
-    pub(in crate::node) fn note_introduction(&self, caller: Introduction) {
+    pub(in crate::node) fn note_introduction(&self, caller: Introduction, raft: Option<&RaftNode>) {
+        if raft.is_some_and(|raft| raft.roster().members.len() == 1) && self.is_claimed_by(&caller) {
+            let Introduction { cluster, peer_addr: address, .. } = caller.clone();
+            self.resumption.hold_for(Successor { cluster, address, relation: Relation::Original });
+        }
         if caller.lineage.phase == Phase::Established
             && caller.lineage.is_sibling_of(&self.local.directory().lineage())
             && Some(caller.cluster) != self.local.identity_cluster()
         {
             *self.calling_sibling.lock() = Some((caller, clock::now()));
         }
+    }
+
+    pub(in crate::node) fn has_just_bootstrapped_alone(&self) -> bool {
+        // After a power cut, the wall clock is often set only later.
+        self.local.directory().lineage().bootstrapped_at.is_some_and(|at| {
+            self.was_empty_at.is_some_and(|opened| opened.elapsed() < CLAIM_PERIOD)
+                || Duration::from_millis(clock::wall().get().abs_diff(at.get())) < CLAIM_PERIOD
+        })
+    }
+
+    /// Whether this node has just bootstrapped alone, under the name and address of a member of the caller's cluster.
+    fn is_claimed_by(&self, caller: &Introduction) -> bool {
+        let (me, mine) = (self.local.member(), self.local.directory().lineage());
+        self.has_just_bootstrapped_alone()
+            && Some(caller.cluster) != self.local.identity_cluster()
+            && caller.claim.as_ref().is_some_and(|claim| claim.name == me.name && claim.peer_addr == me.peer_addr)
+            && mine.token.zip(caller.lineage.token).is_none_or(|(own, other)| own == other)
     }
 
     pub(super) fn set_others(&self, others: BTreeMap<String, OtherCluster>) {

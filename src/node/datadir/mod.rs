@@ -19,6 +19,7 @@ mod parts;
 pub(super) mod preflight;
 pub(super) mod quarantine;
 pub(super) mod requests;
+pub(super) mod successor;
 pub(super) mod swap;
 pub(super) mod unlocking;
 

@@ -21,11 +21,12 @@ pub(in crate::node) async fn read(context: &Context, options: ReadOptions) -> Re
     }
     let staleness = match options.consistency {
         Consistency::Linearizable => {
+            context.resumed(raft, options.deadline).await?;
             raft.read_barrier(options.deadline).await.map_err(barrier_error)?;
             Some(Duration::ZERO)
         }
         Consistency::Stale => raft.staleness(),
-        Consistency::Bounded { max_staleness } => bounded(raft, max_staleness, &options).await?,
+        Consistency::Bounded { max_staleness } => bounded(context, raft, max_staleness, &options).await?,
     };
     // The replica may have been quarantined during a wait.
     context.check_not_quarantined().map_err(ReadError::NotReady)?;
@@ -42,13 +43,18 @@ pub(in crate::node) async fn read(context: &Context, options: ReadOptions) -> Re
 
 /// Returns the staleness if it is proven to be within the bound. Otherwise runs a read barrier, as a linearizable read
 /// does.
-async fn bounded(raft: &RaftNode, bound: Duration, options: &ReadOptions) -> Result<Option<Duration>, ReadError> {
+async fn bounded(
+    context: &Context,
+    raft: &RaftNode,
+    bound: Duration,
+    options: &ReadOptions,
+) -> Result<Option<Duration>, ReadError> {
     let proven = raft.staleness();
     if proven.is_some_and(|proven| proven <= bound) {
         return Ok(proven);
     }
     let beyond = ReadError::StaleBeyondBound { bound, proven };
-    if options.local_only {
+    if options.local_only || context.resumed(raft, options.deadline).await.is_err() {
         return Err(beyond);
     }
     match raft.read_barrier(options.deadline).await {

@@ -162,6 +162,7 @@ impl Submitter {
     /// Proposes a command without any check.
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
+        self.context.resumed(raft, deadline).await.map_err(WriteError::before)?;
         let is_from_client = is_client_write(&command);
         let outcome = raft.submit(command, deadline).await;
         if is_from_client && matches!(outcome, Ok(Ok(_)) | Err(ProposeError::Unknown(_))) {

@@ -64,6 +64,7 @@ impl Writer {
         if txn.is_extended() {
             self.prepare_extended(submitter, raft, txn, deadline).await?;
         }
+        self.context.resumed(raft, deadline).await.map_err(WriteError::before)?;
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
         Ok(raft.reader())
     }

@@ -6,7 +6,8 @@
 //!
 //! If a member reports that the cluster already exists, the attempt ends: this node's directory was emptied, and it
 //! must rejoin under a new id (`startup::rejoin`). So one list can produce a second cluster only if every directory was
-//! emptied. Nodes with `peers` get the list from the operator instead (`startup::operator_bootstrap`).
+//! emptied, and no member finds an archive (`startup::archive_check`). Nodes with `peers` get the list from the operator
+//! instead (`startup::operator_bootstrap`).
 //!
 //! ```text
 //! 0xF0 | version (1) | postcard of Request or Response | after a response, the node's `Profile`
@@ -79,7 +80,8 @@ impl PeerRequest for Request {
 pub(in crate::node) enum Response {
     /// The node has no identity, and was started with these initial members. With none, it waits to be added.
     Pristine { member: Member, first_members: FirstMembers },
-    /// The node has an identity. `initialized` is set if it has ever had a log entry or a vote.
+    /// The node has an identity. `initialized` is set if it has ever had a log entry. A vote alone does not count, so
+    /// that a coordinator that has lost its disk after its election can begin again.
     Identified { member: Member, identity: Identity, initialized: bool },
     /// The request is malformed, or was rejected.
     Refused(String),
@@ -211,7 +213,7 @@ async fn attempt_once(
 
     let mut members = BTreeMap::from([(me.clone(), local.member.clone())]);
     let mut cluster = local.identity().map(|identity| identity.cluster);
-    let mut waiting = Vec::new();
+    let mut waiting = Vec::from_iter(local.bootstrap_obstacle().map(|obstacle| format!("this node: {obstacle}")));
     for ((name, address), answer) in others.iter().zip(answers) {
         let member = match answer {
             Ok(Response::Pristine { first_members: theirs, .. }) if theirs.is_empty() => {
@@ -271,6 +273,7 @@ async fn probe_initial_members(
     let mut answers = Vec::new();
     for ((name, _), reply) in others.iter().zip(replies) {
         answers.push(reply.map(|(response, profile)| {
+            local.raise_bootstrap_term(profile.bootstrap_term);
             profiles.push((name.as_str(), profile));
             response
         }));
@@ -370,7 +373,8 @@ pub(in crate::node) async fn ask_with_profile(
     request: &Request,
     introduction: Option<&Introduction>,
 ) -> Result<(Response, Profile), String> {
-    let message = introduction.map_or_else(|| request.encode(()), |mine| Request::TYPE.encode(&(request, mine)));
+    let message =
+        introduction.map_or_else(|| request.encode(()), |mine| Request::TYPE.encode(&(request, mine, &mine.claim)));
     let timeout = if matches!(request, Request::Adopt(_)) { ADOPT_TIMEOUT } else { CALL_TIMEOUT };
     let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + timeout).await;
     let reply = reply.map_err(|error| error.to_string())?;

@@ -7,10 +7,12 @@
 //! old member is unchanged or [`RecoverySource::Unfinished`] completes the recovery.
 
 mod pending;
+mod unrecovered;
 
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::pending::PendingRecovery;
+pub(crate) use self::unrecovered::RecoveredPart;
 use super::bootstrap::random_cluster_id;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
@@ -125,6 +127,8 @@ pub struct Survivor {
     pub(crate) is_from_etcd: bool,
     /// The zone of the new cluster's member, instead of its old one.
     pub(crate) zone: Option<String>,
+    /// Whether [`Self::recover`] keeps the old members from resuming. The caller has found no serving majority of them.
+    pub replaces_parent: bool,
     log: LogConfig,
 }
 
@@ -184,6 +188,7 @@ impl Survivor {
             lost_values,
             is_from_etcd: false,
             zone: None,
+            replaces_parent: false,
             log,
         })))
     }
@@ -222,6 +227,7 @@ impl Survivor {
             lost_values,
             is_from_etcd: false,
             zone: None,
+            replaces_parent: false,
             log,
         })))
     }
@@ -308,7 +314,8 @@ impl Survivor {
     async fn prepare(&self, options: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         self.permits(options)?;
         let recovery = PendingRecovery::begin(self, options)?;
-        let state = recovery.load(&self.survey, self.survey.last.index).await?;
+        let mut state = recovery.load(&self.survey, self.survey.last.index).await?;
+        state.replaces_parent = self.replaces_parent;
         recovery.complete(state, RevisionBump::By(options.skipped_revisions)).await
     }
 

@@ -20,6 +20,7 @@ use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
 use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::neighbours::Neighbours;
+use crate::node::cluster::resumption_check::ResumptionCheck;
 use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::cleanup;
 use crate::node::datadir::directory::Identity;
@@ -103,9 +104,10 @@ impl Node {
             return Err(refusal);
         }
         raft.set_witness_stores(Arc::new(StoreOpener::new(&config.archive)));
+        ResumptionCheck::load(context);
         // Set before anything can fail, so that stopping the node stops Raft.
         let raft = context.set_raft(raft);
-        let initialized = raft.is_initialized().await?;
+        let initialized = Box::pin(startup.is_initialized(raft)).await?;
         // A node that joined may have an id, and even a log, without being a member: the leader that assigned the id
         // may have failed before the change was replicated.
         let has_joined_later = identity.id.get() > FIRST_IDS;
@@ -222,6 +224,8 @@ impl Node {
         let tasks = &parts.context.tasks;
         cleanup::prune_quarantine(tasks, data_dir, raft);
         metrics.register(|registry| registry.register_collector(Box::new(QuarantineCollector(data_dir.clone()))));
+        let check = ResumptionCheck { context: context.clone(), prober: parts.prober.clone(), raft: raft.clone() };
+        tasks.spawn_until_stopped(Task::restarting("resumption check", check, ResumptionCheck::run));
         running.membership.spawn_tasks(context, &config.policy);
         format_level::spawn_level_marker(tasks, raft, context.local.clone());
         parts.auth.spawn_refresh(raft);

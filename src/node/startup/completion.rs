@@ -72,6 +72,16 @@ impl Startup<'_> {
         searches.then(|| Search::new(self.context.clone(), self.config, Some(request)))
     }
 
+    /// Whether the bootstrap is past the point at which it can be repeated. The data of a migration would be lost then,
+    /// so there a vote is enough.
+    pub(in crate::node) async fn is_initialized(&self, raft: &RaftNode) -> Result<bool, StartError> {
+        if raft.last_entry().is_some() {
+            return Ok(true);
+        }
+        self.context.local.raise_bootstrap_term(raft.term());
+        Ok(EtcdOrigin::read(&self.config.data_dir)?.is_some() && raft.is_initialized().await?)
+    }
+
     /// The coordinator's last step: the first membership. Repeated after a crash, with the same members.
     pub(in crate::node) async fn initialize(
         &self,
@@ -83,26 +93,38 @@ impl Startup<'_> {
         let first = local.first_members().unwrap_or_default();
         let coordinates = known.is_some() || first.keys().next() == Some(&identity.name);
         // A migrated cluster has its membership in the chosen copy.
-        if coordinates && EtcdOrigin::read(&self.config.data_dir)?.is_none() {
+        let is_migrated = EtcdOrigin::read(&self.config.data_dir)?.is_some();
+        if coordinates && !is_migrated {
             let members = match known {
                 Some(members) => Some(members),
                 None if local.awaits_bootstrap() => {
                     let _waiting = PeerWait::begin(self.context);
-                    Box::pin(Search::new(self.context.clone(), self.config, None).resume_bootstrap(&first)).await
+                    let search = Search::new(self.context.clone(), self.config, None);
+                    tokio::select! {
+                        biased;
+                        members = Box::pin(search.resume_bootstrap(&first)) => members,
+                        // Another coordinator has assigned this node's id while the list was being replaced.
+                        () = raft.wait_for_entry(|_| {}) => None,
+                    }
                 }
                 None => Box::pin(self.bootstrap(&first)).await?,
             };
-            raft.initialize(members.unwrap_or_default()).await?;
+            if let Some(members) = members {
+                Box::pin(raft.initialize_after(members, local.bootstrap_term())).await?;
+            }
             local.set_initialized(true);
             local.end_bootstrap();
             return Ok(());
         }
         let raft = raft.clone();
         // The task ends when Raft stops. A stopped Raft counts as initialized, which is the safe assumption.
-        self.context.tasks.spawn(Task::restarting("bootstrap", (raft, local), |(raft, local)| async move {
-            raft.wait_initialized().await;
+        self.context.tasks.spawn(Task::restarting("bootstrap", (raft, local), move |(raft, local)| async move {
+            match is_migrated {
+                true => raft.wait_initialized().await,
+                false => raft.wait_for_entry(|term| local.raise_bootstrap_term(term)).await,
+            }
             local.set_initialized(true);
-            if local.awaits_bootstrap() && raft.is_initialized().await.is_ok_and(|is_initialized| is_initialized) {
+            if local.awaits_bootstrap() && raft.last_entry().is_some() {
                 local.end_bootstrap();
             }
         }));

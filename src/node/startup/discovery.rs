@@ -8,7 +8,7 @@ use crate::clock;
 use crate::node::cluster::view::MemberReport;
 use crate::node::context::Context;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::lifecycle::bootstrap::{CALL_TIMEOUT, Request, Response, UNEXPECTED, ask_with_profile};
+use crate::node::lifecycle::bootstrap::{CALL_TIMEOUT, FirstMembers, Request, Response, UNEXPECTED, ask_with_profile};
 use crate::node::peer_call::{MessageType, Recipient};
 use crate::transport::Channel;
 use crate::types::limits::FIRST_IDS;
@@ -21,8 +21,8 @@ pub(super) enum Neighbour {
     Member(Recipient),
     /// A node that has an id in this cluster, and is starting or joining.
     Starting(ClusterId),
-    /// A node with this name that takes part in a bootstrap.
-    Bootstrapping(String),
+    /// A node that takes part in a bootstrap.
+    Bootstrapping { name: String, has_id: bool },
     /// A node that waits for an identity.
     Waiting,
     /// No usable response, for this reason.
@@ -62,9 +62,9 @@ async fn ask(context: &Context, address: &str) -> Neighbour {
             Neighbour::Member(Recipient { cluster: identity.cluster, to: identity.id })
         }
         Response::Identified { identity, .. } if identity.id.get() > FIRST_IDS => Neighbour::Starting(identity.cluster),
-        Response::Identified { member, .. } => Neighbour::Bootstrapping(member.name),
+        Response::Identified { member, .. } => Neighbour::Bootstrapping { name: member.name, has_id: true },
         Response::Pristine { first_members, .. } if first_members.is_empty() => Neighbour::Waiting,
-        Response::Pristine { member, .. } => Neighbour::Bootstrapping(member.name),
+        Response::Pristine { member, .. } => Neighbour::Bootstrapping { name: member.name, has_id: false },
         Response::Refused(why) => profile.cluster.map_or(Neighbour::Silent(why), Neighbour::Starting),
         Response::EtcdOrigin(_) => Neighbour::Silent(UNEXPECTED.to_owned()),
     }
@@ -85,6 +85,26 @@ pub(super) fn clusters(neighbours: &Neighbourhood) -> BTreeMap<ClusterId, Vec<St
 pub(super) fn describe(clusters: &BTreeMap<ClusterId, Vec<String>>) -> String {
     let each = clusters.iter().map(|(cluster, addresses)| format!("cluster {cluster} at {}", addresses.join(", ")));
     each.collect::<Vec<_>>().join(" and ")
+}
+
+/// A node that takes part in a bootstrap of other `members`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct OtherBootstrap<'a> {
+    pub(super) name: &'a str,
+    pub(super) address: &'a str,
+    /// Whether it goes first: the bootstrap that has assigned an id does, or else the one with the first name.
+    pub(super) has_precedence: bool,
+}
+
+pub(super) fn other_bootstrap<'a>(neighbours: &'a Neighbourhood, members: &FirstMembers) -> Option<OtherBootstrap<'a>> {
+    let ranked = neighbours.iter().filter_map(|(address, neighbour)| match neighbour {
+        Neighbour::Bootstrapping { name, has_id } => Some(((!has_id, name), address)),
+        _ => None,
+    });
+    let (own, others): (Vec<_>, Vec<_>) = ranked.partition(|((_, name), _)| members.contains_key(*name));
+    let own_rank = own.into_iter().map(|(rank, _)| rank).chain(members.keys().map(|name| (true, name))).min();
+    let (rank, address) = others.into_iter().min()?;
+    Some(OtherBootstrap { name: rank.1, address, has_precedence: Some(rank) < own_rank })
 }
 
 /// Whether a member of any cluster is running.
@@ -129,6 +149,23 @@ mod tests {
     use crate::transport::memory::Network;
     use crate::types::Member;
 
+    #[test]
+    fn of_two_bootstraps_the_one_with_an_id_or_else_with_the_first_name_has_precedence() {
+        let members = FirstMembers::from([("n2".into(), "h:2".into()), ("n4".into(), "h:4".into())]);
+        for (nodes, expected) in [
+            (&[("n4", true)][..], None),
+            (&[("n1", false), ("n3", false)], Some(true)),
+            (&[("n3", false)], Some(false)),
+            (&[("n3", true)], Some(true)),
+            (&[("n1", false), ("n4", true)], Some(false)),
+        ] {
+            let node =
+                |&(name, has_id): &(&str, bool)| (name.into(), Neighbour::Bootstrapping { name: name.into(), has_id });
+            let neighbours = nodes.iter().map(node).collect();
+            assert_eq!(other_bootstrap(&neighbours, &members).map(|other| other.has_precedence), expected, "{nodes:?}");
+        }
+    }
+
     #[tokio::test]
     async fn a_node_knows_its_peers_its_last_members_and_only_the_callers_with_a_certificate() {
         let dir = crate::test_support::files::store_dir().unwrap();
@@ -148,7 +185,8 @@ mod tests {
         let options = NodeOptions { search, ..NodeOptions::default() };
         let node = Node::open_with(options, &config, Arc::new(Network::new().endpoint("own:1"))).unwrap();
         let probe = |address: &str| {
-            let caller = Introduction { peer_addr: address.to_owned(), cluster, lineage: Default::default() };
+            let caller =
+                Introduction { peer_addr: address.to_owned(), cluster, lineage: Default::default(), claim: None };
             MessageType::Bootstrap.encode(&(Request::Probe, caller))
         };
         let handler = node.peer_handler();

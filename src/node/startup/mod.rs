@@ -4,6 +4,7 @@
 //! takes that step, adds the result to the survey, and plans again. `open` makes the first plan, also for
 //! `quorate config check`.
 
+mod archive_check;
 mod completion;
 mod discovery;
 mod execute;
@@ -20,6 +21,7 @@ pub(super) mod survey;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use tokio::runtime::Handle;
 
 use super::context::Context;
@@ -43,7 +45,15 @@ impl Startup<'_> {
     /// Bootstraps with the members of `--initial-cluster`. Only the coordinator gets the first membership.
     async fn bootstrap(&self, first: &FirstMembers) -> Result<Option<FirstMembership>, BootstrapError> {
         let _waiting = PeerWait::begin(self.context);
-        let outcome = bootstrap::run_bootstrap(&self.context.local, &self.context.transport, first).await?;
+        let local = &self.context.local;
+        let checking = archive_check::clear_obstacle(&self.config.archive, local).then(|()| std::future::pending());
+        let outcome = tokio::select! {
+            biased;
+            never = Box::pin(checking) => never,
+            outcome = Box::pin(bootstrap::run_bootstrap(local, &self.context.transport, first)) => outcome,
+        };
+        local.set_bootstrap_obstacle(None);
+        let outcome = outcome?;
         tracing::info!(cluster = outcome.identity.cluster.get(), id = outcome.identity.id.get(), "identity assigned");
         Ok(outcome.members)
     }

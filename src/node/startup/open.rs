@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::lockout;
 use super::plan::{Data, Refusal, Settings, Source, Step, plan};
 use super::search_state::SearchSettings;
 use super::survey::Survey;
+use super::{archive_check, lockout};
 use crate::encryption::MasterKeys;
 use crate::node::access::AccessPolicy;
 use crate::node::cluster::profile::ComparedSettings;
@@ -68,6 +68,12 @@ pub(in crate::node) fn open_directory(
     } else if survey.data == Data::Lost {
         // Otherwise a probe could mistake the node for a new initial member.
         local.begin_rejoin(survey.last_members.as_ref().map(|last| last.cluster));
+    }
+    let has_targets = !config.archive.places.is_empty();
+    if step == Step::Bootstrap && has_targets && !options.search.ignores_archive {
+        local.set_bootstrap_obstacle(Some(archive_check::UNCHECKED.to_owned()));
+    } else if step == Step::Resume && options.search.ignores_archive {
+        tracing::warn!("remove --ignore-archive, or this node bootstraps an empty cluster if it loses its data");
     }
     let bootstraps_alone = step == Step::Bootstrap && settings.source == Source::OnlyInitialMember;
     Ok((local, PendingStart { survey: Mutex::new(survey), bootstraps_alone }))

@@ -5,22 +5,16 @@
 //! and stores the list of members. `search` then bootstraps with that list, also after a restart.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::discovery::{self, Neighbour, Neighbourhood};
-use crate::backup::marker::{self, MarkerError};
-use crate::backup::settings::TargetSettings;
-use crate::backup::target::StoreProvider;
+use super::archive_check;
+use super::discovery::{self, Neighbour, Neighbourhood, OtherBootstrap};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::archiving::ArchiveConfig;
 use crate::node::context::Context;
 use crate::node::lifecycle::bootstrap::FirstMembers;
 use crate::node::membership::MemberError;
-use crate::types::{ClusterId, Member};
-
-/// The longest wait for the archives.
-const ARCHIVE_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+use crate::types::Member;
 
 /// The operator's request.
 #[derive(Debug)]
@@ -28,6 +22,8 @@ pub(crate) struct NewBootstrap {
     pub(crate) members: FirstMembers,
     /// Whether to bootstrap although an archive holds a cluster, or can't be read.
     pub(crate) ignores_archive: bool,
+    /// Whether to bootstrap although no majority of the known addresses responds.
+    pub(crate) ignores_silent_peers: bool,
 }
 
 /// Whether a node waits for the operator's request, or carries it out.
@@ -67,7 +63,7 @@ impl OperatorBootstrap {
 
     /// Returns once the request is on disk. Repeating it changes nothing.
     pub(in crate::node) async fn request(&self, request: NewBootstrap, deadline: Instant) -> Result<(), MemberError> {
-        let NewBootstrap { members, ignores_archive } = request;
+        let NewBootstrap { members, ignores_archive, ignores_silent_peers } = request;
         let local = self.context.local.clone();
         let me = &self.context.member;
         if !local.awaits_bootstrap() {
@@ -85,6 +81,9 @@ impl OperatorBootstrap {
         let addresses = discovery::with_callers(&self.context, &given);
         let neighbours = discovery::ask_all(&self.context, addresses).await;
         check_neighbours(&me.name, &neighbours, &members)?;
+        if !ignores_silent_peers {
+            check_majority_responds(&me.name, &neighbours)?;
+        }
         if !ignores_archive {
             self.check_archives(deadline).await?;
         }
@@ -96,25 +95,13 @@ impl OperatorBootstrap {
     async fn check_archives(&self, deadline: Instant) -> Result<(), MemberError> {
         // The refusal must reach the client before its own deadline.
         let now = clock::now();
-        let until = now + ARCHIVE_TIMEOUT_MAX.min(deadline.saturating_duration_since(now) * 3 / 4);
-        for target in &self.archive.places {
-            let listing = Box::pin(archived_clusters(self.archive.stores.clone(), target.clone()));
-            let listed = tokio::time::timeout_at(until, listing).await;
-            let problem = match listed.unwrap_or_else(|_| Err("its store did not respond in time".to_owned())) {
-                Ok(clusters) if clusters.is_empty() => continue,
-                Ok(clusters) => {
-                    let ids: Vec<String> = clusters.iter().map(ToString::to_string).collect();
-                    format!("already holds the archive of cluster {}", ids.join(" and of cluster "))
-                }
-                Err(why) => format!("can't be read, so it may hold the archive of a cluster: {why}"),
-            };
-            return Err(MemberError::Conflict(format!(
-                "the backup target '{}' of {} {problem}; nothing was changed. If a cluster has lost its data, run \
-                 'quorate node recover' on one node. To bootstrap a new, empty cluster anyway, add --ignore-archive",
-                target.name, self.context.member.name
-            )));
-        }
-        Ok(())
+        let until = now + archive_check::TIMEOUT_MAX.min(deadline.saturating_duration_since(now) * 3 / 4);
+        archive_check::check(&self.archive, &self.context.member.name, until).await.map_err(|found| {
+            MemberError::Conflict(format!(
+                "{found}; nothing was changed. If a cluster has lost its data, run 'quorate node recover' on one node. \
+                 To bootstrap a new, empty cluster anyway, add --ignore-archive"
+            ))
+        })
     }
 }
 
@@ -136,48 +123,61 @@ fn check_neighbours(me: &str, neighbours: &Neighbourhood, members: &FirstMembers
     if !clusters.is_empty() {
         return Err(MemberError::NotReady(format!("a node of {} is starting", discovery::describe(&clusters))));
     }
-    for (address, neighbour) in neighbours {
-        if let Neighbour::Bootstrapping(name) = neighbour
-            && !members.contains_key(name)
-        {
-            return Err(conflict(&format!(
-                "{name} at {address} takes part in another bootstrap; add it to the endpoints, or stop it"
-            )));
-        }
-    }
-    Ok(())
+    discovery::other_bootstrap(neighbours, members).map_or(Ok(()), |OtherBootstrap { name, address, .. }| {
+        Err(conflict(&format!(
+            "{name} at {address} takes part in another bootstrap; add it to the endpoints, or stop it"
+        )))
+    })
 }
 
-async fn archived_clusters(stores: StoreProvider, mut target: TargetSettings) -> Result<Vec<ClusterId>, String> {
-    // A credentials file or a directory may be on a slow disk.
-    let opening = host::blocking(move || {
-        target.credentials.refresh(&mut target.options)?;
-        stores.open_existing(&target.url, &target.options).map_err(|error| error.to_string())
+/// Nodes that can't reach each other would each bootstrap a cluster. They may only be starting, so the client retries.
+fn check_majority_responds(me: &str, neighbours: &Neighbourhood) -> Result<(), MemberError> {
+    let silent = neighbours.values().filter_map(|neighbour| match neighbour {
+        Neighbour::Silent(why) => Some(why.as_str()),
+        _ => None,
     });
-    let repository = opening.await.map_err(|error| error.to_string())??;
-    match marker::clusters(&repository).await {
-        Err(MarkerError::Empty { .. }) => Ok(Vec::new()),
-        listed => listed.map_err(|error| error.to_string()),
+    let silent: Vec<&str> = silent.collect();
+    if silent.len() * 2 <= neighbours.len() {
+        return Ok(());
     }
+    Err(MemberError::NotReady(format!(
+        "{me} reaches no majority of its peers, which may run a cluster or bootstrap one: {}. To bootstrap without them, \
+         add --ignore-silent-peers",
+        silent.join("; ")
+    )))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::node::peer_call::Recipient;
-    use crate::types::NodeId;
+    use crate::types::{ClusterId, NodeId};
+
+    fn bootstrapping(name: &str) -> Neighbour {
+        Neighbour::Bootstrapping { name: name.into(), has_id: false }
+    }
+
+    #[test]
+    fn a_node_and_its_responding_peers_must_be_a_majority() {
+        for (responding, silent, is_enough) in [(0, 0, true), (0, 1, false), (1, 1, true), (1, 2, false), (2, 1, true)]
+        {
+            let all = [vec![Neighbour::Waiting; responding], vec![Neighbour::Silent("gone".into()); silent]].concat();
+            let neighbours = (1..).map(|port: u16| format!("h:{port}")).zip(all).collect();
+            assert_eq!(check_majority_responds("n1", &neighbours).is_ok(), is_enough, "{responding} and {silent}");
+        }
+    }
 
     #[test]
     fn only_a_cluster_or_the_bootstrap_of_other_nodes_prevents_a_bootstrap() {
         let members = FirstMembers::from([("n1".into(), "h:1".into()), ("n2".into(), "h:2".into())]);
         let check = |neighbour| check_neighbours("n1", &Neighbourhood::from([("h:9".into(), neighbour)]), &members);
-        for harmless in [Neighbour::Waiting, Neighbour::Silent("gone".into()), Neighbour::Bootstrapping("n2".into())] {
+        for harmless in [Neighbour::Waiting, Neighbour::Silent("gone".into()), bootstrapping("n2")] {
             assert_eq!(check(harmless), Ok(()));
         }
         let cluster = ClusterId::new(7);
         let found = check(Neighbour::Member(Recipient { cluster, to: NodeId::new(1) }));
         assert!(matches!(found, Err(MemberError::Conflict(why)) if why.contains("cluster 7 at h:9")));
         assert!(matches!(check(Neighbour::Starting(cluster)), Err(MemberError::NotReady(_))));
-        assert!(matches!(check(Neighbour::Bootstrapping("n3".into())), Err(MemberError::Conflict(_))));
+        assert!(matches!(check(bootstrapping("n3")), Err(MemberError::Conflict(_))));
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::FirstMembership;
-use super::discovery::{self, Neighbour, Neighbourhood};
+use super::discovery::{self, Neighbour, Neighbourhood, OtherBootstrap};
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
 use crate::node::datadir::last_members::LastMembers;
@@ -147,6 +147,15 @@ impl Search {
         if !starting.is_empty() {
             return Err(waiting_to_bootstrap(&format!("{}, which is starting", discovery::describe(&starting))));
         }
+        // This round began after the request was stored. So of two bootstraps, at least one finds the other.
+        if let Some(OtherBootstrap { name, address, has_precedence }) = discovery::other_bootstrap(neighbours, members)
+        {
+            if has_precedence {
+                tracing::warn!(other = name, address, "withdrawing the bootstrap in favour of another one");
+                self.context.local.withdraw_bootstrap(members);
+            }
+            return Err(waiting_to_bootstrap(&format!("{name} at {address} to give up another bootstrap")));
+        }
         match members.keys().next().filter(|coordinator| **coordinator != self.context.member.name) {
             Some(coordinator) => Err(waiting_to_bootstrap(&format!("{coordinator} to assign member ids"))),
             None => self.coordinate(members).await,
@@ -258,7 +267,8 @@ mod tests {
     #[test]
     fn a_node_joins_the_only_cluster_or_the_wanted_one_through_its_running_members() {
         let starting = Neighbour::Starting(ClusterId::new(7));
-        let others = [Neighbour::Waiting, Neighbour::Bootstrapping("n3".into()), starting, member(7)];
+        let others =
+            [Neighbour::Waiting, Neighbour::Bootstrapping { name: "n3".into(), has_id: false }, starting, member(7)];
         assert_eq!(chosen(&others, None), Ok((7, vec!["h:4".to_owned()])));
         assert_eq!(chosen(&[member(7), member(8)], Some(8)), Ok((8, vec!["h:2".to_owned()])));
     }

@@ -18,6 +18,8 @@ pub(crate) struct SearchSettings {
     pub(crate) is_learner: bool,
     /// The member that such a node replaces, if that member exists.
     pub(crate) replaces: Option<String>,
+    /// Whether a node with `initial_cluster` bootstraps although an archive holds a cluster, or can't be read.
+    pub(crate) ignores_archive: bool,
 }
 
 /// The part of the search that other parts of the node can reach.

@@ -75,6 +75,8 @@ pub(crate) struct RecoveredState {
     pub(crate) membership: Bytes,
     pub(crate) placeholders: Placeholders,
     pub(crate) record: RecoveryRecord,
+    /// Whether the new cluster tells the old members not to resume.
+    pub(crate) replaces_parent: bool,
     draft: Draft,
 }
 
@@ -86,6 +88,7 @@ impl RecoveredState {
             last_command_at: None,
             placeholders: Placeholders::default(),
             record: RecoveryRecord::default(),
+            replaces_parent: false,
             draft,
         }
     }

@@ -10,7 +10,7 @@ use crate::raft::types::Entry;
 use crate::state::TargetChange;
 use crate::state::command::Operation;
 use crate::state::snapshot::SnapshotReader;
-use crate::types::LogPosition;
+use crate::types::{LogIndex, LogPosition};
 
 /// The log ids and backup targets of surveyed data.
 #[derive(Debug, Default)]
@@ -19,6 +19,8 @@ pub(crate) struct LogOutline {
     snapshot: Option<LogPosition>,
     /// The last entry of each leader after the snapshot, in order.
     leader_ends: Vec<LogPosition>,
+    /// The last entry after the snapshot that has commands.
+    pub(crate) last_command: Option<LogIndex>,
     /// The names and declarations of the backup targets that may be in use, oldest first.
     pub(crate) declarations: Vec<(String, Bytes)>,
 }
@@ -45,6 +47,7 @@ impl LogOutline {
         self.leader_ends.pop_if(|end| has_same_leader(*end, position));
         self.leader_ends.push(position);
         let EntryPayload::Normal(batch) = &entry.payload else { return Ok(()) };
+        self.last_command = Some(position.index);
         for command in batch.commands().map_err(|error| unreadable(entry.log_id.index, &error))? {
             let Operation::Target(change) = command.operation else { continue };
             // After an uncommitted change, the cluster may have gone on with either declaration.
@@ -70,6 +73,15 @@ impl LogOutline {
         let end = self.leader_ends.get(self.leader_ends.partition_point(|end| end.index < committed.index));
         end.is_some_and(|end| has_same_leader(*end, committed))
     }
+
+    /// The last entry that another log of this cluster, which ends at `end`, has too. `None` if it is not known, because
+    /// it lies before the end of the snapshot.
+    pub(crate) fn last_shared(&self, end: LogPosition) -> Option<LogIndex> {
+        // The entries of a later leader are new, even at an index that the other log has.
+        let is_not_later = |own: &&LogPosition| (own.term, own.leader) <= (end.term, end.leader);
+        let last = self.snapshot.iter().chain(&self.leader_ends).take_while(is_not_later).last()?;
+        Some(last.index.min(end.index)).filter(|shared| self.snapshot.is_none_or(|snapshot| snapshot.index <= *shared))
+    }
 }
 
 fn has_same_leader(one: LogPosition, other: LogPosition) -> bool {
@@ -79,16 +91,32 @@ fn has_same_leader(one: LogPosition, other: LogPosition) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{LogIndex, NodeId, Term};
+    use crate::types::{NodeId, Term};
 
     fn at(term: u64, leader: u64, index: u64) -> LogPosition {
         LogPosition { term: Term::new(term), leader: NodeId::new(leader), index: LogIndex::new(index) }
     }
 
     #[test]
+    fn a_log_shares_no_entry_after_the_end_of_another_or_from_a_later_leader() {
+        let leader_ends = vec![at(2, 1, 15), at(4, 3, 20)];
+        let outline = LogOutline { snapshot: Some(at(2, 1, 10)), leader_ends, ..LogOutline::default() };
+        for (end, shared) in [
+            (at(4, 3, 25), Some(20)),
+            (at(4, 3, 18), Some(18)),
+            (at(2, 1, 17), Some(15)),
+            (at(2, 1, 10), Some(10)),
+            (at(2, 1, 9), None),
+            (at(1, 1, 12), None),
+        ] {
+            assert_eq!(outline.last_shared(end), shared.map(LogIndex::new), "{end}");
+        }
+    }
+
+    #[test]
     fn an_entry_is_contained_only_if_its_whole_log_id_matches() {
         let leader_ends = vec![at(2, 1, 15), at(4, 3, 20)];
-        let outline = LogOutline { snapshot: Some(at(2, 1, 10)), leader_ends, declarations: Vec::new() };
+        let outline = LogOutline { snapshot: Some(at(2, 1, 10)), leader_ends, ..LogOutline::default() };
         for contained in [at(1, 2, 3), at(2, 1, 10), at(2, 1, 15), at(4, 3, 16), at(4, 3, 20)] {
             assert!(outline.contains(contained), "{contained}");
         }

@@ -7,3 +7,4 @@ pub(super) mod plan;
 pub(super) mod procedure;
 pub(super) mod rejoin;
 pub(super) mod site;
+pub(super) mod unrecovered;

@@ -205,8 +205,8 @@ pub(in crate::recovery) mod tests {
             peer_addr: name.into(),
             cluster: Some(id(cluster)),
             parent: (cluster > 1).then(|| id(cluster - 1)),
-            former_voters: 0,
             state: Some(state),
+            ..NodeDescription::default()
         }
     }
 

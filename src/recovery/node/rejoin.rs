@@ -1,12 +1,13 @@
 //! `quorate node rejoin`: makes this node a member of the cluster that a recovery has created on another node.
 //!
-//! The command only chooses the cluster, and leaves a request in the data directory. The node moves its old data aside
-//! when that cluster has admitted it.
+//! The command chooses the cluster, saves the writes that it lacks, and leaves a request in the data directory. The node
+//! moves its old data aside when that cluster has admitted it.
 
 use super::check::{self, Check};
 use super::nodes::{self, Nodes};
 use super::site::Site;
-use crate::node::{self, NodeDescription, StoredMember};
+use super::unrecovered::{self, Unrecovered};
+use crate::node::{self, NodeDescription, RecoveredPart, Relation, StoredMember, Successor};
 use crate::recovery::error::Error;
 use crate::types::{ClusterId, Revision};
 
@@ -18,6 +19,8 @@ pub(crate) struct Rejoined {
     pub(crate) was_member: bool,
     /// Whether the node had the data of another cluster.
     pub(crate) had_data: bool,
+    /// What the old data has and the cluster lacks, or why that is unknown. `None` if this run has not read old data.
+    pub(crate) unrecovered: Option<Result<Unrecovered, String>>,
     /// `None` if the operator must start the node.
     pub(crate) check: Option<Check>,
 }
@@ -31,21 +34,39 @@ pub(crate) async fn rejoin(site: &Site<'_>, via: Option<&str>) -> Result<Rejoine
     }
     site.unlock()?;
     let stored = site.stored_member()?;
-    let nodes = Nodes::ask(site, stored.as_ref(), via).await;
-    let cluster = choose(&nodes, stored.as_ref(), via)?;
+    let successor = stored.as_ref().and_then(|stored| Successor::read(&site.data_dir, stored.cluster));
+    // A first member that has bootstrapped again knows its real cluster only from that one's call.
+    let original = successor.filter(|successor| successor.relation == Relation::Original);
+    let nodes = Nodes::ask(site, stored.as_ref(), via.or(original.as_ref().map(|original| &*original.address))).await;
+    let cluster = match original.filter(|original| nodes.of(original.cluster).any(nodes::serves)) {
+        Some(original) => original.cluster,
+        None => choose(&nodes, stored.as_ref(), via)?,
+    };
+    let mut unrecovered = None;
     let was_member = stored.as_ref().is_some_and(|stored| stored.cluster == cluster);
     // A member that does not serve may be corrupt, or may have been removed. The node finds that out when it starts.
     let is_done = was_member && nodes.own().is_some_and(nodes::serves);
     if !is_done && node::requested_join(&site.data_dir) != Some(cluster) {
         let addresses: Vec<String> = nodes.of(cluster).map(|node| node.peer_addr.clone()).collect();
         site.stop()?;
+        if let Some(stored) = stored.as_ref().filter(|_| !was_member) {
+            // Corrupt data must not keep the node out. It is kept in any case.
+            let recovered = recovered_part(&nodes, cluster, stored.cluster);
+            unrecovered = Some(Box::pin(unrecovered::save(&site.data_dir, stored.cluster, recovered)).await);
+        }
         node::request_join(&site.data_dir, cluster, &addresses)?;
     }
     let check = match site.enable()? {
         true => Some(Box::pin(check::run(site, cluster, stored.as_ref(), false)).await?),
         false => None,
     };
-    Ok(Rejoined { cluster, was_member, had_data: stored.is_some() && !was_member, check })
+    Ok(Rejoined { cluster, was_member, had_data: stored.is_some() && !was_member, unrecovered, check })
+}
+
+/// The part of the history of `old` that `cluster` has.
+fn recovered_part(nodes: &Nodes, cluster: ClusterId, old: ClusterId) -> RecoveredPart {
+    let parts = nodes.of(cluster).filter(|node| node.parent == Some(old)).map(|node| node.recovered);
+    parts.max_by_key(|part| (part.end, part.revision)).unwrap_or_default()
 }
 
 /// The cluster that this node should belong to, which may be its own. It is never an older one.

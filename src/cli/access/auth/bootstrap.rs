@@ -20,6 +20,17 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The longest wait for the status of one node.
 const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
+// The options that override a refusal to bootstrap.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct Overrides {
+    /// Bootstrap a new, empty cluster even if a backup target of the nodes holds an archive, or can't be read
+    #[arg(long, requires = "setup_secret_file")]
+    ignore_archive: bool,
+    /// Bootstrap even if the nodes reach no majority of their peers
+    #[arg(long, requires = "setup_secret_file")]
+    ignore_silent_peers: bool,
+}
+
 /// The clients of one endpoint.
 struct Endpoint {
     /// With the token of the context.
@@ -54,7 +65,8 @@ async fn statuses(endpoints: &[Endpoint]) -> Result<Vec<EndpointStatus>, NotWait
 }
 
 /// Returns as soon as one endpoint does not wait for a bootstrap. `setup` is `connection` with the setup secret.
-pub(super) async fn run(connection: &Connection, setup: &Connection, ignore_archive: bool) -> Result<(), Failure> {
+pub(super) async fn run(connection: &Connection, setup: &Connection, overrides: Overrides) -> Result<(), Failure> {
+    let Overrides { ignore_archive, ignore_silent_peers } = overrides;
     let deadline = clock::now() + connection.timeout;
     let quick = Connection { timeout: connection.timeout.min(STATUS_TIMEOUT_MAX), ..connection.clone() };
     let mut endpoints = Vec::new();
@@ -67,7 +79,7 @@ pub(super) async fn run(connection: &Connection, setup: &Connection, ignore_arch
         let silent: Vec<String> = all.iter().filter_map(|status| status.as_ref().err().cloned()).collect();
         let waiting_for = if silent.is_empty() {
             let nodes: Vec<BootstrapReply> = all.into_iter().flatten().collect();
-            let request = BootstrapRequest { members: initial_members(&nodes)?, ignore_archive };
+            let request = BootstrapRequest { members: initial_members(&nodes)?, ignore_archive, ignore_silent_peers };
             match Box::pin(send_to_all(&endpoints, &nodes, &request)).await {
                 Ok(reason) => {
                     if !std::mem::replace(&mut is_announced, true) {

@@ -21,7 +21,7 @@ pub(super) async fn enable(
     global: &Global,
     user: &UserName,
     secret: &Path,
-    ignore_archive: bool,
+    overrides: bootstrap::Overrides,
 ) -> Result<(), Failure> {
     secret_file::require("--setup-secret-file", Some(secret))?;
     let token = global.access()?.token.and_then(|text| NewToken::given(user.as_str(), text, String::new()));
@@ -34,7 +34,7 @@ pub(super) async fn enable(
     let client = global.client()?;
     let connection = global.connection()?;
     let setup = Connection { token: None, token_file: Some(secret.to_owned()), ..connection.clone() };
-    Box::pin(bootstrap::run(connection, &setup, ignore_archive)).await?;
+    Box::pin(bootstrap::run(connection, &setup, overrides)).await?;
     let status = client.auth().await?.value;
     let user = if status.enabled {
         status.user.ok_or_else(|| Failure::refused("authentication is already enabled, with another token"))?

@@ -4,6 +4,7 @@ mod config;
 mod recover;
 mod rejoin;
 mod report;
+mod resume;
 
 use std::process::ExitCode;
 
@@ -22,6 +23,7 @@ use crate::cli::support::environment::Variables;
 pub(in crate::cli) enum NodeCommand {
     Recover(Box<recover::Recover>),
     Rejoin(rejoin::Rejoin),
+    Resume(resume::Resume),
 }
 
 impl NodeCommand {
@@ -29,6 +31,7 @@ impl NodeCommand {
         match self {
             Self::Recover(recover) => recover.run(global, variables),
             Self::Rejoin(rejoin) => rejoin.run(global, variables),
+            Self::Resume(resume) => resume.run(global),
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::node::peer_call::PeerRequest;
 use crate::raft::FormerMembers;
 use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
-use crate::types::{ClusterId, Member, NodeId};
+use crate::types::{ClusterId, Member, NodeId, Term};
 
 /// This node's identity, during and after bootstrap. Answers bootstrap messages for as long as the node runs.
 pub(in crate::node) struct LocalIdentity {
@@ -34,6 +34,10 @@ pub(in crate::node) struct LocalIdentity {
     accepts_bootstrap_requests: bool,
     /// The initial members that the operator has given, until the bootstrap is complete.
     requested_members: Mutex<Option<FirstMembers>>,
+    /// Why this node takes part in no bootstrap at present.
+    bootstrap_obstacle: Mutex<Option<String>>,
+    /// The highest term of the initial members, while none of them has an entry.
+    bootstrap_term: Mutex<Term>,
     settings: ComparedSettings,
     access: AccessPolicy,
     /// Why the cluster does not admit this node, and since when.
@@ -49,7 +53,7 @@ pub(in crate::node) struct LocalIdentity {
     /// Held while a new identity or the operator's initial members are stored.
     adopting: Mutex<()>,
     pub(super) identified: latest_value::Sender<bool>,
-    /// Whether Raft has ever had an entry or a vote; `None` until the log is open.
+    /// Whether Raft has ever had an entry; `None` until the log is open.
     initialized: latest_value::Sender<Option<bool>>,
 }
 
@@ -68,6 +72,8 @@ impl LocalIdentity {
             first_members,
             accepts_bootstrap_requests: false,
             requested_members: Mutex::default(),
+            bootstrap_obstacle: Mutex::default(),
+            bootstrap_term: Mutex::default(),
             settings: ComparedSettings::default(),
             access: AccessPolicy::default(),
             refusal: Mutex::default(),
@@ -114,6 +120,8 @@ impl LocalIdentity {
             lineage: self.directory.lineage(),
             settings: self.settings.clone(),
             former_members: former_members.applies().then_some(former_members),
+            bootstrap_term: self.bootstrap_term(),
+            resumption: None,
         }
     }
 
@@ -190,7 +198,7 @@ impl LocalIdentity {
         &self.directory
     }
 
-    /// Records whether this node's Raft has ever had an entry or a vote.
+    /// Records whether this node's Raft has ever had an entry.
     pub(in crate::node) fn set_initialized(&self, initialized: bool) {
         self.initialized.send_replace(Some(initialized));
     }
@@ -245,10 +253,13 @@ impl LocalIdentity {
         } else if is_rejoining && let Some(folder) = quarantine::quarantine_data(dir)? {
             tracing::warn!(folder = %folder.display(), "the previous data of this node was quarantined");
         }
-        let lineage = if self.first_members().is_some() && identity.id.get() <= FIRST_IDS {
-            Lineage { token: self.settings.token, phase: Phase::New, ..Lineage::default() }
-        } else {
-            Lineage::default()
+        let lineage = match self.first_members().filter(|_| identity.id.get() <= FIRST_IDS) {
+            Some(first) => {
+                // The operator's request shows that a cluster of one is intended.
+                let bootstrapped_at = (first.len() == 1 && self.first_members.is_some()).then(clock::wall);
+                Lineage { token: self.settings.token, phase: Phase::New, bootstrapped_at, ..Lineage::default() }
+            }
+            None => Lineage::default(),
         };
         self.directory.write_new_identity(&identity, level, lineage)?;
         if is_rejoining && let Err(error) = markers::remove_outdated(dir, Replacement::Rejoin) {
@@ -337,6 +348,7 @@ impl LocalIdentity {
                 None => Response::Refused("it is starting".into()),
             },
             None if self.is_rejoining() => Response::Pristine { member, first_members: FirstMembers::new() },
+            None if let Some(obstacle) = self.bootstrap_obstacle() => Response::Refused(obstacle),
             None => Response::Pristine { member, first_members: self.first_members().unwrap_or_default() },
         }
     }
@@ -351,6 +363,23 @@ impl LocalIdentity {
 
     pub(in crate::node) fn requested_members(&self) -> Option<FirstMembers> {
         self.requested_members.lock().clone()
+    }
+
+    pub(in crate::node) fn bootstrap_obstacle(&self) -> Option<String> {
+        self.bootstrap_obstacle.lock().clone()
+    }
+
+    pub(in crate::node) fn set_bootstrap_obstacle(&self, obstacle: Option<String>) {
+        *self.bootstrap_obstacle.lock() = obstacle;
+    }
+
+    pub(in crate::node) fn bootstrap_term(&self) -> Term {
+        *self.bootstrap_term.lock()
+    }
+
+    pub(in crate::node) fn raise_bootstrap_term(&self, term: Term) {
+        let mut highest = self.bootstrap_term.lock();
+        *highest = term.max(*highest);
     }
 
     /// Lets the operator bootstrap with this node, and continues a bootstrap that was requested before a restart.
@@ -389,6 +418,18 @@ impl LocalIdentity {
     /// Removes the operator's request, so that no later loss of data can lead to a bootstrap.
     pub(in crate::node) fn end_bootstrap(&self) {
         let _adopting = self.adopting.lock();
+        self.remove_request();
+    }
+
+    /// Gives up the request for these members in favour of another bootstrap, unless this node has its id already.
+    pub(in crate::node) fn withdraw_bootstrap(&self, members: &FirstMembers) {
+        let _adopting = self.adopting.lock();
+        if self.identity_cluster().is_none() && self.requested_members().as_ref() == Some(members) {
+            self.remove_request();
+        }
+    }
+
+    fn remove_request(&self) {
         *self.requested_members.lock() = None;
         if let Err(error) = requests::remove_bootstrap(self.directory.path()) {
             tracing::warn!(%error, "can't remove the request to bootstrap; the next start tries again");

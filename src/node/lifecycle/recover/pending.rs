@@ -113,7 +113,12 @@ impl<'a> PendingRecovery<'a> {
         raise: RevisionBump,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         let Self { directory, parent, term, log, founder, preparation, folder } = self;
-        let lineage = Lineage::restored(parent, state.machine.applied().position);
+        let applied = state.machine.applied();
+        let lineage = Lineage {
+            replaces_parent: state.replaces_parent,
+            parent_revision: Some(applied.revision),
+            ..Lineage::restored(parent, applied.position)
+        };
         let made = state.finish(term, &founder, raise, &folder.0, log).await?;
         let identity =
             Identity { cluster: founder.cluster, id: founder.id, name: founder.member.name.clone(), has_log: true };

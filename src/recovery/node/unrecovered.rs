@@ -1,0 +1,107 @@
+//! Saves the writes that an old member has and the new cluster lacks, before the member rejoins.
+//!
+//! The files are in the data directory, so they are encrypted if that is.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufWriter, Write as _};
+use std::path::{Path, PathBuf};
+
+use crate::encryption::DataFile;
+use crate::host::data_files::UNRECOVERED;
+use crate::migrate::formats::Format;
+use crate::migrate::formats::write::{WriteError, Writer};
+use crate::node::{RecoveredPart, RecoverySource, Survivor};
+use crate::raft::LogConfig;
+use crate::state::{Change, RangeRead, StateReader};
+use crate::types::{ClusterId, Key, KeyRange, LeaseId, Revision};
+
+/// The most records, and the most bytes, that are read at a time.
+const PAGE_RECORDS: usize = 1_000;
+const PAGE_BYTES: usize = 4 << 20;
+
+/// What only the old cluster has.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unrecovered {
+    /// The number of revisions, except those of which a compaction has left nothing.
+    pub(crate) writes: usize,
+    /// The file with the last value of each key that was written, for `import`, and the number of these keys.
+    pub(crate) saved: Option<(PathBuf, usize)>,
+    /// The file with the keys that were deleted, one in each line, and their number.
+    pub(crate) deleted: Option<(PathBuf, usize)>,
+    /// The keys that are left out, because they belong to the holder of a lease.
+    pub(crate) leased: usize,
+}
+
+/// Reads the stopped member of `cluster` in `dir`. The error says why its data can't be read or saved.
+pub(super) async fn save(dir: &Path, cluster: ClusterId, recovered: RecoveredPart) -> Result<Unrecovered, String> {
+    let source = Survivor::open(dir, LogConfig::default()).await.map_err(|error| error.to_string())?;
+    let RecoverySource::Survivor(survivor) = source else { return Err("a recovery is unfinished".to_owned()) };
+    let stem = dir.join(format!("{}{cluster}", UNRECOVERED.name));
+    let saved = survivor.read_unrecovered(recovered, |state, after| write_files(state, after, &stem)).await;
+    let saved = saved.map_err(|error| error.to_string())?.transpose();
+    saved.map(Option::unwrap_or_default).map_err(|error| format!("can't write {}.*: {error}", stem.display()))
+}
+
+fn write_files(state: &StateReader, after: Revision, stem: &Path) -> io::Result<Unrecovered> {
+    let (mut revisions, deleted) = read_history(state, after)?;
+    let mut result = Unrecovered::default();
+    let path = stem.with_extension("jsonl");
+    let mut writer = Writer::new(Format::Jsonl, BufWriter::new(DataFile::create(&path)?))?;
+    let view = state.view();
+    let mut read =
+        RangeRead { limit: PAGE_RECORDS, bytes_max: PAGE_BYTES, keys_only: false, ..RangeRead::keys(KeyRange::all()) };
+    loop {
+        let page = view.range(&read).map_err(io::Error::other)?;
+        for record in page.records.iter().filter(|record| record.meta.mod_revision > after) {
+            revisions.insert(record.meta.mod_revision);
+            if record.meta.lease != LeaseId::ZERO {
+                result.leased += 1;
+                continue;
+            }
+            writer.put(record.key.as_bytes(), &record.value).map_err(|error| match error {
+                WriteError::Failed(error) => error,
+                WriteError::Unsupported(error) => io::Error::other(error.to_string()),
+            })?;
+        }
+        let Some(last) = page.records.last().filter(|_| page.more) else { break };
+        read.range = KeyRange::new([last.key.as_bytes(), &b"\0"[..]].concat(), None).map_err(io::Error::other)?;
+    }
+    let count = writer.written();
+    result.saved = finish(writer.finish()?, path, count)?;
+
+    let path = stem.with_extension("deleted");
+    let mut out = BufWriter::new(DataFile::create(&path)?);
+    deleted.iter().try_for_each(|key| writeln!(out, "{}", key.as_bytes().escape_ascii()))?;
+    result.deleted = finish(out, path, deleted.len())?;
+    Ok(Unrecovered { writes: revisions.len(), ..result })
+}
+
+/// The revisions after `after`, and the keys whose last change among them is a deletion.
+fn read_history(state: &StateReader, mut after: Revision) -> io::Result<(BTreeSet<Revision>, BTreeSet<Key>)> {
+    let (mut revisions, mut deleted) = (BTreeSet::new(), BTreeSet::new());
+    after = after.max(state.applied().compacted);
+    while after < state.applied().revision {
+        let page = state.changes_after(after, PAGE_RECORDS, PAGE_BYTES).map_err(io::Error::other)?;
+        let (records, end) = page.map_err(io::Error::other)?;
+        for record in records {
+            revisions.insert(record.revision);
+            match record.change {
+                Change::Delete => deleted.insert(record.key),
+                Change::Put { .. } => deleted.remove(&record.key),
+            };
+        }
+        after = end;
+    }
+    Ok((revisions, deleted))
+}
+
+/// Makes a file durable, or removes it if it has no key.
+fn finish(out: BufWriter<DataFile>, path: PathBuf, keys: usize) -> io::Result<Option<(PathBuf, usize)>> {
+    let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    if keys == 0 {
+        return std::fs::remove_file(&path).map(|()| None);
+    }
+    file.flush()?;
+    file.sync_all()?;
+    Ok(Some((path, keys)))
+}

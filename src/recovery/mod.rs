@@ -49,6 +49,7 @@ pub(crate) use node::plan::{Plan, Source};
 pub(crate) use node::procedure::{Outcome, Request, recover};
 pub(crate) use node::rejoin::{Rejoined, rejoin};
 pub(crate) use node::site::{Service, Site};
+pub(crate) use node::unrecovered::Unrecovered;
 pub(crate) use observer::{Observer, ProgressCounter};
 pub(crate) use preflight::{Preflight, RespondingMember};
 pub(crate) use rules::{Choices, Purpose};

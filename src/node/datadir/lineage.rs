@@ -19,7 +19,7 @@ pub(in crate::node) struct Lineage {
     /// Whether the recovery was no rehearsal, and found no serving majority of the parent.
     #[serde(skip)]
     pub(in crate::node) replaces_parent: bool,
-    /// The parent's revision at `parent_end`.
+    /// The parent's revision at `parent_end`, if that entry is known to be committed.
     #[serde(skip)]
     pub(in crate::node) parent_revision: Option<Revision>,
     /// When this node bootstrapped the cluster as its only member.

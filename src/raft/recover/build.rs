@@ -76,7 +76,7 @@ pub(crate) struct RecoveredState {
     pub(crate) membership: Bytes,
     pub(crate) placeholders: Placeholders,
     pub(crate) record: RecoveryRecord,
-    /// Whether the new cluster tells the old members not to resume.
+    /// Whether the old members must not resume.
     pub(crate) replaces_parent: bool,
     draft: Draft,
 }

@@ -6,3 +6,4 @@ pub(super) mod plan;
 pub(super) mod procedure;
 pub(super) mod rejoin;
 pub(super) mod site;
+pub(super) mod unrecovered;

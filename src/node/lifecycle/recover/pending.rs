@@ -22,6 +22,8 @@ pub(crate) struct PendingRecovery<'a> {
     /// The cluster whose data is recovered, and its greatest known term.
     parent: ClusterId,
     term: Term,
+    /// Whether the data may end with commands that the parent has replaced by others since.
+    has_uncommitted: bool,
     log: LogConfig,
     founder: InitialMember,
     preparation: Preparation,
@@ -42,7 +44,7 @@ impl<'a> PendingRecovery<'a> {
     pub(crate) fn begin(survivor: &'a Survivor, options: &RecoverOptions) -> Result<Self, RecoverError> {
         let Survivor { directory, survey, log, .. } = survivor;
         let recovery = Self::of(directory, survey.cluster, survivor.founder(options)?)?;
-        Ok(Self { term: survey.term, log: log.clone(), ..recovery })
+        Ok(Self { term: survey.term, has_uncommitted: survey.doubtful.commands > 0, log: log.clone(), ..recovery })
     }
 
     /// Begins to replace whatever the directory holds by data from the archive of `parent`.
@@ -53,7 +55,16 @@ impl<'a> PendingRecovery<'a> {
     fn of(directory: &'a Directory, parent: ClusterId, founder: InitialMember) -> Result<Self, RecoverError> {
         let preparation = swap::begin(directory.path())?;
         let folder = TemporaryFolder(preparation.path());
-        Ok(Self { directory, parent, term: Term::default(), log: LogConfig::default(), founder, preparation, folder })
+        Ok(Self {
+            directory,
+            parent,
+            term: Term::default(),
+            has_uncommitted: false,
+            log: LogConfig::default(),
+            founder,
+            preparation,
+            folder,
+        })
     }
 
     /// The folder for downloads. They are encrypted if the directory is, and are not swapped in.
@@ -112,11 +123,11 @@ impl<'a> PendingRecovery<'a> {
         state: RecoveredState,
         raise: RevisionBump,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
-        let Self { directory, parent, term, log, founder, preparation, folder } = self;
+        let Self { directory, parent, term, has_uncommitted, log, founder, preparation, folder } = self;
         let applied = state.machine.applied();
         let lineage = Lineage {
             replaces_parent: state.replaces_parent,
-            parent_revision: Some(applied.revision),
+            parent_revision: Some(applied.revision).filter(|_| !has_uncommitted),
             ..Lineage::restored(parent, applied.position)
         };
         let made = state.finish(term, &founder, raise, &folder.0, log).await?;

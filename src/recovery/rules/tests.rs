@@ -37,7 +37,7 @@ impl Case {
     }
 
     #[track_caller]
-    fn is_refused(self, words: &str) -> Self {
+    fn refuses(self, words: &str) -> Self {
         let message = self.findings().check().unwrap_err().message;
         assert!(message.contains(words), "{message}");
         self
@@ -67,7 +67,7 @@ fn a_possible_quorum_is_refused_and_its_override_never_replaces_the_old_cluster(
         (Case::beside(&[idle("n2")]).with(|case| case.data.startable = Some("n1".into())), "together with n2"),
         (Case::beside(&[member("n2", 2, true)]), "n2 already runs the recovered cluster 2"),
     ] {
-        let case = case.is_refused(words).is_refused("give --ignore-members");
+        let case = case.refuses(words).refuses("give --ignore-members");
         case.with(|case| case.choices.ignores_members = true).runs(false);
     }
     Case::beside(&[]).runs(true);
@@ -80,7 +80,7 @@ fn only_a_recovered_cluster_on_another_node_prevents_a_recovery() {
     let of = |running, cluster, parent: Option<u64>| {
         Case::beside(&[running]).with(|case| (case.data.cluster, case.data.parent) = (id(cluster), parent.map(id)))
     };
-    of(member("n2", 3, false), 1, None).is_refused("already runs");
+    of(member("n2", 3, false), 1, None).refuses("already runs");
     // This node's own recovery, a source that was recovered long ago, and a member that never rejoined.
     of(member("n1", 2, false), 1, None).runs(true);
     of(member("n2", 2, false), 2, Some(1)).runs(true);
@@ -91,7 +91,7 @@ fn only_a_recovered_cluster_on_another_node_prevents_a_recovery() {
 fn a_running_member_with_later_entries_is_named_whatever_the_new_address() {
     for address in [Address::Vacant("n1".into()), Address::Foreign] {
         let case = Case::beside(&[member("n2", 1, false)]).with(|case| case.data.end = Some(entry(9)));
-        case.with(|case| case.address = address).is_refused("n2 has newer data");
+        case.with(|case| case.address = address).refuses("n2 has newer data");
     }
 }
 
@@ -101,11 +101,11 @@ fn a_copy_runs_beside_a_serving_cluster_but_neither_fences_nor_replaces_it() {
     for address in [Address::Foreign, Address::Taken] {
         let copy = || serving().with(|case| (case.address, case.witness) = (address.clone(), Some(witness.clone())));
         copy().runs(false);
-        copy().with(|case| case.choices.witness = WitnessChoice::Fence).is_refused("this is a copy");
-        copy().with(|case| case.choices.purpose = Purpose::Replacement).is_refused("has not lost its quorum");
+        copy().with(|case| case.choices.witness = WitnessChoice::Fence).refuses("this is a copy");
+        copy().with(|case| case.choices.purpose = Purpose::Replacement).refuses("has not lost its quorum");
     }
     let lost = || Case::beside(&[]).with(|case| case.witness = Some(witness.clone()));
-    lost().is_refused("add --fence-witness").with(|case| case.choices.witness = WitnessChoice::Keep).runs(true);
+    lost().refuses("add --fence-witness").with(|case| case.choices.witness = WitnessChoice::Keep).runs(true);
     lost().with(|case| case.choices.purpose = Purpose::Rehearsal).runs(false);
     Case::beside(&[]).with(|case| case.address = Address::Foreign).runs(false);
 }
@@ -120,16 +120,16 @@ fn a_clone_of_the_one_member_that_restarts_does_not_replace_a_cluster_of_two() {
 #[test]
 fn only_the_configured_node_returns_to_an_earlier_point_beside_a_serving_cluster() {
     let case = serving().with(|case| (case.data.is_earlier_point, case.data.end) = (true, None));
-    case.is_refused("has not lost its quorum").with(|case| case.choices.purpose = Purpose::Replacement).runs(false);
+    case.refuses("has not lost its quorum").with(|case| case.choices.purpose = Purpose::Replacement).runs(false);
 }
 
 #[test]
 fn an_unreadable_archive_or_a_successor_stops_only_what_would_lose_its_writes() {
     let missed = MissedArchive { name: "main".into(), failure: ReadFailure::from("it is empty".to_owned()) };
     let unmounted = || Case::beside(&[]).with(|case| case.data.missed.push(missed.clone()));
-    unmounted().is_refused("give --ignore-archive main").with(|case| case.data.is_earlier_point = true).runs(true);
+    unmounted().refuses("give --ignore-archive main").with(|case| case.data.is_earlier_point = true).runs(true);
     unmounted().with(|case| case.choices.purpose = Purpose::Rehearsal).runs(false);
 
     let replaced = Case::beside(&[]).with(|case| case.data.successor = Some(id(2)));
-    replaced.is_refused("give --cluster 1").with(|case| case.choices.cluster = Some("1".into())).runs(true);
+    replaced.refuses("give --cluster 1").with(|case| case.choices.cluster = Some("1".into())).runs(true);
 }

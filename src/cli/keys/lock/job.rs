@@ -72,7 +72,7 @@ pub(super) async fn run(
     if clock::now() >= deadlines.borrow().terminate_at {
         return Ok(Outcome::Stopped);
     }
-    let mut job = Job::spawn(command)?;
+    let mut job = Job::spawn(command, *deadlines.borrow())?;
     let mut exited_at = None;
     let mut armed_for = None;
     let mut is_stopped = false;
@@ -110,8 +110,9 @@ pub(super) async fn run(
 }
 
 impl Job {
-    fn spawn(mut command: Command) -> Result<Self, Failure> {
-        let watchdog = Watchdog::spawn(&mut command)
+    fn spawn(mut command: Command, lease: Deadlines) -> Result<Self, Failure> {
+        let grace = lease.grace_at(clock::now());
+        let mut watchdog = Watchdog::spawn(&mut command, grace)
             .inspect_err(|error| {
                 note(&format!("if this process is killed, the command keeps running: /bin/sh: {error}"));
             })
@@ -123,6 +124,7 @@ impl Job {
         }
         let program = command.get_program().to_string_lossy().into_owned();
         let command = command.spawn().map_err(|error| Failure::usage(format!("can't run '{program}': {error}")))?;
+        watchdog.iter_mut().for_each(|watchdog| watchdog.update(grace, Some(Pid::from_child(&command))));
         Ok(Self {
             command,
             exit_code: None,
@@ -143,11 +145,9 @@ impl Job {
         self.timer = WakeUpTimer::spawn([first - now, lease.kill_at.saturating_duration_since(first)]);
     }
 
-    /// Whenever this process dies, the watchdog's SIGKILL must not be later than the lease's own deadline.
     fn update_watchdog(&mut self, lease: Deadlines, now: Instant) {
-        let grace = if now < lease.terminate_at { lease.kill_at - lease.terminate_at } else { Duration::ZERO };
         let command = self.running_command();
-        self.watchdog.iter_mut().for_each(|watchdog| watchdog.update(grace, command));
+        self.watchdog.iter_mut().for_each(|watchdog| watchdog.update(lease.grace_at(now), command));
     }
 
     fn has_exited(&mut self) -> Result<bool, Failure> {

@@ -33,6 +33,11 @@ impl Deadlines {
         Self { terminate_at: sent_at + ttl - ttl / TERMINATE_DIVISOR, kill_at: sent_at + ttl - ttl / KILL_DIVISOR }
     }
 
+    /// A time between SIGTERM and SIGKILL that ends before `kill_at`, if it starts at any moment up to `terminate_at`.
+    pub(super) fn grace_at(self, now: Instant) -> Duration {
+        if now < self.terminate_at { self.kill_at - self.terminate_at } else { Duration::ZERO }
+    }
+
     pub(super) fn min(self, other: Self) -> Self {
         Self { terminate_at: self.terminate_at.min(other.terminate_at), kill_at: self.kill_at.min(other.kill_at) }
     }

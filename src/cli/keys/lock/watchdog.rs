@@ -38,12 +38,15 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     /// Starts the watchdog for a command that has not started yet, so that the command never runs without one.
-    pub(super) fn spawn(command: &mut Command) -> std::io::Result<Self> {
+    pub(super) fn spawn(command: &mut Command, grace: Duration) -> std::io::Result<Self> {
         let job = format!("{:016x}", host::random());
         command.env(JOB_VARIABLE, &job);
         let mut shell = shell(WATCHDOG_SCRIPT);
         shell.arg(job).env("program", std::env::current_exe().unwrap_or_default());
-        Ok(Self { shell: shell.stdin(Stdio::piped()).process_group(0).spawn()?, last_line: String::new() })
+        let mut watchdog =
+            Self { shell: shell.stdin(Stdio::piped()).process_group(0).spawn()?, last_line: String::new() };
+        watchdog.update(grace, None);
+        Ok(watchdog)
     }
 
     /// Sends the time between SIGTERM and SIGKILL, and the command's pid while no other process can have it.

@@ -143,9 +143,14 @@ impl Findings<'_> {
         self.serves() || self.quorum_finding().is_some()
     }
 
-    /// Whether the new member takes the place of an old one, as opposed to being a clone of one that restarts.
+    /// Whether the new cluster takes the place of the old one, as opposed to being a clone of a member that restarts.
     pub(super) fn takes_place(&self) -> bool {
-        let Address::Vacant(name) = self.address else { return false };
+        let name = match self.address {
+            Address::Vacant(name) => name,
+            // The old members hear of it through a survivor that joins it.
+            Address::Foreign => return !self.is_copy(),
+            Address::Taken => return false,
+        };
         let voters = self.data.members.iter().filter(|(_, member, votes)| *votes && !member.is_witness());
         let others: Vec<&str> = voters.map(|(_, member, _)| &*member.name).filter(|other| other != name).collect();
         let runs = |name: &&str| self.nodes.of(self.data.cluster).any(|node| node.name == *name);

@@ -13,7 +13,7 @@ use crate::migrate::formats::write::{WriteError, Writer};
 use crate::node::{RecoveredPart, RecoverySource, Survivor};
 use crate::raft::LogConfig;
 use crate::state::{Change, RangeRead, StateReader};
-use crate::types::{ClusterId, Key, KeyRange, LeaseId, Revision};
+use crate::types::{ClusterId, Key, KeyRange, Revision};
 
 /// The most records, and the most bytes, that are read at a time.
 const PAGE_RECORDS: usize = 1_000;
@@ -28,8 +28,6 @@ pub(crate) struct Unrecovered {
     pub(crate) saved: Option<(PathBuf, usize)>,
     /// The file with the keys that were deleted, one in each line, and their number.
     pub(crate) deleted: Option<(PathBuf, usize)>,
-    /// The keys that are left out, because they belong to the holder of a lease.
-    pub(crate) leased: usize,
 }
 
 /// Reads the stopped member of `cluster` in `dir`. The error says why its data can't be read or saved.
@@ -54,11 +52,11 @@ fn write_files(state: &StateReader, after: Revision, stem: &Path) -> io::Result<
         let page = view.range(&read).map_err(io::Error::other)?;
         for record in page.records.iter().filter(|record| record.meta.mod_revision > after) {
             revisions.insert(record.meta.mod_revision);
-            if record.meta.lease != LeaseId::ZERO {
-                result.leased += 1;
-                continue;
-            }
-            writer.put(record.key.as_bytes(), &record.value).map_err(|error| match error {
+            let written = match record.meta.lease.get() {
+                0 => writer.put(record.key.as_bytes(), &record.value),
+                lease => writer.put_leased(record.key.as_bytes(), &record.value, lease),
+            };
+            written.map_err(|error| match error {
                 WriteError::Failed(error) => error,
                 WriteError::Unsupported(error) => io::Error::other(error.to_string()),
             })?;

@@ -43,7 +43,7 @@ impl Case {
         self
     }
 
-    /// Asserts that the recovery runs, and whether the old members are told not to resume.
+    /// Asserts that the recovery runs, and whether the old members must not resume.
     #[track_caller]
     fn runs(&self, replaces: bool) {
         let findings = self.findings();
@@ -107,7 +107,7 @@ fn a_copy_runs_beside_a_serving_cluster_but_neither_fences_nor_replaces_it() {
     let lost = || Case::beside(&[]).with(|case| case.witness = Some(witness.clone()));
     lost().refuses("add --fence-witness").with(|case| case.choices.witness = WitnessChoice::Keep).runs(true);
     lost().with(|case| case.choices.purpose = Purpose::Rehearsal).runs(false);
-    Case::beside(&[]).with(|case| case.address = Address::Foreign).runs(false);
+    Case::beside(&[]).with(|case| case.address = Address::Foreign).runs(true);
 }
 
 #[test]

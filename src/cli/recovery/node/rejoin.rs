@@ -66,7 +66,7 @@ impl Rejoin {
 }
 
 fn add_unrecovered(report: &mut Report, unrecovered: &Unrecovered, machine: &Machine) {
-    let Unrecovered { writes, saved, deleted, leased } = unrecovered;
+    let Unrecovered { writes, saved, deleted } = unrecovered;
     let file = |file: &Option<(PathBuf, usize)>| json!(file.as_ref().map(|(path, _)| path.to_string_lossy()));
     report.fields.extend([
         ("unrecovered_writes", json!(writes)),
@@ -87,8 +87,5 @@ fn add_unrecovered(report: &mut Report, unrecovered: &Unrecovered, machine: &Mac
     }
     if let Some((path, keys)) = deleted {
         report.lines.push(format!("Deleted:   {keys} keys, which {} lists.", path.display()));
-    }
-    if *leased > 0 {
-        report.lines.push(format!("Left out:  {leased} keys with a lease."));
     }
 }

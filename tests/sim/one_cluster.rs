@@ -109,7 +109,7 @@ impl Site {
                 });
             }
             machine.run(self.now);
-            machine.log.take_records();
+            drop(machine.log.take_records());
         }
         self.wire.outbox.take_given();
     }

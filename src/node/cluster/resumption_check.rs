@@ -71,7 +71,8 @@ impl ResumptionCheck {
     /// One round of a confirmed member. It sends nothing, because the periodic probes have the evidence.
     async fn follow_quorum(&self) {
         self.resumption().confirm();
-        let (members, mut profiles) = (self.raft.roster().members, self.prober.profiles());
+        let members = self.raft.roster().members;
+        let mut profiles = self.prober.profiles();
         let replies = members.into_iter().filter_map(|(id, member)| Some((member.peer_addr, profiles.remove(&id)?)));
         if let Some(successor) = find_recovered(self.context.cluster_id(), &replies.collect()) {
             self.ignore(successor).await;
@@ -161,7 +162,8 @@ impl ResumptionCheck {
             return;
         }
         self.resumption().ignore(successor.cluster);
-        let (local, own) = (self.context.local.clone(), self.context.cluster_id());
+        let local = self.context.local.clone();
+        let own = self.context.cluster_id();
         let saving = host::blocking(move || {
             let dir = local.directory().path();
             successor.write(dir, own).and_then(|()| Successor::ignore(dir))
@@ -174,7 +176,9 @@ impl ResumptionCheck {
     /// Follows `quorate node resume`, or else makes sure that the hold is on disk.
     async fn save_hold(&self) {
         let Some(successor) = self.resumption().successors().held_for else { return };
-        let (local, own, cluster) = (self.context.local.clone(), self.context.cluster_id(), successor.cluster);
+        let local = self.context.local.clone();
+        let own = self.context.cluster_id();
+        let cluster = successor.cluster;
         let saving = host::blocking(move || {
             let dir = local.directory().path();
             if Successor::read_ignored(dir, own).is_some_and(|ignored| ignored.cluster == cluster) {

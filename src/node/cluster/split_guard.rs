@@ -226,7 +226,8 @@ impl SplitGuard {
 
     /// Whether this node has just bootstrapped alone, under the name and address of a member of the caller's cluster.
     fn is_claimed_by(&self, caller: &Introduction) -> bool {
-        let (me, mine) = (self.local.member(), self.local.directory().lineage());
+        let me = self.local.member();
+        let mine = self.local.directory().lineage();
         self.has_just_bootstrapped_alone()
             && Some(caller.cluster) != self.local.identity_cluster()
             && caller.claim.as_ref().is_some_and(|claim| claim.name == me.name && claim.peer_addr == me.peer_addr)

@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn a_successor_counts_only_for_its_own_cluster_and_until_it_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, own) = (dir.path(), ClusterId::new(7));
+        let dir = dir.path();
+        let own = ClusterId::new(7);
         let successor = Successor { cluster: ClusterId::new(8), address: "h:1".into(), relation: Relation::Recovered };
         assert_eq!(Successor::ignore(dir).unwrap(), None);
         successor.write(dir, own).unwrap();

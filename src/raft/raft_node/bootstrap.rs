@@ -1,4 +1,4 @@
-//! The first entry of a cluster.
+//! Writes the first membership of a new cluster, and lets the other initial members wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -76,7 +76,8 @@ fn write_files(state: &StateReader, after: Revision, stem: &Path) -> io::Result<
 
 /// The revisions after `after`, and the keys whose last change among them is a deletion.
 fn read_history(state: &StateReader, mut after: Revision) -> io::Result<(BTreeSet<Revision>, BTreeSet<Key>)> {
-    let (mut revisions, mut deleted) = (BTreeSet::new(), BTreeSet::new());
+    let mut revisions = BTreeSet::new();
+    let mut deleted = BTreeSet::new();
     after = after.max(state.applied().compacted);
     while after < state.applied().revision {
         let page = state.changes_after(after, PAGE_RECORDS, PAGE_BYTES).map_err(io::Error::other)?;

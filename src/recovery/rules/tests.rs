@@ -78,7 +78,10 @@ fn a_possible_quorum_is_refused_and_its_override_never_replaces_the_old_cluster(
 #[test]
 fn only_a_recovered_cluster_on_another_node_prevents_a_recovery() {
     let of = |running, cluster, parent: Option<u64>| {
-        Case::beside(&[running]).with(|case| (case.data.cluster, case.data.parent) = (id(cluster), parent.map(id)))
+        Case::beside(&[running]).with(|case| {
+            case.data.cluster = id(cluster);
+            case.data.parent = parent.map(id);
+        })
     };
     of(member("n2", 3, false), 1, None).refuses("already runs");
     // This node's own recovery, a source that was recovered long ago, and a member that never rejoined.
@@ -99,7 +102,12 @@ fn a_running_member_with_later_entries_is_named_whatever_the_new_address() {
 fn a_copy_runs_beside_a_serving_cluster_but_neither_fences_nor_replaces_it() {
     let witness = WitnessLocation { url: "s3://b".into(), declaration: String::new(), folder: "w".into() };
     for address in [Address::Foreign, Address::Taken] {
-        let copy = || serving().with(|case| (case.address, case.witness) = (address.clone(), Some(witness.clone())));
+        let copy = || {
+            serving().with(|case| {
+                case.address = address.clone();
+                case.witness = Some(witness.clone());
+            })
+        };
         copy().runs(false);
         copy().with(|case| case.choices.witness = WitnessChoice::Fence).refuses("this is a copy");
         copy().with(|case| case.choices.purpose = Purpose::Replacement).refuses("has not lost its quorum");
@@ -119,7 +127,10 @@ fn a_clone_of_the_one_member_that_restarts_does_not_replace_a_cluster_of_two() {
 
 #[test]
 fn only_the_configured_node_returns_to_an_earlier_point_beside_a_serving_cluster() {
-    let case = serving().with(|case| (case.data.is_earlier_point, case.data.end) = (true, None));
+    let case = serving().with(|case| {
+        case.data.is_earlier_point = true;
+        case.data.end = None;
+    });
     case.refuses("has not lost its quorum").with(|case| case.choices.purpose = Purpose::Replacement).runs(false);
 }
 

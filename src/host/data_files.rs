@@ -142,7 +142,7 @@ entries! {
     RECOVERY: "" Numbered "recovery-", Present, Kept, Kept, true;
     /// The data from before a recovery, or before a join that the operator has requested; never deleted
     BEFORE_RECOVERY: "" Numbered "before-recovery-", Present, Kept, Kept, true;
-    /// The keys that only the old cluster with this id has written (`.jsonl`) or deleted (`.deleted`); never deleted
+    /// The keys that only the old cluster with this id has written, for `import`; never deleted
     UNRECOVERED: "" Prefix "unrecovered-", Missing, Kept, Kept, true;
     /// Quarantined corrupt data
     DAMAGED: "" Numbered "damaged-", Present, Kept, Kept, true;

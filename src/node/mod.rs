@@ -64,6 +64,7 @@ pub use datadir::directory::{Directory, Identity};
 pub use datadir::error::DirectoryError;
 pub(crate) use datadir::etcd_guard::{guard_against_etcd, unretired_etcd_directory};
 pub(crate) use datadir::forced_start::{FORCED_MARKER, record_forced_start};
+pub(crate) use datadir::lineage::Ancestor;
 pub use datadir::open_files::OpenFiles;
 pub(crate) use datadir::preflight::is_directory_in_use;
 pub(crate) use datadir::requests::{request_join, requested_join};
@@ -77,11 +78,11 @@ pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::config::{NodeConfig, Origin};
 pub(crate) use lifecycle::etcd_origin::{EtcdMember, EtcdOrigin};
+pub(crate) use lifecycle::recover::PendingRecovery;
 pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
 };
-pub(crate) use lifecycle::recover::{PendingRecovery, RecoveredPart};
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub(crate) use lifecycle::restore::{BuiltRestore, ClusterBuilder, OverlappedRestore};
 pub(crate) use lifecycle::restore::{access_at, state_of_snapshot, unchecked_state_at};

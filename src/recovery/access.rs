@@ -23,7 +23,7 @@ use crate::node::{self, RecoverError, RestoreError, Survivor};
 use crate::raft::{self, Access, LogConfig, RecoveredState, SurveyedSnapshot};
 use crate::state::command::Operation;
 use crate::state::{LogContent, LogEntry};
-use crate::types::{ClusterId, LogIndex, LogPosition, Revision};
+use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
 /// The most differences that the text of a plan lists.
 const LISTED_MAX: usize = 30;
@@ -166,8 +166,9 @@ impl AccessPlan {
         Ok(None)
     }
 
-    /// The archived cluster that seems to have replaced the point's. Revisions never go back across a recovery.
-    fn find_successor<'a>(&mut self, archives: &'a [ArchivedCluster]) -> Option<&'a ArchivedCluster> {
+    /// The archived cluster that seems to have replaced the point's, and the time of the latter's last write.
+    /// Revisions never go back across a recovery.
+    fn find_successor<'a>(&mut self, archives: &'a [ArchivedCluster]) -> Option<(&'a ArchivedCluster, WallTime)> {
         let rank = |catalogue: &Catalogue| {
             let plan = plan::plan(catalogue, RestorePoint::Latest).ok()?;
             Some((plan.revision_archived_max, plan.archived_until))
@@ -180,13 +181,13 @@ impl AccessPlan {
         unreadable.filter_map(|archive| archive.read.as_ref().err()).for_each(|error| self.add_unread(error.masked()));
         let written = own.iter().map(|((_, written), _)| *written).max().unwrap_or_default();
         let later = others.into_iter().filter(|((revision, at), _)| *revision > self.reached_revision && *at > written);
-        later.max_by_key(|(rank, _)| *rank).map(|(_, archive)| archive)
+        later.max_by_key(|(rank, _)| *rank).map(|(_, archive)| (archive, written))
     }
 
     /// A repository may also hold unrelated clusters, whose users must get no access to this data.
     async fn add_successor(
         &mut self,
-        archive: &ArchivedCluster,
+        (archive, old_written): (&ArchivedCluster, WallTime),
         at_point: Option<&Access>,
         reader: &mut Reader<'_>,
     ) -> Result<(), Error> {
@@ -198,11 +199,15 @@ impl AccessPlan {
         };
         let name = format!("cluster {} in archive {}", cluster_name(archive.cluster), archive.name);
         let known = || self.newest.iter().chain(at_point);
-        if known().any(|known| known.is_related_to(&access)) {
+        let began = source.catalogue.objects().filter_map(|object| Some(WallTime::new(object.times?.0))).min();
+        // A rehearsal that was started with the node's backup target looks like a successor too.
+        let ran_beside = began.is_some_and(|began| began < old_written);
+        if !ran_beside && known().any(|known| known.is_related_to(&access)) {
             self.reached_revision = revision;
             self.take(access, archive.cluster, name);
         } else if known().next().is_none_or(|known| !access.changes_since(known).is_empty()) {
-            self.add_unread(format!("{name} is newer, but has no credential in common with this one"));
+            let doubt = if ran_beside { "ran beside" } else { "has no credential in common with" };
+            self.add_unread(format!("{name} is newer, but {doubt} this one"));
         }
         Ok(())
     }
@@ -466,7 +471,9 @@ fn may_change_access(entry: &LogEntry) -> bool {
         LogContent::Membership(_) => true,
         LogContent::Commands(batch) => {
             let commands = batch.commands().ok();
-            commands.is_none_or(|all| all.iter().any(|command| matches!(command.operation, Operation::Users(_))))
+            commands.is_none_or(|all| {
+                all.iter().any(|command| matches!(command.operation, Operation::Users(_) | Operation::Target(_)))
+            })
         }
     }
 }

@@ -126,8 +126,7 @@ impl Findings<'_> {
             Purpose::Rehearsal => true,
             Purpose::Replacement => false,
             Purpose::Unstated => {
-                let may_serve = self.serves() || !self.nodes.unidentified.is_empty();
-                may_serve && !matches!(self.address, Address::Vacant(_)) && !self.choices.ignores_members
+                self.serves() && !matches!(self.address, Address::Vacant(_)) && !self.choices.ignores_members
             }
         }
     }
@@ -138,9 +137,10 @@ impl Findings<'_> {
             || self.nodes.all.iter().any(|node| node.parent.is_some() && nodes::serves(node))
     }
 
-    /// Whether any doubt remains that the quorum is lost.
+    /// Whether any doubt remains that the quorum is lost. With the node's own certificate, a listener that does not
+    /// respond hangs, and so serves no client.
     pub(super) fn may_have_quorum(&self) -> bool {
-        self.serves() || self.quorum_finding().is_some()
+        self.serves() || self.quorum_finding(self.choices.purpose != Purpose::Replacement).is_some()
     }
 
     /// Whether the new cluster takes the place of the old one, as opposed to being a clone of a member that restarts.
@@ -175,7 +175,8 @@ impl Findings<'_> {
         if self.data.is_earlier_point && self.choices.purpose == Purpose::Replacement {
             return Ok(());
         }
-        if let Some(finding) = self.quorum_finding().filter(|_| !self.is_recheck || self.nodes.has_quorum(cluster)) {
+        if let Some(finding) = self.quorum_finding(true).filter(|_| !self.is_recheck || self.nodes.has_quorum(cluster))
+        {
             return Err(Error::refused(format!("{finding}. {SECOND_CLUSTER}")));
         }
         match self.data.end.and_then(|end| Some((end, self.nodes.newer_than(cluster, end)?))) {
@@ -188,7 +189,7 @@ impl Findings<'_> {
     }
 
     /// Why the quorum is not, or may not be, lost.
-    fn quorum_finding(&self) -> Option<String> {
+    fn quorum_finding(&self, counts_unidentified: bool) -> Option<String> {
         let cluster = self.data.cluster;
         let running = nodes::names(self.nodes.of(cluster)).join(", ");
         if self.nodes.has_quorum(cluster) {
@@ -204,10 +205,11 @@ impl Findings<'_> {
                 node.name
             ));
         }
-        if !self.nodes.unidentified.is_empty() {
+        if counts_unidentified && !self.nodes.unidentified.is_empty() {
             return Some(format!(
                 "a process listens at {}, but does not respond as a member, so the quorum may not be lost; nothing was \
-                 changed. Stop it. If the members use TLS, this command needs the node's configuration",
+                 changed. Stop it. If the members use TLS, this command needs the node's --config. For a copy, give \
+                 --rehearse",
                 self.nodes.unidentified.join(", ")
             ));
         }

@@ -40,6 +40,7 @@ pub(crate) struct Conclusion {
     /// Whether the old members will not resume once they reach the new one.
     pub(crate) replaces_old_cluster: bool,
     pub(crate) old_cluster_serves: bool,
+    pub(crate) is_copy: bool,
 }
 
 /// What one command has learned about the old cluster.
@@ -171,6 +172,7 @@ impl<'a> Safeguards<'a> {
             has_fenced,
             replaces_old_cluster: state.replaces_parent,
             old_cluster_serves: self.nodes.others().any(nodes::serves),
+            is_copy,
         })
     }
 }

@@ -288,8 +288,9 @@ pub fn simulated_searching_node(
 
 /// Sends such a node the operator's request to bootstrap with these members. Returns whether it has accepted.
 #[doc(hidden)]
-pub async fn simulated_bootstrap(node: Node, members: FirstMembers, deadline: crate::clock::Instant) -> bool {
-    let request = NewBootstrap { members, ignores_archive: false, ignores_silent_peers: false };
+pub async fn simulated_bootstrap(node: Node, members: FirstMembers, ignores_silent_peers: bool) -> bool {
+    let deadline = Node::deadline_in(std::time::Duration::from_secs(8));
+    let request = NewBootstrap { members, ignores_archive: false, ignores_silent_peers };
     Box::pin(node.request_bootstrap(request, deadline)).await.is_ok()
 }
 

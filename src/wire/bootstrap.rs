@@ -14,7 +14,7 @@ pub(crate) struct BootstrapRequest {
     /// Bootstrap even if a configured archive holds a cluster, or can't be read.
     #[serde(default)]
     pub(crate) ignore_archive: bool,
-    /// Bootstrap even if the node reaches no majority of its `peers`.
+    /// Bootstrap even if one of the node's `peers` is silent, and the members are no majority of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ignore_silent_peers: bool,
 }

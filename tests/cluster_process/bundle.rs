@@ -53,7 +53,8 @@ async fn cluster(home: &Path, key: &str) -> Cluster {
         fs::write(&file, config).unwrap();
         let identity = (path("tls/operator.crt"), path("tls/operator.key"));
         let tls = ClientTls::new(Some(&path("tls/ca.crt")), Some((&identity.0, &identity.1))).unwrap();
-        node.settings = Settings { tls: Some(tls), ..Settings::flags(&["--config", file.to_str().unwrap()]) };
+        node.settings =
+            Settings { tls: Some(tls), ..Settings::flags(&["--config", file.to_str().unwrap(), "--ignore-archive"]) };
     }
     cluster.start_all().await;
     cluster

@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cluster_process::encryption::source;
 use crate::cluster_process::operator::quorate;
+use crate::cluster_process::peers::await_file;
 use crate::cluster_process::process::{Cluster, Member, Settings, files};
 use crate::cluster_process::recovering::{await_log, recover};
 use crate::cluster_process::second_cluster::{assert_holds_back, await_alarm, run, start, wipe};
@@ -51,6 +52,7 @@ async fn old_members_hold_back_for_a_recovered_cluster_until_the_operator_lets_t
     }
     assert!(run(&cluster.nodes[2], "node resume --data-dir n3").contains("nothing was changed"));
 
+    await_file(&cluster.nodes[0], "successor.json", true).await;
     let printed = run(&cluster.nodes[0], "node resume --data-dir n1");
     assert!(printed.contains(&cluster.nodes[2].peer_addr), "{printed}");
     for node in &cluster.nodes[..2] {
@@ -76,11 +78,11 @@ async fn assert_rejoin_saves_writes(key: Option<&str>) {
     let lines = key.map(|key| format!("encryption_key_from = '{key}'")).unwrap_or_default();
     let report = rejoin(&mut cluster.nodes[0], &lines).await;
     assert_eq!(report["unrecovered_writes"], 6, "{report}");
-    let [saved, deleted] =
-        ["unrecovered_file", "unrecovered_deletions_file"].map(|field| report[field].as_str().unwrap());
+    assert_eq!(report["unrecovered_deletions"], json!(["gone"]));
+    let saved = report["unrecovered_file"].as_str().unwrap();
     let is_plaintext = fs::read(saved).unwrap().windows(15).any(|window| window == b"only-in-the-old");
     assert_eq!(is_plaintext, key.is_none());
-    assert!(key.is_some() || fs::read_to_string(deleted).unwrap() == "gone\n");
+    assert!(run(&cluster.nodes[0], "node rejoin --config n1.toml").contains(saved));
     let import = format!("import {saved} --config n1.toml --existing replace --output json");
     let imported: Value = serde_json::from_str(&run(&cluster.nodes[0], &import)).unwrap();
     assert_eq!([&imported["written"], &imported["replaced"], &imported["same"]], [2, 1, 0], "{imported}");
@@ -108,7 +110,7 @@ async fn a_node_with_an_initial_cluster_does_not_bootstrap_beside_its_archive() 
     until(node, "status", "can't be read").await;
     fs::create_dir(&archive).unwrap();
     node.ready().await;
-    run(node, "put a 1 --durability offsite");
+    run(node, "put a 1 --offsite");
     assert!(!files(&archive).is_empty());
 
     wipe(node);

@@ -64,9 +64,18 @@ fn assert_enable(cluster: &Cluster, flags: &str, code: i32, text: &str) {
 
 /// Sends the bootstrap request of these `members` to one node.
 async fn request_bootstrap(node: &Member, members: &[&Member]) -> (u16, String) {
+    request_bootstrap_ignoring(node, members, false).await
+}
+
+async fn request_bootstrap_ignoring(node: &Member, members: &[&Member], silent_peers: bool) -> (u16, String) {
     let members: Map<String, Value> = members.iter().map(|one| (one.name.clone(), json!(one.peer_addr))).collect();
     let request = node.http().post(node.url("/v1/cluster/bootstrap")).bearer_auth(secret());
-    let response = request.json(&json!({ "members": members })).timeout(PATIENCE).send().await.unwrap();
+    let response = request
+        .json(&json!({ "members": members, "ignore_silent_peers": silent_peers }))
+        .timeout(PATIENCE)
+        .send()
+        .await
+        .unwrap();
     (response.status().as_u16(), response.text().await.unwrap())
 }
 
@@ -206,16 +215,14 @@ async fn nodes_that_are_each_told_to_bootstrap_alone_make_one_cluster() {
     for node in &mut cluster.nodes {
         node.settings.flags[1] += &format!(",{}", gone.local_addr().unwrap());
     }
-    cluster.nodes[0].start();
-    await_reason(&cluster.nodes[0], NO_CLUSTER).await;
-    let (status, reply) = request_bootstrap(&cluster.nodes[0], &[&cluster.nodes[0]]).await;
-    assert!(status == 503 && reply.contains("--ignore-silent-peers"), "{status} {reply}");
-
-    cluster.nodes[1..].iter_mut().for_each(Member::start);
+    cluster.nodes.iter_mut().for_each(Member::start);
     for node in &cluster.nodes {
         await_reason(node, NO_CLUSTER).await;
     }
-    let requests = cluster.nodes.iter().map(async |node| request_bootstrap(node, &[node]).await);
+    let (status, reply) = request_bootstrap(&cluster.nodes[0], &[&cluster.nodes[0]]).await;
+    assert!(status == 503 && reply.contains("--ignore-silent-peers"), "{status} {reply}");
+
+    let requests = cluster.nodes.iter().map(async |node| request_bootstrap_ignoring(node, &[node], true).await);
     let replies = futures::future::join_all(requests).await;
     assert!(replies.iter().any(|(status, _)| *status == 202), "{replies:?}");
     cluster.ready().await;
@@ -337,7 +344,7 @@ async fn under_mutual_tls_a_node_with_a_wholly_stale_list_joins_the_cluster_that
     }
     cluster.nodes[0].start();
     await_reason(&cluster.nodes[0], NO_CLUSTER).await;
-    assert_eq!(request_bootstrap(&cluster.nodes[0], &[&cluster.nodes[0]]).await.0, 202);
+    assert_eq!(request_bootstrap_ignoring(&cluster.nodes[0], &[&cluster.nodes[0]], true).await.0, 202);
     cluster.ready().await;
     called.start();
     called.ready().await;

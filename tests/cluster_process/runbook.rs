@@ -19,7 +19,9 @@ use tokio::time::{Instant, sleep};
 use crate::cluster_process::archive::Archived;
 use crate::cluster_process::crashes::WRITERS;
 use crate::cluster_process::load::Load;
+use crate::cluster_process::peers::await_file;
 use crate::cluster_process::process::{Member, PATIENCE, POLL, http};
+use crate::cluster_process::second_cluster::{assert_holds_back, run};
 
 const DOCUMENT: &str = include_str!("../../docs/operate/recovery.md");
 const SECTION: &str = "## All disks are gone, and there is an off-site archive";
@@ -204,12 +206,17 @@ async fn the_documented_commands_restore_a_cluster_from_its_archive() {
     let new = ClusterId::new(leader.cluster_id);
     assert_ne!(new, old);
 
-    // A majority of the old cluster comes back with its data.
+    // A majority of the old cluster comes back with its data, and the operator lets it go on.
     let mut lost = lost;
     for node in &mut lost {
         node.initial_cluster.clone_from(&list);
         node.start();
     }
+    for node in &lost {
+        assert_holds_back(node, "quorate node resume").await;
+    }
+    await_file(&lost[0], "successor.json", true).await;
+    run(&lost[0], &format!("node resume --data-dir {}", lost[0].dir.display()));
     let mut old_load = Load::start(&lost.iter().map(|node| node.url("")).collect::<Vec<_>>(), WRITERS);
     old_load.acknowledged(100).await;
     let mut new_load = Load::start(&[first, &second, &third].map(|node| node.url("")), WRITERS);

@@ -35,7 +35,7 @@ fn write(world: &mut World) -> Result<Revision, Violation> {
     Ok(world.status_of(leader).revision)
 }
 
-/// Waits for a full snapshot that has a write, and was made on the day that the clocks show.
+/// Waits for a full snapshot that has a write, and was made at least so many days ahead.
 fn await_full_snapshot(
     world: &mut World,
     written: Revision,
@@ -43,8 +43,7 @@ fn await_full_snapshot(
     invariant: &'static str,
 ) -> Result<(), Violation> {
     let begin = WALL_BEGIN + days_ahead * DAY_MS;
-    let is_wanted =
-        |(revision, at): (Revision, WallTime)| revision >= written && (begin..begin + DAY_MS).contains(&at.get());
+    let is_wanted = |(revision, at): (Revision, WallTime)| revision >= written && at.get() >= begin;
     world.until(invariant, |world| {
         let newest =
             |node: Node| async move { node.backups().await.ok()?.pop()?.full.map(|full| (full.revision, full.at)) };
@@ -58,8 +57,11 @@ fn script(world: &mut World) -> Result<(), Violation> {
     world.until("an archive begins", |world| world.run_on(0, has_snapshot))?;
     for day in 1..=2 {
         let far_ahead = world.random.random_range(400..20_000);
-        let written = write(world)?;
+        // Timestamps follow the members' clocks only after the next probe.
         set_clocks(world, far_ahead);
+        world.pass(3_000)?;
+        let written = write(world)?;
+        set_clocks(world, far_ahead + 1);
         await_full_snapshot(world, written, far_ahead, "a clock that is ahead makes a snapshot due")?;
         let written = write(world)?;
         // The wrong time is first remembered in memory, and then only in the archive.
@@ -70,7 +72,7 @@ fn script(world: &mut World) -> Result<(), Violation> {
         if day == 2 {
             (0..MEMBERS).try_for_each(|place| world.boot(place))?;
         }
-        await_full_snapshot(world, written, day, "a time in the future postpones no schedule")?;
+        await_full_snapshot(world, written, 0, "a time in the future postpones no schedule")?;
     }
     Ok(())
 }

@@ -175,8 +175,7 @@ fn concurrent_bootstraps_make_one_cluster() {
             let members: BTreeMap<_, _> = places.iter().map(|at| (format!("n{}", at + 1), address(*at))).collect();
             for at in places {
                 site.machines[at].within(|node, runtime| {
-                    let deadline = Node::deadline_in(2 * TIMEOUT);
-                    runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members.clone(), deadline));
+                    runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members.clone(), true));
                 });
             }
             site.pass_at_most([0, 2_500, 300][seed as usize % 3]);
@@ -187,14 +186,39 @@ fn concurrent_bootstraps_make_one_cluster() {
             let members: BTreeMap<_, _> = (0..NODES).map(|at| (format!("n{}", at + 1), address(at))).collect();
             for machine in &site.machines {
                 machine.within(|node, runtime| {
-                    let deadline = Node::deadline_in(2 * TIMEOUT);
-                    runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members.clone(), deadline));
+                    runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members.clone(), true));
                 });
             }
         }
         site.until("all nodes join the cluster", |site| site.acknowledged.lock().len() >= NODES);
         site.assert_one_cluster();
     }
+}
+
+/// Both reach the node in the middle, which is a majority with either.
+#[apply(concurrent_test!)]
+fn nodes_that_can_not_reach_each_other_do_not_both_bootstrap() {
+    let mut site = Site::new(0);
+    site.wire.cut(0, 2, true);
+    site.wire.cut(2, 0, true);
+    for place in 0..NODES {
+        site.machines[place].peers = (0..NODES).map(address).collect();
+        site.boot(place);
+    }
+    let request = |site: &Site, at: MachineIndex, places: &[MachineIndex]| {
+        let members = places.iter().map(|at| (format!("n{}", at + 1), address(*at))).collect();
+        site.machines[at].within(|node, runtime| {
+            runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members, false));
+        });
+    };
+    request(&site, 0, &[0]);
+    request(&site, 2, &[2]);
+    site.pass(8_000);
+    assert_eq!(*site.acknowledged.lock(), BTreeSet::new());
+    request(&site, 1, &[0, 1]);
+    request(&site, 0, &[0, 1]);
+    site.await_writes(0..2);
+    site.assert_one_cluster();
 }
 
 #[apply(concurrent_test!)]

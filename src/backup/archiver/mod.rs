@@ -44,7 +44,7 @@ use super::store::repository::{Repository, StoreError};
 use super::store::transfer::StoreDataError;
 use crate::clock;
 use crate::rate_limit::ByteRateLimiter;
-use crate::types::{ClusterId, Revision};
+use crate::types::ClusterId;
 use crate::{host, latest_value};
 
 /// The delay before the first retry. It doubles with each failure, plus jitter.
@@ -221,10 +221,8 @@ impl<S: LogSource> Archiver<S> {
     }
 
     async fn check_for_rollback(&self, chain: &Catalogue) -> Result<(), AttemptError> {
-        let Some(message) = self.rollback.run(&*self.context.source, chain).await else { return Ok(()) };
-        let archived = chain.objects().filter_map(|object| object.state).map(|state| state.revision).max();
-        self.context.source.skip_lost_revisions(Revision::new(archived.unwrap_or_default())).await;
-        Err(AttemptError::RolledBack(message))
+        let found = self.rollback.run(&*self.context.source, chain).await;
+        found.map_or(Ok(()), |message| Err(AttemptError::RolledBack(message)))
     }
 
     /// Fails if the archive holds less than was reported as archived, because it was emptied or replaced. The failure

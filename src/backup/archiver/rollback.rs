@@ -7,6 +7,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -15,10 +16,14 @@ use crate::backup::format::catalogue::Catalogue;
 use crate::backup::format::manifest::Object;
 use crate::backup::restore::point_in_time;
 use crate::host;
-use crate::types::LogPosition;
+use crate::types::{LogPosition, Revision};
 
 /// How the error of a rolled-back cluster begins. A file without these words is corrupt.
 const ROLLED_BACK: &str = "the cluster's data was rolled back to an earlier copy";
+
+/// How that error ends once the revisions are skipped, or if it has appeared while the node was running.
+const SKIPPED: &str = "; later revisions skip the lost ones";
+const OR_CLONE: &str = "; or a clone of a member has written to the archive";
 
 /// How much of the log is read at a time.
 const READ_BYTES: u64 = 1 << 20;
@@ -28,25 +33,43 @@ const READ_BYTES: u64 = 1 << 20;
 pub(super) struct RollbackCheck {
     /// The name of that object, a line feed, and the error message.
     finding: Mutex<Option<String>>,
+    /// Whether the cluster has agreed with the archive since this process started.
+    has_passed: AtomicBool,
     /// The folder and the name of the file that keeps the finding across restarts.
     pub(super) file: Option<(PathBuf, String)>,
 }
 
 impl RollbackCheck {
     /// The error message if the archive has entries that the cluster lacks. If this node lags behind the archive, it
-    /// waits for a quorum.
+    /// waits for a quorum. A cluster that has started on an older copy then skips the revisions that it has lost.
     pub(super) async fn run(&self, source: &impl LogSource, chain: &Catalogue) -> Option<String> {
-        let last = chain.objects().max_by_key(|object| object.last.index)?;
+        let Some(last) = chain.objects().max_by_key(|object| object.last.index) else {
+            self.has_passed.store(true, Ordering::Relaxed);
+            return None;
+        };
         let heading = format!("{}\n", last.name);
         let recorded = match self.load().await {
             Ok(recorded) => recorded,
             Err(message) => return Some(message),
         };
-        if let Some(message) = recorded.as_deref().and_then(|finding| finding.strip_prefix(&heading)) {
-            return Some(message.to_owned());
+        let mut message = match recorded.as_deref().and_then(|finding| finding.strip_prefix(&heading)) {
+            Some(message) => message.to_owned(),
+            None => {
+                let found = detect(source, chain, last.last.index).await;
+                let has_passed = self.has_passed.fetch_or(found.is_none(), Ordering::Relaxed);
+                // A skip would stop the mirrors of a cluster that has lost nothing.
+                let message = found? + if has_passed { OR_CLONE } else { "" };
+                self.save(format!("{heading}{message}")).await;
+                message
+            }
+        };
+        if !message.ends_with(OR_CLONE) && !message.ends_with(SKIPPED) {
+            let archived = chain.objects().filter_map(|object| object.state).map(|state| state.revision).max();
+            if source.skip_lost_revisions(Revision::new(archived.unwrap_or_default())).await {
+                message += SKIPPED;
+                self.save(format!("{heading}{message}")).await;
+            }
         }
-        let message = detect(source, chain, last.last.index).await?;
-        self.save(heading + &message).await;
         Some(message)
     }
 

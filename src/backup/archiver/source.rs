@@ -80,10 +80,10 @@ pub trait LogSource: Send + Sync + 'static {
         std::future::ready(false)
     }
 
-    /// Moves a rolled-back cluster past all revisions that it may have issued before, unless that was done. `archived`
-    /// is the highest one in the archive.
-    fn skip_lost_revisions(&self, _archived: Revision) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
+    /// Moves a rolled-back cluster past all revisions that it may have issued before. `archived` is the highest one in
+    /// the archive. Returns whether that is complete.
+    fn skip_lost_revisions(&self, _archived: Revision) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
     }
 
     /// A snapshot that holds at least what is applied now.

@@ -132,12 +132,12 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
         (keep.weekly, Reason::Weekly),
         (keep.monthly, Reason::Monthly),
     ] {
-        let mut periods = BTreeSet::new();
-        for (full, time) in fulls.iter().zip(&times).rev() {
-            if periods.len() == number as usize {
-                break;
-            }
-            if periods.insert(period(reason, *time)) {
+        // Either the snapshots from the future are right, or the others. So each kind gets the whole number.
+        let mut periods = [BTreeSet::new(), BTreeSet::new()];
+        for full in fulls.iter().rev() {
+            let time = full.times.map_or(0, |(_, last)| last);
+            let periods = &mut periods[usize::from(WallTime::new(time).is_future_at(now))];
+            if periods.len() < number as usize && periods.insert(period(reason, time)) {
                 plan.keep(full, reason);
             }
         }
@@ -290,6 +290,15 @@ mod tests {
         let kept = |keep: RetentionPolicy| fulls_kept(&plan(&catalogue, &keep, now), &catalogue);
         assert_eq!(kept(RetentionPolicy { window: hours(3), object_lock: hours(1), ..newest_only() }), [7, 8, 9]);
         assert_eq!(kept(RetentionPolicy { window: hours(8), ..newest_only() }), [1, 2, 3, 4, 5, 6, 7, 8, 9]);
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_drops_no_periodic_snapshot() {
+        let mut objects = history(5, 24 * 31);
+        objects.push(object(Kind::Full, None, 50, Some(MONDAY + HOUR_MS)));
+        let catalogue = catalogue(objects);
+        let plan = plan(&catalogue, &RetentionPolicy { monthly: 12, ..newest_only() }, WallTime::new(MONDAY + HOUR_MS));
+        assert_eq!(fulls_kept(&plan, &catalogue), [1, 2, 3, 4, 5]);
     }
 
     #[test]

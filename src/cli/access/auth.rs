@@ -66,8 +66,7 @@ pub(in crate::cli) struct Permissions {}
 ///
 /// With --setup-secret-file, the command first bootstraps the cluster if the endpoints are new nodes that have --peers.
 /// These nodes become the members, so it waits for all of them, up to --timeout. It refuses if a cluster responds at an
-/// address that they know, or has an archive at one of their backup targets. A majority of their peers must respond.
-/// It is safe to interrupt and to repeat.
+/// address that they know, or has an archive at one of their backup targets. It is safe to interrupt and to repeat.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth enable)")]
 pub(in crate::cli) struct Enable {

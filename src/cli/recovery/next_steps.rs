@@ -136,6 +136,7 @@ pub(in crate::cli) fn describe(
     data_dir: &Path,
     others: &[String],
     config: Option<&Path>,
+    is_copy: bool,
 ) -> String {
     let absolute = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     let member = &created.founder.member;
@@ -150,6 +151,14 @@ pub(in crate::cli) fn describe(
     let mut lines = vec![format!(
         "\n{name} is the only member of a new cluster. Give 'quorate' your usual --context, or --cacert and token.\n"
     )];
+    if is_copy {
+        lines.push(
+            "This is a copy beside the old cluster. Start it without [[backup]] and [[sync]] blocks, and at addresses \
+             of its own.\nFollow the steps below only if it must replace that cluster, after you have stopped all old \
+             members.\n"
+                .to_owned(),
+        );
+    }
     if is_migrated(&absolute) {
         lines.extend(etcd_steps(&others));
     } else {

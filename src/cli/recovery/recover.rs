@@ -229,7 +229,13 @@ fn print(global: &Global, request: &Request, report: Vec<Field>, outcome: &Outco
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&next_steps::describe(created, &request.data_dir, removed, request.key.config.as_deref()))?;
+            out.text(&next_steps::describe(
+                created,
+                &request.data_dir,
+                removed,
+                request.key.config.as_deref(),
+                conclusion.iter().any(|conclusion| conclusion.is_copy),
+            ))?;
         }
     }
     out.finish()

@@ -169,7 +169,7 @@ impl Restore {
         let directory = match Destination::open(&node, &catalogue, &plan, &Console)? {
             Destination::Empty(directory) => directory,
             Destination::Finished(created) => {
-                return print(global, Vec::new(), recover::result(&created), &created, &node);
+                return print(global, Vec::new(), recover::result(&created), &created, &node, self.rehearse);
             }
         };
         let planned = Box::pin(directory.inspect(source, &plan)).await?;
@@ -177,7 +177,7 @@ impl Restore {
         self.confirm(global, &fields, &meaning, asks).await?;
         let outcome = Box::pin(planned.run(self.bump_revision)).await?;
         fields.extend(access_fields(&outcome.access));
-        print(global, fields, result_fields(&outcome), &outcome.created, &node)
+        print(global, fields, result_fields(&outcome), &outcome.created, &node, outcome.conclusion.is_copy)
     }
 
     fn choices(&self) -> recovery::Choices {
@@ -456,6 +456,7 @@ fn print(
     result: Vec<Field>,
     created: &NewCluster,
     node: &NewNode,
+    is_copy: bool,
 ) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
@@ -463,7 +464,7 @@ fn print(
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&next_steps::describe(created, &node.data_dir, &[], node.key.config.as_deref()))?;
+            out.text(&next_steps::describe(created, &node.data_dir, &[], node.key.config.as_deref(), is_copy))?;
         }
     }
     out.finish()

@@ -213,7 +213,7 @@ impl Summary {
 
     /// Why the export should not replace an earlier one.
     fn defect(&self) -> Option<String> {
-        self.incompleteness().or_else(|| (self.written == 0).then(|| "there are no keys to export".to_owned()))
+        self.incompleteness().or_else(|| (self.written == 0).then(|| "no key was exported".to_owned()))
     }
 }
 

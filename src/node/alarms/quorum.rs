@@ -125,6 +125,9 @@ impl QuorumAlarms {
             return Causes::new();
         }
         let answering = prober.peer_latencies().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
+        let profiles = prober.profiles();
+        let cluster_at = |id: &NodeId| profiles.get(id).and_then(|profile| profile.cluster);
+        let answering = answering.filter(|id| cluster_at(id).is_none_or(|cluster| cluster == context.cluster_id()));
         let reachable = answering.chain([me]).collect();
         let view =
             View { me, roster, reachable, leader: context.leader().map(|(id, _)| id), witness: raft.witness_report() };

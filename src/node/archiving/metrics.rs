@@ -74,7 +74,7 @@ const GAUGES: &[Gauge] = &[
         Some(f64::from(u8::from(status.healthy)))
     }),
     ("backup_full_timestamp_seconds", "When the newest archived snapshot was taken", |_, _, status| {
-        status.full.map(|full| full.at.get() as f64 / 1e3)
+        status.full.filter(|full| !clock::is_future(full.at)).map(|full| full.at.get() as f64 / 1e3)
     }),
     ("backup_last_verified_age_seconds", "Time since the last successful verification", |_, target, _| {
         target.health.borrow().as_ref().and_then(|health| health.verified).map(seconds_since)

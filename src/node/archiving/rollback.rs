@@ -21,13 +21,11 @@ const STEPS_AT_ONCE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the
-/// archive.
-pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision) {
+/// archive. Returns whether the skip is complete.
+pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision) -> bool {
     let applied = raft.reader().applied();
-    if applied.mirrors.fault_revision() > archived {
-        return;
-    }
-    let from = applied.revision;
+    // An interrupted skip has only raised the floor of the next revision.
+    let from = applied.revision.max(applied.mirrors.fault_revision());
     let target = archived.max(from).above_unseen(raft.clocks().stamp()).get();
     let mut reached = from.get();
     while reached < target {
@@ -38,9 +36,11 @@ pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision) {
         let _ = raft.read_barrier(deadline).await;
         let revision = raft.reader().applied().mirrors.fault_revision().get();
         if revision <= reached {
-            return tracing::warn!(revision, target, "can't skip the revisions that a rollback has lost");
+            tracing::warn!(revision, target, "can't skip the revisions that a rollback has lost");
+            return false;
         }
         reached = revision;
     }
     tracing::warn!(from = from.get(), to = reached, "skipped the revisions that a rollback has lost");
+    true
 }

@@ -137,9 +137,9 @@ impl LogSource for RaftSource {
         AbortOnDropHandle::new(self.runtime.spawn(wait)).await.is_ok()
     }
 
-    async fn skip_lost_revisions(&self, archived: Revision) {
+    async fn skip_lost_revisions(&self, archived: Revision) -> bool {
         let skip = rollback::skip_lost_revisions(self.raft.clone(), archived);
-        let _ = AbortOnDropHandle::new(self.runtime.spawn(skip)).await;
+        AbortOnDropHandle::new(self.runtime.spawn(skip)).await.unwrap_or(false)
     }
 
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {

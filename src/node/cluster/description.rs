@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock;
 use crate::node::archiving::Archiving;
 use crate::node::context::Context;
+use crate::node::datadir::lineage::Ancestor;
 use crate::node::lifecycle::bootstrap::{Request, Response, ask_with_profile};
-use crate::node::lifecycle::recover::RecoveredPart;
 use crate::node::peer_call::{MessageType, PeerRequest, call_any};
 use crate::raft::{FormerMembers, WitnessLocation};
 use crate::transport::{Channel, Transport};
@@ -36,7 +36,8 @@ pub(crate) struct NodeDescription {
     pub(crate) cluster: Option<ClusterId>,
     /// The cluster from whose data its cluster was recovered or restored.
     pub(crate) parent: Option<ClusterId>,
-    pub(crate) recovered: RecoveredPart,
+    /// That cluster, and those that earlier recoveries have replaced.
+    pub(crate) ancestors: Vec<Ancestor>,
     /// The number of the parent's voters. Only the node that was recovered knows it, for a week.
     pub(crate) former_voters: usize,
     /// `None` before its Raft runs, and for a release before 0.4.0.
@@ -99,7 +100,7 @@ pub(crate) async fn describe_node(transport: &dyn Transport, peer_addr: &str) ->
         peer_addr: peer_addr.to_owned(),
         cluster,
         parent: profile.lineage.parent,
-        recovered: RecoveredPart { end: profile.lineage.parent_end, revision: profile.lineage.parent_revision },
+        ancestors: profile.lineage.ancestors().collect(),
         former_voters: profile.former_members.map_or(0, |former| former.voters),
         state,
     })

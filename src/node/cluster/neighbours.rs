@@ -78,6 +78,9 @@ impl Neighbours {
             current.parent = current.parent.or(profile.lineage.parent);
             current.parent_end = current.parent_end.or(profile.lineage.parent_end);
             current.parent_revision = current.parent_revision.or(profile.lineage.parent_revision);
+            if profile.lineage.replaced_earlier[0].is_some() {
+                current.replaced_earlier = profile.lineage.replaced_earlier;
+            }
             current.replaces_parent |= profile.lineage.replaces_parent;
             current.token = current.token.or(profile.lineage.token);
             if profile.lineage.phase == Phase::Established {

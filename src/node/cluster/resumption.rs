@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{self, Instant};
+use crate::clock::Uptime;
 use crate::latest_value;
 use crate::node::datadir::successor::Successor;
 use crate::types::ClusterId;
@@ -36,7 +36,7 @@ pub(in crate::node) struct ResumptionReport {
 
 /// The state of one member.
 pub(in crate::node) struct Resumption {
-    epoch: Instant,
+    epoch: Uptime,
     /// In milliseconds since `epoch`. Every request reads this and `is_held`.
     confirmed_until_ms: AtomicU64,
     is_held: AtomicBool,
@@ -47,7 +47,7 @@ pub(in crate::node) struct Resumption {
 impl Resumption {
     pub(super) fn new() -> Self {
         Self {
-            epoch: clock::now(),
+            epoch: Uptime::now(),
             confirmed_until_ms: AtomicU64::new(0),
             is_held: AtomicBool::new(false),
             successors: Mutex::default(),

@@ -205,7 +205,7 @@ fn is_confirmed_member(own: ClusterId, profile: &Profile) -> bool {
 /// A cluster that says that it replaces `own`.
 fn find_recovered(own: ClusterId, replies: &Replies) -> Option<Successor> {
     replies.iter().find_map(|(address, Profile { cluster, lineage, .. })| {
-        let cluster = cluster.filter(|_| lineage.replaces_parent && lineage.parent == Some(own))?;
+        let cluster = cluster.filter(|_| lineage.replaced().any(|ancestor| ancestor.cluster == own))?;
         Some(Successor { cluster, address: address.clone(), relation: Relation::Recovered })
     })
 }

@@ -71,8 +71,9 @@ impl Hold {
                      and peer address"
                 ),
             },
-            action: "run 'quorate node rejoin' on this node. If the other cluster is the wrong one, run 'quorate node \
-                     resume' instead. See docs/runbooks.md#two-clusters-share-addresses",
+            action: "run 'quorate node rejoin' on this node. Without a configuration file, move its data away, and let \
+                     it join. If the other cluster is the wrong one, run 'quorate node resume --data-dir DIR' instead. \
+                     See docs/runbooks.md#two-clusters-share-addresses",
         }
     }
 

@@ -264,7 +264,9 @@ impl Directory {
         identity: &Identity,
         lineage: Lineage,
     ) -> Result<(), DirectoryError> {
-        let is_marked = !matches!(self.read_identity_file(), Ok(Some((.., false))));
+        let previous = self.read_identity_file().ok().flatten();
+        let is_marked = !matches!(previous, Some((.., false)));
+        let lineage = previous.map_or(lineage, |(old, _, earlier, _)| lineage.after(old.cluster, &earlier));
         write_identity_file(folder, Level::FIRST, &(identity, lineage, is_marked))
     }
 

@@ -22,13 +22,29 @@ pub(in crate::node) struct Lineage {
     /// The parent's revision at `parent_end`, if that entry is known to be committed.
     #[serde(skip)]
     pub(in crate::node) parent_revision: Option<Revision>,
+    /// The clusters that earlier recoveries in this directory have replaced, the latest first.
+    #[serde(skip)]
+    pub(in crate::node) replaced_earlier: Ancestors,
     /// When this node bootstrapped the cluster as its only member.
     #[serde(skip)]
     pub(in crate::node) bootstrapped_at: Option<WallTime>,
 }
 
+/// An earlier cluster, and how much of its history this one has. Both parts are `None` if that is unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ancestor {
+    pub(crate) cluster: ClusterId,
+    /// The last entry.
+    pub(crate) end: Option<LogPosition>,
+    /// The revision after that entry, if the entry was committed.
+    pub(crate) revision: Option<Revision>,
+}
+
+/// An operator may need a few attempts to find the right point.
+type Ancestors = [Option<Ancestor>; 4];
+
 /// The fields that 0.4.0 lacks. They are encoded at the end of a file or a message, where that release ignores them.
-pub(in crate::node) type LineageTail = (bool, Option<Revision>, Option<WallTime>);
+pub(in crate::node) type LineageTail = (bool, Option<Revision>, Option<WallTime>, Ancestors);
 
 impl Lineage {
     /// The lineage of a cluster that was just built from the data of `parent`.
@@ -37,12 +53,33 @@ impl Lineage {
     }
 
     pub(in crate::node) const fn tail(&self) -> LineageTail {
-        (self.replaces_parent, self.parent_revision, self.bootstrapped_at)
+        (self.replaces_parent, self.parent_revision, self.bootstrapped_at, self.replaced_earlier)
     }
 
     pub(in crate::node) const fn with_tail(self, tail: LineageTail) -> Self {
-        let (replaces_parent, parent_revision, bootstrapped_at) = tail;
-        Self { replaces_parent, parent_revision, bootstrapped_at, ..self }
+        let (replaces_parent, parent_revision, bootstrapped_at, replaced_earlier) = tail;
+        Self { replaces_parent, parent_revision, bootstrapped_at, replaced_earlier, ..self }
+    }
+
+    /// The parent, and the clusters that were replaced before it.
+    pub(in crate::node) fn ancestors(&self) -> impl Iterator<Item = Ancestor> + use<> {
+        let parent =
+            self.parent.map(|cluster| Ancestor { cluster, end: self.parent_end, revision: self.parent_revision });
+        parent.into_iter().chain(self.replaced_earlier.into_iter().flatten())
+    }
+
+    /// The clusters whose members must not resume.
+    pub(in crate::node) fn replaced(&self) -> impl Iterator<Item = Ancestor> + use<> {
+        self.ancestors().skip(usize::from(self.parent.is_some() && !self.replaces_parent))
+    }
+
+    /// Takes over what the directory's `previous` cluster, whose lineage is given, has replaced.
+    pub(in crate::node) fn after(mut self, previous: ClusterId, lineage: &Self) -> Self {
+        self.replaces_parent |= lineage.replaced().any(|ancestor| Some(ancestor.cluster) == self.parent);
+        let continues = self.parent == Some(previous);
+        let known = |ancestor| if continues { ancestor } else { Ancestor { end: None, revision: None, ..ancestor } };
+        let mut earlier = lineage.replaced().filter(|ancestor| Some(ancestor.cluster) != self.parent).map(known);
+        Self { replaced_earlier: std::array::from_fn(|_| earlier.next()), ..self }
     }
 
     /// Whether both clusters were built from the data of the same one.
@@ -79,6 +116,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_further_recovery_still_replaces_the_first_cluster() {
+        let [first, second, third] = [1, 2, 3].map(ClusterId::new);
+        let revision = Some(Revision::new(5));
+        let recovered = Lineage { replaces_parent: true, parent_revision: revision, ..Lineage::restored(first, None) };
+        let replaced = |parent| Vec::from_iter(Lineage::restored(parent, None).after(second, &recovered).replaced());
+        let ancestor = |revision| Ancestor { cluster: first, end: None, revision };
+        assert_eq!([second, first, third].map(replaced), [[ancestor(revision)], [ancestor(None)], [ancestor(None)]]);
+        assert_eq!(
+            Lineage::restored(second, None).after(second, &Lineage::restored(first, None)).replaced().count(),
+            0
+        );
+    }
+
+    #[test]
     fn the_stored_bytes_are_stable() {
         let lineage = Lineage {
             parent: Some(ClusterId::new(7)),
@@ -87,9 +138,9 @@ mod tests {
             phase: Phase::ClaimedBy(ClusterId::new(9)),
             replaces_parent: true,
             parent_revision: Some(Revision::new(5)),
-            bootstrapped_at: None,
+            ..Lineage::default()
         };
-        assert_eq!(postcard::to_stdvec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00");
+        assert_eq!(postcard::to_stdvec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00\x00\x00\x00\x00");
         assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x00\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
     }
 }

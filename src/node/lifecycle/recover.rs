@@ -12,7 +12,6 @@ mod unrecovered;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::pending::PendingRecovery;
-pub(crate) use self::unrecovered::RecoveredPart;
 use super::bootstrap::random_cluster_id;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;

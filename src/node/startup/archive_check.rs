@@ -46,11 +46,13 @@ pub(super) async fn clear_obstacle(archive: &ArchiveConfig, local: &LocalIdentit
     while local.bootstrap_obstacle().is_some() {
         let Err(found) = check(archive, &local.member().name, clock::now() + TIMEOUT_MAX).await else { break };
         let obstacle = format!(
-            "it has no data, and {found}. If its volume is missing, mount it, and restart the node. If all members have \
-             lost their data, restore the archive on one of them. To bootstrap a new, empty cluster anyway, start with \
-             --ignore-archive"
+            "it has no data, and {found}. If its volume is missing, mount it, and restart the node. If other members \
+             still run, start it with --join (in etcd mode, as an existing member). If all have lost their data, restore \
+             the archive on one. To bootstrap a new, empty cluster anyway, start with --ignore-archive (in etcd mode, \
+             --quorate-set ignore_archive=true)"
         );
-        if local.bootstrap_obstacle().as_ref() != Some(&obstacle) {
+        // The bootstrap repeats it in the log.
+        if pause == PAUSE_MIN {
             tracing::warn!(reason = obstacle, "this node takes part in no bootstrap");
         }
         local.set_bootstrap_obstacle(Some(obstacle));

@@ -107,6 +107,18 @@ pub(super) fn other_bootstrap<'a>(neighbours: &'a Neighbourhood, members: &First
     Some(OtherBootstrap { name: rank.1, address, has_precedence: Some(rank) < own_rank })
 }
 
+/// Why the silent nodes did not respond, unless `members` may bootstrap without them. A majority may, because two
+/// majorities share a node, which takes only one id.
+pub(super) fn missing_responses(neighbours: &Neighbourhood, members: &FirstMembers) -> Option<String> {
+    let silent = neighbours.values().filter_map(|neighbour| match neighbour {
+        Neighbour::Silent(why) => Some(why.as_str()),
+        _ => None,
+    });
+    let silent: Vec<&str> = silent.collect();
+    let is_majority = members.len() * 2 > neighbours.len() + 1;
+    (!silent.is_empty() && !is_majority).then(|| silent.join("; "))
+}
+
 /// Whether a member of any cluster is running.
 pub(super) fn has_member(neighbours: &Neighbourhood) -> bool {
     neighbours.values().any(|neighbour| matches!(neighbour, Neighbour::Member(_)))
@@ -163,6 +175,18 @@ mod tests {
                 |&(name, has_id): &(&str, bool)| (name.into(), Neighbour::Bootstrapping { name: name.into(), has_id });
             let neighbours = nodes.iter().map(node).collect();
             assert_eq!(other_bootstrap(&neighbours, &members).map(|other| other.has_precedence), expected, "{nodes:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_majority_bootstraps_without_a_response_from_every_node() {
+        for (members, responding, silent, may) in
+            [(1, 2, 0, true), (1, 1, 1, false), (2, 1, 1, true), (2, 2, 1, false), (3, 2, 1, true)]
+        {
+            let all = [vec![Neighbour::Waiting; responding], vec![Neighbour::Silent("gone".into()); silent]].concat();
+            let neighbours = (1..).map(|port: u16| format!("h:{port}")).zip(all).collect();
+            let members = (0..members).map(|at: u8| (at.to_string(), String::new())).collect();
+            assert_eq!(missing_responses(&neighbours, &members).is_none(), may, "{members:?} with {neighbours:?}");
         }
     }
 

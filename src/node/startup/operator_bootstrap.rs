@@ -5,6 +5,7 @@
 //! and stores the list of members. `search` then bootstraps with that list, also after a restart.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::archive_check;
 use super::discovery::{self, Neighbour, Neighbourhood, OtherBootstrap};
@@ -22,7 +23,7 @@ pub(crate) struct NewBootstrap {
     pub(crate) members: FirstMembers,
     /// Whether to bootstrap although an archive holds a cluster, or can't be read.
     pub(crate) ignores_archive: bool,
-    /// Whether to bootstrap although no majority of the known addresses responds.
+    /// Whether to bootstrap although a known address is silent, and the members are no majority.
     pub(crate) ignores_silent_peers: bool,
 }
 
@@ -81,13 +82,19 @@ impl OperatorBootstrap {
         let addresses = discovery::with_callers(&self.context, &given);
         let neighbours = discovery::ask_all(&self.context, addresses).await;
         check_neighbours(&me.name, &neighbours, &members)?;
-        if !ignores_silent_peers {
-            check_majority_responds(&me.name, &neighbours)?;
+        // They may only be starting, so the client retries.
+        if let Some(silent) = discovery::missing_responses(&neighbours, &members).filter(|_| !ignores_silent_peers) {
+            return Err(MemberError::NotReady(format!(
+                "the endpoints are no majority of the peers of {}, and a silent one may bootstrap another cluster: \
+                 {silent}. Give more endpoints. If that node is gone, add --ignore-silent-peers",
+                me.name
+            )));
         }
         if !ignores_archive {
             self.check_archives(deadline).await?;
         }
         tracing::info!(?members, ignores_archive, "the operator has requested the bootstrap of a new cluster");
+        self.context.search.ignores_silent_peers.store(ignores_silent_peers, Ordering::Relaxed);
         let stored = host::blocking(move || local.request_bootstrap(members)).await;
         stored.map_err(|error| MemberError::Unknown(error.to_string()))?.map_err(|why| conflict(&why))
     }
@@ -125,26 +132,10 @@ fn check_neighbours(me: &str, neighbours: &Neighbourhood, members: &FirstMembers
     }
     discovery::other_bootstrap(neighbours, members).map_or(Ok(()), |OtherBootstrap { name, address, .. }| {
         Err(conflict(&format!(
-            "{name} at {address} takes part in another bootstrap; add it to the endpoints, or stop it"
+            "{name} at {address} takes part in another bootstrap, and this node joins that cluster once it runs. If that bootstrap \
+             was given up, add {name} to the endpoints"
         )))
     })
-}
-
-/// Nodes that can't reach each other would each bootstrap a cluster. They may only be starting, so the client retries.
-fn check_majority_responds(me: &str, neighbours: &Neighbourhood) -> Result<(), MemberError> {
-    let silent = neighbours.values().filter_map(|neighbour| match neighbour {
-        Neighbour::Silent(why) => Some(why.as_str()),
-        _ => None,
-    });
-    let silent: Vec<&str> = silent.collect();
-    if silent.len() * 2 <= neighbours.len() {
-        return Ok(());
-    }
-    Err(MemberError::NotReady(format!(
-        "{me} reaches no majority of its peers, which may run a cluster or bootstrap one: {}. To bootstrap without them, \
-         add --ignore-silent-peers",
-        silent.join("; ")
-    )))
 }
 
 #[cfg(test)]
@@ -155,16 +146,6 @@ mod tests {
 
     fn bootstrapping(name: &str) -> Neighbour {
         Neighbour::Bootstrapping { name: name.into(), has_id: false }
-    }
-
-    #[test]
-    fn a_node_and_its_responding_peers_must_be_a_majority() {
-        for (responding, silent, is_enough) in [(0, 0, true), (0, 1, false), (1, 1, true), (1, 2, false), (2, 1, true)]
-        {
-            let all = [vec![Neighbour::Waiting; responding], vec![Neighbour::Silent("gone".into()); silent]].concat();
-            let neighbours = (1..).map(|port: u16| format!("h:{port}")).zip(all).collect();
-            assert_eq!(check_majority_responds("n1", &neighbours).is_ok(), is_enough, "{responding} and {silent}");
-        }
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::FirstMembership;
@@ -147,7 +148,13 @@ impl Search {
         if !starting.is_empty() {
             return Err(waiting_to_bootstrap(&format!("{}, which is starting", discovery::describe(&starting))));
         }
-        // This round began after the request was stored. So of two bootstraps, at least one finds the other.
+        let may_ignore = self.context.search.ignores_silent_peers.load(Ordering::Relaxed);
+        if let Some(silent) = discovery::missing_responses(neighbours, members).filter(|_| !may_ignore) {
+            // The command repeats its request, and then reports the refusal.
+            self.context.local.withdraw_bootstrap(members);
+            return Err(waiting_to_bootstrap(&format!("all peers to respond: {silent}")));
+        }
+        // This round began after the request was stored. So of two bootstraps that reach each other, one finds the other.
         if let Some(OtherBootstrap { name, address, has_precedence }) = discovery::other_bootstrap(neighbours, members)
         {
             if has_precedence {

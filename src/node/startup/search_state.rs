@@ -1,6 +1,7 @@
 //! What a node keeps in memory to look for its cluster: its settings, its callers, and the status of the search.
 
 use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 
@@ -26,6 +27,8 @@ pub(crate) struct SearchSettings {
 #[derive(Default)]
 pub(in crate::node) struct SearchState {
     pub(in crate::node) settings: SearchSettings,
+    /// Whether the operator's last request overrides [`super::discovery::missing_responses`].
+    pub(super) ignores_silent_peers: AtomicBool,
     /// The most recent caller last.
     callers: Mutex<VecDeque<String>>,
     /// What the node waits for, and what the operator can do. `None` unless it is searching.

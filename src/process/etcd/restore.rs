@@ -146,7 +146,15 @@ impl Preparation<'_> {
         let identities = replay::read_identities(&options.identity)?;
         let access = ArchiveAccess { ignored: options.ignore_archive, identities, ..ArchiveAccess::default() };
         let forced = Box::pin(force_new_cluster(&request, &access, &Peers::of(config)?, self.frontend)).await;
-        forced.map_err(|error| error.with("for more options than --force-new-cluster has, use 'quorate recover'"))
+        forced.map_err(|error| {
+            let lacks_option =
+                ["--accept-lost-end", "--salvage", "--rehearse"].iter().any(|flag| error.message.contains(flag));
+            if lacks_option {
+                error.with("for more options than --force-new-cluster has, use 'quorate recover'")
+            } else {
+                error
+            }
+        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Who may use a cluster and join it, as of one state. A return to an earlier point keeps that of later data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use super::source::unusable;
 use crate::raft::membership::quorum::data_members;
 use crate::raft::store::membership::decode_membership;
 use crate::state::snapshot::SnapshotReader;
-use crate::state::{StateMachine, UserRecords};
+use crate::state::{StateMachine, TargetChange, UserRecords};
 use crate::storage;
 use crate::types::LogPosition;
 
@@ -19,6 +19,8 @@ use crate::types::LogPosition;
 pub(crate) struct Access {
     pub(super) users: UserRecords,
     pub(crate) membership: Bytes,
+    /// The declared backup targets, whose recipients can read all data.
+    pub(super) targets: BTreeMap<String, Bytes>,
     /// The last entry of that state.
     pub(crate) position: LogPosition,
 }
@@ -29,6 +31,7 @@ impl Access {
         Ok(Self {
             users: machine.user_records()?,
             membership: applied.membership.clone(),
+            targets: applied.targets.iter().map(|(name, declared)| (name.to_owned(), declared.clone())).collect(),
             position: applied.position.unwrap_or_default(),
         })
     }
@@ -38,7 +41,9 @@ impl Access {
         let reader = SnapshotReader::open(path).map_err(|error| unusable(path, error.into()))?;
         let meta = reader.meta().clone();
         let users = reader.without_sha256().user_records().map_err(|error| unusable(path, error.into()))?;
-        Ok(Self { users, membership: meta.membership, position: meta.position.unwrap_or_default() })
+        let targets = SnapshotReader::open(path).and_then(|reader| reader.without_sha256().declared_targets());
+        let targets = targets.map_err(|error| unusable(path, error.into()))?;
+        Ok(Self { users, targets, membership: meta.membership, position: meta.position.unwrap_or_default() })
     }
 
     /// One phrase for each difference from `earlier`.
@@ -48,7 +53,22 @@ impl Access {
         let after = self.barred_names();
         changes.extend(after.difference(&before).map(|name| format!("the member {name} was removed")));
         changes.extend(before.difference(&after).map(|name| format!("the member {name} was added again")));
+        changes.extend(self.target_changes(earlier).into_iter().map(|change| match change {
+            TargetChange::Add { name, .. } => format!("the backup target {name} was added"),
+            TargetChange::Replace { name, .. } => format!("the backup target {name} was changed"),
+            TargetChange::Remove { name } => format!("the backup target {name} was removed"),
+        }));
         changes
+    }
+
+    /// What turns the targets of `earlier` into these. Removals come first, because the number of targets is limited.
+    pub(super) fn target_changes(&self, earlier: &Self) -> Vec<TargetChange> {
+        let removed = earlier.targets.keys().filter(|name| !self.targets.contains_key(*name));
+        let set = self.targets.clone().into_iter().filter_map(|(name, declaration)| match earlier.targets.get(&name) {
+            None => Some(TargetChange::Add { name, declaration }),
+            Some(was) => (*was != declaration).then(|| TargetChange::Replace { name, was: was.clone(), declaration }),
+        });
+        removed.map(|name| TargetChange::Remove { name: name.clone() }).chain(set).collect()
     }
 
     /// Whether both clusters have a credential in common, so that one descends from the other.

@@ -31,8 +31,9 @@ use crate::raft::witness::record::WitnessLocation;
 use crate::replica::generations::Generations;
 use crate::replica::load::fill;
 use crate::replica::snapshot_store::{file_name, file_name_at};
+use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotReader, SnapshotSummary};
-use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
+use crate::state::{LoadError, PinnedState, Principal, StateConfig, StateMachine};
 use crate::storage::{self, Values as _};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{
@@ -104,10 +105,15 @@ impl RecoveredState {
         self.members().iter().find_map(|(_, member, _)| WitnessLocation::from_member(member))
     }
 
-    /// Gives the new cluster the users and the barred members of later data.
+    /// Gives the new cluster the users, the backup targets and the barred members of later data.
     pub(crate) fn adopt_access(&mut self, later: &Access) -> Result<(), RecoverError> {
         let position = self.machine.applied().position.ok_or(RecoverError::Empty)?;
+        let changes = later.target_changes(&Access::of(&self.machine)?);
         self.machine.adopt_users(&later.users, clock::wall())?;
+        for change in changes {
+            let command = Command::new(clock::wall(), Operation::Target(change));
+            self.machine.apply_entry(position, &[Command { principal: Principal::System, ..command }])?;
+        }
         self.machine.apply_membership(position, later.membership.clone());
         Ok(())
     }

@@ -23,7 +23,7 @@ pub(crate) struct LogOutline {
     pub(crate) last_command: Option<LogIndex>,
     /// The names and declarations of the backup targets that may be in use, oldest first.
     pub(crate) declarations: Vec<(String, Bytes)>,
-    /// No later entry changes users or members.
+    /// No later entry changes users, backup targets or members.
     pub(crate) last_access_change: LogIndex,
 }
 
@@ -55,7 +55,7 @@ impl LogOutline {
         let EntryPayload::Normal(batch) = &entry.payload else { return Ok(()) };
         self.last_command = Some(position.index);
         for command in batch.commands().map_err(|error| unreadable(entry.log_id.index, &error))? {
-            if matches!(command.operation, Operation::Users(_)) {
+            if matches!(command.operation, Operation::Users(_) | Operation::Target(_)) {
                 self.last_access_change = position.index;
             }
             let Operation::Target(change) = command.operation else { continue };

@@ -3,11 +3,13 @@
 //! The command chooses the cluster, saves the writes that it lacks, and leaves a request in the data directory. The node
 //! moves its old data aside when that cluster has admitted it.
 
+use std::path::PathBuf;
+
 use super::check::{self, Check};
 use super::nodes::{self, Nodes};
 use super::site::Site;
 use super::unrecovered::{self, Unrecovered};
-use crate::node::{self, NodeDescription, RecoveredPart, Relation, StoredMember, Successor};
+use crate::node::{self, Ancestor, NodeDescription, Relation, StoredMember, Successor};
 use crate::recovery::error::Error;
 use crate::types::{ClusterId, Revision};
 
@@ -21,6 +23,8 @@ pub(crate) struct Rejoined {
     pub(crate) had_data: bool,
     /// What the old data has and the cluster lacks, or why that is unknown. `None` if this run has not read old data.
     pub(crate) unrecovered: Option<Result<Unrecovered, String>>,
+    /// The files with such writes from earlier runs.
+    pub(crate) saved_earlier: Vec<PathBuf>,
     /// `None` if the operator must start the node.
     pub(crate) check: Option<Check>,
 }
@@ -38,10 +42,12 @@ pub(crate) async fn rejoin(site: &Site<'_>, via: Option<&str>) -> Result<Rejoine
     // A first member that has bootstrapped again knows its real cluster only from that one's call.
     let original = successor.filter(|successor| successor.relation == Relation::Original);
     let nodes = Nodes::ask(site, stored.as_ref(), via.or(original.as_ref().map(|original| &*original.address))).await;
-    let cluster = match original.filter(|original| nodes.of(original.cluster).any(nodes::serves)) {
+    let original = original.filter(|original| nodes.of(original.cluster).any(nodes::serves));
+    let cluster = match &original {
         Some(original) => original.cluster,
         None => choose(&nodes, stored.as_ref(), via)?,
     };
+    let saved_earlier = unrecovered::earlier_files(&site.data_dir);
     let mut unrecovered = None;
     let was_member = stored.as_ref().is_some_and(|stored| stored.cluster == cluster);
     // A member that does not serve may be corrupt, or may have been removed. The node finds that out when it starts.
@@ -51,7 +57,10 @@ pub(crate) async fn rejoin(site: &Site<'_>, via: Option<&str>) -> Result<Rejoine
         site.stop()?;
         if let Some(stored) = stored.as_ref().filter(|_| !was_member) {
             // Corrupt data must not keep the node out. It is kept in any case.
-            let recovered = recovered_part(&nodes, cluster, stored.cluster);
+            let recovered = match original {
+                Some(_) => Some(Ancestor { cluster: stored.cluster, end: None, revision: Some(Revision::ZERO) }),
+                None => recovered_part(&nodes, cluster, stored.cluster),
+            };
             unrecovered = Some(Box::pin(unrecovered::save(&site.data_dir, stored.cluster, recovered)).await);
         }
         node::request_join(&site.data_dir, cluster, &addresses)?;
@@ -60,13 +69,13 @@ pub(crate) async fn rejoin(site: &Site<'_>, via: Option<&str>) -> Result<Rejoine
         true => Some(Box::pin(check::run(site, cluster, stored.as_ref(), false)).await?),
         false => None,
     };
-    Ok(Rejoined { cluster, was_member, had_data: stored.is_some() && !was_member, unrecovered, check })
+    Ok(Rejoined { cluster, was_member, had_data: stored.is_some() && !was_member, unrecovered, saved_earlier, check })
 }
 
 /// The part of the history of `old` that `cluster` has.
-fn recovered_part(nodes: &Nodes, cluster: ClusterId, old: ClusterId) -> RecoveredPart {
-    let parts = nodes.of(cluster).filter(|node| node.parent == Some(old)).map(|node| node.recovered);
-    parts.max_by_key(|part| (part.end, part.revision)).unwrap_or_default()
+fn recovered_part(nodes: &Nodes, cluster: ClusterId, old: ClusterId) -> Option<Ancestor> {
+    let parts = nodes.of(cluster).flat_map(|node| &node.ancestors).filter(|ancestor| ancestor.cluster == old);
+    parts.copied().max_by_key(|part| (part.end, part.revision))
 }
 
 /// The cluster that this node should belong to, which may be its own. It is never an older one.
@@ -93,6 +102,7 @@ fn choose(nodes: &Nodes, stored: Option<&StoredMember>, via: Option<&str>) -> Re
              'quorate node recover' on one node"
         ))),
         (Some(parent), _) if parent == stored.cluster => Ok(cluster),
+        (Some(_), _) if recovered_part(nodes, cluster, stored.cluster).is_some() => Ok(cluster),
         (Some(_), Some(own)) if revision(node) > own => Ok(cluster),
         (Some(_), _) if is_undecided => via.map(|_| cluster).ok_or_else(|| {
             Error::refused(format!(

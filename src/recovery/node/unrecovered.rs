@@ -1,6 +1,6 @@
 //! Saves the writes that an old member has and the new cluster lacks, before the member rejoins.
 //!
-//! The files are in the data directory, so they are encrypted if that is.
+//! The file is in the data directory, so it is encrypted if that is.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write as _};
@@ -10,7 +10,7 @@ use crate::encryption::DataFile;
 use crate::host::data_files::UNRECOVERED;
 use crate::migrate::formats::Format;
 use crate::migrate::formats::write::{WriteError, Writer};
-use crate::node::{RecoveredPart, RecoverySource, Survivor};
+use crate::node::{Ancestor, RecoverySource, Survivor};
 use crate::raft::LogConfig;
 use crate::state::{Change, RangeRead, StateReader};
 use crate::types::{ClusterId, Key, KeyRange, Revision};
@@ -20,31 +20,38 @@ const PAGE_RECORDS: usize = 1_000;
 const PAGE_BYTES: usize = 4 << 20;
 
 /// What only the old cluster has.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Unrecovered {
-    /// The number of revisions, except those of which a compaction has left nothing.
-    pub(crate) writes: usize,
+    /// The number of revisions, except those of which a compaction has left nothing. `None` if it is unknown which
+    /// ones the new cluster has, so that all keys are saved.
+    pub(crate) writes: Option<usize>,
     /// The file with the last value of each key that was written, for `import`, and the number of these keys.
     pub(crate) saved: Option<(PathBuf, usize)>,
-    /// The file with the keys that were deleted, one in each line, and their number.
-    pub(crate) deleted: Option<(PathBuf, usize)>,
+    pub(crate) deleted: BTreeSet<Key>,
 }
 
 /// Reads the stopped member of `cluster` in `dir`. The error says why its data can't be read or saved.
-pub(super) async fn save(dir: &Path, cluster: ClusterId, recovered: RecoveredPart) -> Result<Unrecovered, String> {
+pub(super) async fn save(dir: &Path, cluster: ClusterId, recovered: Option<Ancestor>) -> Result<Unrecovered, String> {
     let source = Survivor::open(dir, LogConfig::default()).await.map_err(|error| error.to_string())?;
     let RecoverySource::Survivor(survivor) = source else { return Err("a recovery is unfinished".to_owned()) };
-    let stem = dir.join(format!("{}{cluster}", UNRECOVERED.name));
-    let saved = survivor.read_unrecovered(recovered, |state, after| write_files(state, after, &stem)).await;
-    let saved = saved.map_err(|error| error.to_string())?.transpose();
-    saved.map(Option::unwrap_or_default).map_err(|error| format!("can't write {}.*: {error}", stem.display()))
+    let path = dir.join(format!("{}{cluster}.jsonl", UNRECOVERED.name));
+    let saved = survivor.read_unrecovered(recovered, |state, shared| write_file(state, shared, &path)).await;
+    let nothing = || Ok(Unrecovered { writes: Some(0), saved: None, deleted: BTreeSet::new() });
+    let saved = saved.map_err(|error| error.to_string())?.unwrap_or_else(nothing);
+    saved.map_err(|error| format!("can't write {}: {error}", path.display()))
 }
 
-fn write_files(state: &StateReader, after: Revision, stem: &Path) -> io::Result<Unrecovered> {
-    let (mut revisions, deleted) = read_history(state, after)?;
-    let mut result = Unrecovered::default();
-    let path = stem.with_extension("jsonl");
-    let mut writer = Writer::new(Format::Jsonl, BufWriter::new(DataFile::create(&path)?))?;
+/// The files that earlier runs have saved.
+pub(super) fn earlier_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let saved = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(UNRECOVERED.name.as_bytes()));
+    Vec::from_iter(saved.map(|entry| entry.path()).collect::<BTreeSet<_>>())
+}
+
+fn write_file(state: &StateReader, shared: Option<Revision>, path: &Path) -> io::Result<Unrecovered> {
+    let after = shared.unwrap_or_default();
+    let (mut revisions, deleted) = shared.map(|after| read_history(state, after)).transpose()?.unwrap_or_default();
+    let mut writer = Writer::new(Format::Jsonl, BufWriter::new(DataFile::create(path)?))?;
     let view = state.view();
     let mut read =
         RangeRead { limit: PAGE_RECORDS, bytes_max: PAGE_BYTES, keys_only: false, ..RangeRead::keys(KeyRange::all()) };
@@ -65,13 +72,11 @@ fn write_files(state: &StateReader, after: Revision, stem: &Path) -> io::Result<
         read.range = KeyRange::new([last.key.as_bytes(), &b"\0"[..]].concat(), None).map_err(io::Error::other)?;
     }
     let count = writer.written();
-    result.saved = finish(writer.finish()?, path, count)?;
-
-    let path = stem.with_extension("deleted");
-    let mut out = BufWriter::new(DataFile::create(&path)?);
-    deleted.iter().try_for_each(|key| writeln!(out, "{}", key.as_bytes().escape_ascii()))?;
-    result.deleted = finish(out, path, deleted.len())?;
-    Ok(Unrecovered { writes: revisions.len(), ..result })
+    Ok(Unrecovered {
+        writes: shared.map(|_| revisions.len()),
+        saved: finish(writer.finish()?, path.to_owned(), count)?,
+        deleted,
+    })
 }
 
 /// The revisions after `after`, and the keys whose last change among them is a deletion.

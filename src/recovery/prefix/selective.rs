@@ -68,8 +68,12 @@ async fn write(writer: &mut Writer, comparison: &Arc<Comparison>, part: &[Planne
     let mut base = TxnRequest::default();
     let mut put_keys = Vec::new();
     for PlannedWrite { key, value_bytes, mod_revision } in part {
-        let target = CompareTarget::ModRevision(*mod_revision);
-        base.compare.push(Compare { key: key.clone(), target, op: CompareOperator::Equal });
+        // A return to a point overwrites any later change, so only a new lease protects a key.
+        let target = match comparison.after_change.is_some() || comparison.only_deleted {
+            true => Some(CompareTarget::ModRevision(*mod_revision)),
+            false => (!comparison.include_leased).then_some(CompareTarget::Lease(0)),
+        };
+        base.compare.extend(target.map(|target| Compare { key: key.clone(), target, op: CompareOperator::Equal }));
         match value_bytes {
             Some(_) => put_keys.push(Key::new(key.clone()).expect("the key was read from the archived state")),
             None => base.success.push(TxnOp::Delete(TxnDelete { selector: Selector::Key(key.clone()) })),

@@ -70,6 +70,10 @@ fn a_possible_quorum_is_refused_and_its_override_never_replaces_the_old_cluster(
         let case = case.refuses(words).refuses("give --ignore-members");
         case.with(|case| case.choices.ignores_members = true).runs(false);
     }
+    let hanging = || Case::beside(&[]).with(|case| case.nodes.unidentified.push("h:1".into()));
+    hanging().with(|case| case.address = Address::Foreign).refuses("listens at h:1");
+    let on_node = hanging().with(|case| case.choices.purpose = Purpose::Replacement).refuses("listens at h:1");
+    on_node.with(|case| case.choices.ignores_members = true).runs(true);
     Case::beside(&[]).runs(true);
     Case::beside(&[idle("n2")]).runs(true);
     Case::beside(&[idle("n2")]).with(|case| case.data.startable = Some("removed".into())).runs(true);

@@ -122,6 +122,7 @@ async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
     // The state has the directory's id, so this cluster needs the same target.
     let config = cluster.dir.path().join("quorate.toml");
     healthy.nodes[0].settings.flags.extend(["--config".to_owned(), config.display().to_string()]);
+    healthy.nodes[0].settings.flags.push("--ignore-archive".to_owned());
     healthy.start_all().await;
     fill(&healthy, 0).await;
     archived(&healthy.nodes[0]).await;

@@ -64,10 +64,21 @@ says 'quorate serve --config .*node.toml$' node recover --yes
 says '^before-recovery-1$' ls /var/lib/quorate
 lacks '^recovery-|before-recovery-2' ls /var/lib/quorate
 lacks . find /var/lib/quorate ! -user "$(stat -c %u /var/lib/quorate)"
+# The scene starts the node as its own user.
+chown -R "$EUID" /var/lib/quorate
 start
 eventually curl -fsS "$QUORATE_ENDPOINT/healthz"
 says '^Serving: .* on n2\.' node recover
 says '^second$' quorate get key
+
+# An old member holds back once it reaches the recovered node, unless the operator objects.
+on 3
+start
+eventually says 'a recovery has replaced its cluster' curl -s "$QUORATE_ENDPOINT/readyz"
+eventually test -e /var/lib/quorate/successor.json
+printed runbooks 'quorate node resume'
+output_has 'serve again'
+systemctl kill quorate
 
 # The old data stays in place until the new cluster has admitted the node.
 on 1

@@ -26,7 +26,7 @@ pub(super) struct Overrides {
     /// Bootstrap a new, empty cluster even if a backup target of the nodes holds an archive, or can't be read
     #[arg(long, requires = "setup_secret_file")]
     ignore_archive: bool,
-    /// Bootstrap even if the nodes reach no majority of their peers
+    /// Bootstrap even if a peer does not respond, and the endpoints are no majority of the peers
     #[arg(long, requires = "setup_secret_file")]
     ignore_silent_peers: bool,
 }

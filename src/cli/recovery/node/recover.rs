@@ -156,6 +156,11 @@ fn describe(outcome: Outcome, point: RestorePoint, site: &Site<'_>, machine: &Ma
         (None, point) => format!("Recovered: earlier, to {point}, so nothing was changed."),
     });
     report.lines.extend(aside.iter().map(|aside| format!("Old data:  {aside}; remove it when you no longer need it.")));
+    if created.is_some() && !conclusion.replaces_old_cluster && !site.is_rehearsal {
+        report
+            .lines
+            .push("Warning:   the old members may have a quorum, so they don't hold back; stop them.".to_owned());
+    }
     let deleted = salvage.iter().flat_map(|salvage| &salvage.deleted_keys);
     report.lines.extend(deleted.map(|key| format!("Deleted:   {key}")));
     report.fields.extend([

@@ -1,12 +1,13 @@
 //! `node rejoin`: its flags and its result.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::ExitCode;
 
 use serde_json::json;
 
 use super::config::ConfigArg;
 use super::report::Report;
+use crate::cli::output::readable;
 use crate::cli::support::connect::Global;
 use crate::cli::support::environment::Variables;
 use crate::cli::support::progress::Console;
@@ -15,6 +16,9 @@ use crate::config::HostPort;
 use crate::process::machine::Machine;
 use crate::recovery::{self, Rejoined, Unrecovered};
 use crate::types::escape::quoted;
+
+/// The most deleted keys that the text lists.
+const DELETED_LISTED_MAX: usize = 50;
 
 /// Make this node a member of the cluster that was recovered on another node
 ///
@@ -38,7 +42,7 @@ impl Rejoin {
         let machine = self.config.machine(variables)?;
         let site = machine.enter(&machine.config.data_dir, &Console)?;
         let via = self.address.as_ref().map(ToString::to_string);
-        let Rejoined { cluster, was_member, had_data, unrecovered, check } =
+        let Rejoined { cluster, was_member, had_data, unrecovered, saved_earlier, check } =
             client_command(async { Ok(Box::pin(recovery::rejoin(&site, via.as_deref())).await?) })?;
         let mut report = Report::new(cluster, !was_member);
         if was_member {
@@ -50,7 +54,12 @@ impl Rejoin {
                 report.lines.push(format!("Warning:   the old data may have writes that the cluster lacks: {why}."));
                 report.fields.push(("unrecovered_error", json!(why)));
             }
-            None => {}
+            None => {
+                for path in &saved_earlier {
+                    report.lines.push("Saved:     earlier, the keys that only the old data has.".to_owned());
+                    add_import(&mut report, path, &machine);
+                }
+            }
         }
         if had_data && check.is_some() {
             let folders = site.data_dir.join("before-recovery-*");
@@ -67,25 +76,31 @@ impl Rejoin {
 
 fn add_unrecovered(report: &mut Report, unrecovered: &Unrecovered, machine: &Machine) {
     let Unrecovered { writes, saved, deleted } = unrecovered;
-    let file = |file: &Option<(PathBuf, usize)>| json!(file.as_ref().map(|(path, _)| path.to_string_lossy()));
+    let deleted: Vec<_> = deleted.iter().map(|key| readable(key.as_bytes())).collect();
     report.fields.extend([
         ("unrecovered_writes", json!(writes)),
-        ("unrecovered_file", file(saved)),
-        ("unrecovered_deletions_file", file(deleted)),
+        ("unrecovered_file", json!(saved.as_ref().map(|(path, _)| path.to_string_lossy()))),
+        ("unrecovered_deletions", json!(deleted)),
     ]);
-    if *writes == 0 {
-        return;
+    report.lines.push(match writes {
+        Some(0) => return,
+        Some(writes) => format!("Warning:   the old data has writes that the cluster lacks: {writes}."),
+        None => "Warning:   it is unknown which old writes the cluster lacks, so saved values may be outdated.".into(),
+    });
+    report.lines.extend(deleted.iter().take(DELETED_LISTED_MAX).map(|key| format!("Deleted:   {key}")));
+    if deleted.len() > DELETED_LISTED_MAX {
+        report.lines.push(format!("Deleted:   {} more keys.", deleted.len() - DELETED_LISTED_MAX));
     }
-    report.lines.push(format!("Warning:   the old data has writes that the cluster lacks: {writes}."));
     if let Some((path, keys)) = saved {
-        let config = machine.config.encryption_key.as_ref().map(|_| quoted(&machine.config_file));
-        let config = config.map(|file| format!(" --config {file}")).unwrap_or_default();
-        report
-            .lines
-            .push(format!("Saved:     the last values of {keys} keys. To compare them with the cluster's, run:"));
-        report.lines.push(format!("  quorate import {}{config} --dry-run", quoted(path)));
+        report.lines.push(format!("Saved:     the last values of {keys} keys."));
+        add_import(report, path, machine);
     }
-    if let Some((path, keys)) = deleted {
-        report.lines.push(format!("Deleted:   {keys} keys, which {} lists.", path.display()));
-    }
+}
+
+fn add_import(report: &mut Report, path: &Path, machine: &Machine) {
+    let config = machine.config.encryption_key.as_ref().map(|_| format!(" --config {}", quoted(&machine.config_file)));
+    report.lines.extend([
+        "           To compare them, run this here, with your usual --endpoint, --cacert and token:".to_owned(),
+        format!("  quorate import {}{} --existing replace --dry-run", quoted(path), config.unwrap_or_default()),
+    ]);
 }

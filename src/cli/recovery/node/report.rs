@@ -47,7 +47,8 @@ pub(super) fn plan(plan: &Plan, site: &Site<'_>) -> String {
     }
     if !site.is_rehearsal {
         lines.push(
-            "Warning:   a majority of the old members can serve as a second cluster until they rejoin.".to_owned(),
+            "Warning:   a majority of the old members serves as a second cluster, unless it reaches this node first."
+                .to_owned(),
         );
     }
     lines.join("\n") + "\n"

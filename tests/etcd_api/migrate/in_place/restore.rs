@@ -286,6 +286,7 @@ async fn force_new_cluster_refuses_as_a_recovery_does_and_has_its_options() {
     let share = tempfile::tempdir().unwrap();
     fs::create_dir(share.path().join("mounted")).unwrap();
     all[0].run(&format!("backup add main file://{}/mounted", share.path().display())).exits_with(0);
+    all[0].run("put archived v --offsite --timeout 50s").exits_with(0);
     all[1].header().await;
     drop(first);
     fs::rename(share.path().join("mounted"), share.path().join("unmounted")).unwrap();

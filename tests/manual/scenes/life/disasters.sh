@@ -66,7 +66,7 @@ output_has 'nothing was changed'
 for n in $OTHER_MEMBERS; do
     at "$n"
     systemctl start quorate
-    eventually says 'rejects this node|witness|leader' curl -sk "https://$HOST:7480/readyz"
+    eventually says 'a recovery has replaced its cluster|rejects this node|witness|leader' curl -sk "https://$HOST:7480/readyz"
     if put_at "$n" split; then false; fi
     printed runbooks 'backup.key --fence-witness   #' 1
     output_has 'already runs the recovered cluster'

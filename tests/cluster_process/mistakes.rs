@@ -108,6 +108,41 @@ async fn a_node_on_an_older_copy_repeats_no_revision_and_its_mirror_keeps_the_lo
 }
 
 #[apply(concurrent_test!)]
+async fn neither_an_unreadable_finding_nor_a_clone_makes_a_node_skip_revisions() {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    let (dir, url) = (cluster.dir.path().to_owned(), cluster.nodes[0].url(""));
+    shell(&dir, &format!("mkdir archive; \"$Q\" backup add main \"$PWD/archive\" --endpoint {url}"));
+    assert_eq!(put(&cluster.nodes[0], "a?durability=offsite", "60s").await, 201);
+    cluster.nodes[0].terminate().await;
+    shell(&dir, "mkdir n1/main.rolled-back");
+    cluster.start_all().await;
+    await_alarm_output(&cluster.nodes[0], &["backup_broken", "can't be read"]).await;
+    cluster.nodes[0].terminate().await;
+    shell(&dir, "rmdir n1/main.rolled-back");
+
+    // The node has checked the archive, and is frozen while its clone writes there.
+    cluster.start_all().await;
+    assert_eq!(put(&cluster.nodes[0], "b?durability=offsite", "60s").await, 201);
+    cluster.nodes[0].signal("STOP");
+    shell(&dir, "cp -a n1 clone");
+    let mut clone = cluster.later("n1", &[]).beside("clone");
+    clone.settings = Default::default();
+    clone.start();
+    clone.ready().await;
+    for number in 0..10 {
+        assert_eq!(put(&clone, &format!("c{number}?durability=offsite"), "60s").await, 201);
+    }
+    clone.kill();
+    cluster.nodes[0].signal("CONT");
+    let node = &cluster.nodes[0];
+    assert_eq!(put(node, "e", "60s").await, 201);
+    await_alarm_output(node, &["backup_broken", "or a clone of a member"]).await;
+    assert_eq!(put(node, "f", "60s").await, 201);
+    assert_eq!(node.status().await.unwrap().revision, 4);
+}
+
+#[apply(concurrent_test!)]
 async fn a_sole_voter_without_its_log_files_rejects_writes_and_can_still_be_saved() {
     let mut cluster = alone(&[]).await;
     cluster.start_all().await;

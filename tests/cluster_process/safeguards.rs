@@ -6,12 +6,14 @@ use std::path::PathBuf;
 use quorate::backup::plan::rfc3339;
 use quorate::clock;
 use serde_json::{Value, json};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster_process::admission::{await_voters, run, start_refused};
 use crate::cluster_process::alarms::reaches;
 use crate::cluster_process::newest_data::with_warnings;
 use crate::cluster_process::operator::quorate;
-use crate::cluster_process::process::{Cluster, Member, Settings, address, files};
+use crate::cluster_process::process::{Cluster, Member, Settings, address, files, http};
+use crate::cluster_process::setup::alone;
 use crate::cluster_process::witness::{until, with_witness};
 
 const RECOVER: &str = "recover --as-new-cluster --yes --data-dir";
@@ -242,6 +244,53 @@ async fn access_comes_from_the_cluster_that_has_replaced_the_restored_one() {
     second.kill();
     with_warnings(&site.cluster, &format!("{} --cluster {old}", line.replace("second", "third")));
     assert!(!site.admits_eve("third").await);
+}
+
+#[apply(concurrent_test!)]
+async fn a_rehearsal_in_the_same_repository_supplies_no_access_and_a_changed_target_stays_changed() {
+    let mut site = Administered::start().await;
+    let elsewhere = site.cluster.later("n1", &[]);
+    let mut rehearsal = elsewhere.beside("rehearsal");
+    with_warnings(&site.cluster, &format!("{} --rehearse", restore("share", &rehearsal, "rehearsal")));
+    rehearsal.settings = Settings::default();
+    start(&mut rehearsal).await;
+    run(&rehearsal, &site.root, "backup set main").await;
+    run(&rehearsal, &site.root, "put first yes --offsite").await;
+    for command in ["auth user remove eve", "backup set main flush_interval=2m", "put later yes --offsite"] {
+        run(&site.cluster.nodes[0], &site.root, command).await;
+    }
+    run(&rehearsal, &site.root, "put last yes --offsite").await;
+    rehearsal.kill();
+    let cluster = site.cluster.nodes[0].status().await.unwrap().cluster_id;
+    site.cluster.nodes[0].kill();
+
+    let line = format!("{} --to-time {} --cluster {cluster}", node_recover(&site.cluster.nodes[0]), site.time);
+    let (done, _) = with_warnings(&site.cluster, &line);
+    assert!(done["access_changes"].to_string().contains("the backup target main was changed"), "{done}");
+    assert!(!site.admits_eve("n1").await);
+    start(&mut site.cluster.nodes[0]).await;
+    let target = quorate(&site.cluster.nodes[0], &site.root, "--timeout 60s backup set main --output json").unwrap();
+    assert!(target.contains("\"2m\""), "{target}");
+}
+
+#[apply(concurrent_test!)]
+async fn a_prefix_is_replaced_although_a_client_keeps_writing_one_of_its_keys() {
+    let mut cluster = alone(&[]).await;
+    cluster.start_all().await;
+    let node = &cluster.nodes[0];
+    run(node, "", "put app/busy 0").await;
+    run(node, "", "snapshot save saved").await;
+    let url = node.url("/v1/kv/app/busy");
+    let writing = AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            http().put(&url).body("later").send().await.unwrap();
+        }
+    }));
+    until(node, "get app/busy", "later").await;
+    for _ in 0..3 {
+        run(node, "", &format!("restore --yes --from saved --prefix app/ --replace --into {}", node.url(""))).await;
+    }
+    assert!(!writing.is_finished());
 }
 
 #[apply(long_tier!)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::archive_check;
-use super::discovery::{self, Neighbour, Neighbourhood, OtherBootstrap};
+use super::discovery::{self, Neighbourhood, OtherBootstrap};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::archiving::ArchiveConfig;
@@ -142,6 +142,7 @@ fn check_neighbours(me: &str, neighbours: &Neighbourhood, members: &FirstMembers
 mod tests {
     use super::*;
     use crate::node::peer_call::Recipient;
+    use crate::node::startup::discovery::Neighbour;
     use crate::types::{ClusterId, NodeId};
 
     fn bootstrapping(name: &str) -> Neighbour {

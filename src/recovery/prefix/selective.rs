@@ -1,6 +1,7 @@
 //! Restores the keys of a prefix that differ: for `--replace`, `--change` and `--only-deleted`.
 //!
-//! The whole prefix is compared before the first write. A transaction fails if one of its keys has changed since.
+//! The whole prefix is compared before the first write. A transaction fails if one of its keys has got a lease
+//! since. Unless the whole prefix goes back to a point, any other change fails it too.
 
 use std::sync::Arc;
 

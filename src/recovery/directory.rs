@@ -191,7 +191,7 @@ impl Request {
         let Some(location) = FormerMembers::read_witness(&self.data_dir) else {
             return Err(Error::usage(format!(
                 "{} has no readable record of a former witness; check --data-dir, and run this as the node's user, on \
-                 the node that was recovered",
+                 the node that was recovered. A rehearsal or another copy has no such record",
                 self.data_dir.display()
             )));
         };

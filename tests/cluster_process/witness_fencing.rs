@@ -21,6 +21,9 @@ async fn the_old_site_serves_after_a_rehearsal_but_not_after_a_recovery_that_fen
     assert!(code == 2 && error.contains("add --rehearse"), "{error}");
     let (done, _) = with_warnings(&cluster, &format!("{rehearsal} --rehearse --fence-witness"));
     assert!(done["witness_fenced"] == false && done["replaces_old_cluster"] == false, "{done}");
+    let (code, error) =
+        quorate(&cluster.nodes[1], "", "recover --data-dir new --fence-former-witness --yes").unwrap_err();
+    assert!(code == 2 && error.contains("no readable record of a former witness"), "{error}");
     assert_eq!(with_warnings(&cluster, "recover --data-dir n2 --fence-witness").1, "");
     cluster.nodes[0].start();
     cluster.nodes[0].ready().await;

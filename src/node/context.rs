@@ -147,7 +147,7 @@ impl Context {
         hold.map_or(Ok(()), |hold| Err(format!("{}; {}", hold.detail, hold.action)))
     }
 
-    /// Waits until this member knows that no recovery has replaced its cluster. That takes time only after a restart, or
+    /// Waits until this member knows that no recovery has replaced its cluster. It waits only after a restart, or
     /// after it was cut off.
     pub(super) async fn resumed(&self, raft: &RaftNode, deadline: Instant) -> Result<(), ReadError> {
         let resumption = &self.split_guard.resumption;

@@ -1,7 +1,8 @@
-//! Whether a member may serve after it was restarted or cut off, since a recovery may have replaced its cluster (ADR 35).
+//! Whether a member may serve after it was restarted or cut off, since a recovery may have replaced its cluster (ADR
+//! 35).
 //!
-//! Such a member is *unconfirmed*: its writes, linearizable reads and keepalives wait for `resumption_check`. That check
-//! confirms the member, or finds a successor, for which the member then holds back.
+//! Such a member is *unconfirmed*: its writes, linearizable reads and keepalives wait for `resumption_check`. That
+//! check confirms the member, or finds a successor, for which the member then holds back.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

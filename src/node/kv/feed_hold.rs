@@ -46,7 +46,7 @@ impl HoldSpace {
 
 /// The revision beyond which no compaction may go; `None` if no feed holds history.
 pub(super) fn oldest_needed(applied: &Applied, cluster: Option<ClusterId>, space: HoldSpace) -> Option<Revision> {
-    // Between two samples, the timeline can't tell which part of the history would fit.
+    // Between two samples, the timeline does not show which part of the history would fit.
     if applied.timeline.unsampled_bytes() > space.spare {
         return None;
     }

@@ -6,8 +6,8 @@
 //!
 //! If a member reports that the cluster already exists, the attempt ends: this node's directory was emptied, and it
 //! must rejoin under a new id (`startup::rejoin`). So one list can produce a second cluster only if every directory was
-//! emptied, and no member finds an archive (`startup::archive_check`). Nodes with `peers` get the list from the operator
-//! instead (`startup::operator_bootstrap`).
+//! emptied, and no member finds an archive (`startup::archive_check`). Nodes with `peers` get the list from the
+//! operator instead (`startup::operator_bootstrap`).
 //!
 //! ```text
 //! 0xF0 | version (1) | postcard of Request or Response | after a response, the node's `Profile`

@@ -47,9 +47,9 @@ pub(super) async fn clear_obstacle(archive: &ArchiveConfig, local: &LocalIdentit
         let Err(found) = check(archive, &local.member().name, clock::now() + TIMEOUT_MAX).await else { break };
         let obstacle = format!(
             "it has no data, and {found}. If its volume is missing, mount it, and restart the node. If other members \
-             still run, start it with --join (in etcd mode, as an existing member). If all have lost their data, restore \
-             the archive on one. To bootstrap a new, empty cluster anyway, start with --ignore-archive (in etcd mode, \
-             --quorate-set ignore_archive=true)"
+             still run, start it with --join (in etcd mode, as an existing member). If all have lost their data, \
+             restore the archive on one. To bootstrap a new, empty cluster anyway, start with --ignore-archive (in \
+             etcd mode, --quorate-set ignore_archive=true)"
         );
         // The bootstrap repeats it in the log.
         if pause == PAUSE_MIN {

@@ -83,8 +83,8 @@ impl LogOutline {
         end.is_some_and(|end| has_same_leader(*end, committed))
     }
 
-    /// The last entry that another log of this cluster, which ends at `end`, has too. `None` if it is not known, because
-    /// it lies before the end of the snapshot.
+    /// The last entry that another log of this cluster, which ends at `end`, has too. `None` if it is not known,
+    /// because it lies before the end of the snapshot.
     pub(crate) fn last_shared(&self, end: LogPosition) -> Option<LogIndex> {
         // The entries of a later leader are new, even at an index that the other log has.
         let is_not_later = |own: &&LogPosition| (own.term, own.leader) <= (end.term, end.leader);

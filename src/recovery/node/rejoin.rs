@@ -1,7 +1,7 @@
 //! `quorate node rejoin`: makes this node a member of the cluster that a recovery has created on another node.
 //!
-//! The command chooses the cluster, saves the writes that it lacks, and leaves a request in the data directory. The node
-//! moves its old data aside when that cluster has admitted it.
+//! The command chooses the cluster, saves the writes that it lacks, and leaves a request in the data directory. The
+//! node moves its old data aside when that cluster has admitted it.
 
 use std::path::PathBuf;
 

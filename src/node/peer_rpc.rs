@@ -120,12 +120,15 @@ impl PeerHandler for PeerRouter {
 
 impl PeerRouter {
     fn answer_bootstrap(&self, is_caller_verified: bool, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        // An introduction and an announcement both begin with the caller's address.
+        if let Ok(((Request::Probe, address), _)) = MessageType::Bootstrap.decode::<(Request, String)>(&request) {
+            // Without a certificate, anyone could lead an empty node to a cluster of theirs.
+            if is_caller_verified || self.context.search.settings.peers.contains(&address) {
+                self.context.search.note_caller(&address);
+            }
+        }
         if let Ok(((Request::Probe, caller), rest)) = MessageType::Bootstrap.decode::<(Request, Introduction)>(&request)
         {
-            // Without a certificate, anyone could lead an empty node to a cluster of theirs.
-            if is_caller_verified {
-                self.context.search.note_caller(&caller.peer_addr);
-            }
             let caller = Introduction { claim: postcard::from_bytes(rest).unwrap_or_default(), ..caller };
             self.context.split_guard.note_introduction(caller, self.context.started());
         }

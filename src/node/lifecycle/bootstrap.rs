@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +61,7 @@ pub type FirstMembers = BTreeMap<String, String>;
 pub(in crate::node) enum Request {
     /// Asks a node for its identity.
     Probe,
-    /// Assigns an identity to a node. The [`initial_level`] may follow.
+    /// Assigns an identity to a node. The [`initial_level`] and the initial members may follow.
     Adopt(Identity),
     /// Asks a node which etcd member its data was migrated from (`takeover`).
     EtcdOrigin,
@@ -304,13 +305,13 @@ async fn assign_identities(
     let identity = |name: &String| Identity { cluster, id: ids[name], name: name.clone(), has_log: false };
     let me = &local.member.name;
     for (name, address) in first_members.iter().filter(|(name, _)| *name != me) {
-        match initial_level::assign(&**transport, address, identity(name), level).await {
+        match initial_level::assign(&**transport, address, identity(name), level, first_members).await {
             Ok(Response::Identified { identity: theirs, .. }) if theirs.cluster == cluster => {}
             Ok(other) => return Ok(Attempt::Waiting(format!("{name} at {address}: {other:?}"))),
             Err(reason) => return Ok(Attempt::Waiting(format!("{name} at {address}: {reason}"))),
         }
     }
-    if let Err(reason) = local.adopt_at(identity(me), level) {
+    if let Err(reason) = local.adopt_at(identity(me), level, Some(first_members)) {
         return Ok(Attempt::Waiting(reason));
     }
     let Some(mine) = local.identity() else { return Ok(Attempt::Waiting("this node's own identity".into())) };
@@ -375,6 +376,24 @@ pub(in crate::node) async fn ask_with_profile(
 ) -> Result<(Response, Profile), String> {
     let message =
         introduction.map_or_else(|| request.encode(()), |mine| Request::TYPE.encode(&(request, mine, &mine.claim)));
+    send(transport, address, request, message).await
+}
+
+/// Probes a node, and lets it know that the node at `own_addr` bootstraps with a minority of its peers.
+pub(in crate::node) async fn announce(
+    transport: &dyn Transport,
+    address: &str,
+    own_addr: &str,
+) -> Result<(Response, Profile), String> {
+    send(transport, address, &Request::Probe, Request::TYPE.encode(&(Request::Probe, own_addr))).await
+}
+
+async fn send(
+    transport: &dyn Transport,
+    address: &str,
+    request: &Request,
+    message: Bytes,
+) -> Result<(Response, Profile), String> {
     let timeout = if matches!(request, Request::Adopt(_)) { ADOPT_TIMEOUT } else { CALL_TIMEOUT };
     let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + timeout).await;
     let reply = reply.map_err(|error| error.to_string())?;

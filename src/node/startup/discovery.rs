@@ -8,7 +8,9 @@ use crate::clock;
 use crate::node::cluster::view::MemberReport;
 use crate::node::context::Context;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::lifecycle::bootstrap::{CALL_TIMEOUT, FirstMembers, Request, Response, UNEXPECTED, ask_with_profile};
+use crate::node::lifecycle::bootstrap::{
+    CALL_TIMEOUT, FirstMembers, Request, Response, UNEXPECTED, announce, ask_with_profile,
+};
 use crate::node::peer_call::{MessageType, Recipient};
 use crate::transport::Channel;
 use crate::types::limits::FIRST_IDS;
@@ -44,16 +46,21 @@ pub(super) fn with_callers(context: &Context, given: &[String]) -> BTreeSet<Stri
 }
 
 pub(super) async fn ask_all(context: &Context, addresses: BTreeSet<String>) -> Neighbourhood {
+    let is_minority = context.local.requested_members().is_some_and(|members| !is_majority(&members, addresses.len()));
     let mut calls = Vec::new();
     for address in &addresses {
-        calls.push(ask(context, address));
+        calls.push(ask(context, address, is_minority));
     }
     let neighbours = join_all(calls).await;
     addresses.into_iter().zip(neighbours).collect()
 }
 
-async fn ask(context: &Context, address: &str) -> Neighbour {
-    let (response, profile) = match ask_with_profile(&*context.transport, address, &Request::Probe, None).await {
+async fn ask(context: &Context, address: &str, is_minority: bool) -> Neighbour {
+    let reply = match is_minority {
+        true => announce(&*context.transport, address, &context.member.peer_addr).await,
+        false => ask_with_profile(&*context.transport, address, &Request::Probe, None).await,
+    };
+    let (response, profile) = match reply {
         Ok(reply) => reply,
         Err(why) => return Neighbour::Silent(why),
     };
@@ -108,15 +115,28 @@ pub(super) fn other_bootstrap<'a>(neighbours: &'a Neighbourhood, members: &First
 }
 
 /// Why the silent nodes did not respond, unless `members` may bootstrap without them. A majority may, because two
-/// majorities share a node, which takes only one id.
-pub(super) fn missing_responses(neighbours: &Neighbourhood, members: &FirstMembers) -> Option<String> {
-    let silent = neighbours.values().filter_map(|neighbour| match neighbour {
-        Neighbour::Silent(why) => Some(why.as_str()),
+/// majorities share a node, which takes only one id. That fails if a silent node is among the `callers`: behind a
+/// firewall that is open one way, a minority hears from all its peers, and bootstraps too.
+pub(super) fn missing_responses(
+    neighbours: &Neighbourhood,
+    members: &FirstMembers,
+    callers: &[String],
+) -> Option<String> {
+    let is_minority = !is_majority(members, neighbours.len());
+    let has_called = |address| callers.contains(address) && !members.values().any(|member| member == address);
+    let silent = neighbours.iter().filter_map(|(address, neighbour)| match neighbour {
+        Neighbour::Silent(why) if has_called(address) => {
+            Some(format!("{address} has called, but can't be reached ({why})"))
+        }
+        Neighbour::Silent(why) if is_minority => Some(why.clone()),
         _ => None,
     });
-    let silent: Vec<&str> = silent.collect();
-    let is_majority = members.len() * 2 > neighbours.len() + 1;
-    (!silent.is_empty() && !is_majority).then(|| silent.join("; "))
+    let silent: Vec<String> = silent.collect();
+    (!silent.is_empty()).then(|| silent.join("; "))
+}
+
+fn is_majority(members: &FirstMembers, neighbours: usize) -> bool {
+    members.len() * 2 > neighbours + 1
 }
 
 /// Whether a member of any cluster is running.
@@ -186,8 +206,19 @@ mod tests {
             let all = [vec![Neighbour::Waiting; responding], vec![Neighbour::Silent("gone".into()); silent]].concat();
             let neighbours = (1..).map(|port: u16| format!("h:{port}")).zip(all).collect();
             let members = (0..members).map(|at: u8| (at.to_string(), String::new())).collect();
-            assert_eq!(missing_responses(&neighbours, &members).is_none(), may, "{members:?} with {neighbours:?}");
+            assert_eq!(missing_responses(&neighbours, &members, &[]).is_none(), may, "{members:?} with {neighbours:?}");
         }
+    }
+
+    #[test]
+    fn a_majority_does_not_bootstrap_beside_a_silent_node_that_has_called() {
+        let members = FirstMembers::from([("n2".into(), "h:2".into()), ("n3".into(), "h:3".into())]);
+        let neighbours = ["h:1", "h:3"].map(|address| (address.into(), Neighbour::Silent("refused".into()))).into();
+        let missing = |caller: &str| missing_responses(&neighbours, &members, &[caller.to_owned()]);
+        assert_eq!(
+            ["h:1", "h:3"].map(missing),
+            [Some("h:1 has called, but can't be reached (refused)".to_owned()), None]
+        );
     }
 
     #[tokio::test]
@@ -217,6 +248,10 @@ mod tests {
         handler.handle(Channel::Control, probe("anonymous:1")).await.unwrap();
         let verified = crate::transport::PeerCaller { name: Some("n2".into()), has_certificate: true, is_local: false };
         handler.handle_of(&verified, Channel::Control, probe("verified:1")).await.unwrap();
+        for address in ["unlisted:1", "listed:1"] {
+            handler.handle(Channel::Control, MessageType::Bootstrap.encode(&(Request::Probe, address))).await.unwrap();
+        }
+        assert_eq!(node.0.context.search.callers(), ["verified:1", "listed:1"]);
         let given = [peers, last_addresses(&node.0.context)].concat();
         assert_eq!(Vec::from_iter(with_callers(&node.0.context, &given)), ["last:1", "listed:1", "verified:1"]);
     }

@@ -83,10 +83,11 @@ impl OperatorBootstrap {
         let neighbours = discovery::ask_all(&self.context, addresses).await;
         check_neighbours(&me.name, &neighbours, &members)?;
         // They may only be starting, so the client retries.
-        if let Some(silent) = discovery::missing_responses(&neighbours, &members).filter(|_| !ignores_silent_peers) {
+        let silent = discovery::missing_responses(&neighbours, &members, &self.context.search.callers());
+        if let Some(silent) = silent.filter(|_| !ignores_silent_peers) {
             return Err(MemberError::NotReady(format!(
-                "the endpoints are no majority of the peers of {}, and a silent one may bootstrap another cluster: \
-                 {silent}. Give more endpoints. If that node is gone, add --ignore-silent-peers",
+                "a peer of {} does not respond, and may bootstrap another cluster: {silent}. Make it reachable, or \
+                 give the endpoints of a majority. If that node is gone, add --ignore-silent-peers",
                 me.name
             )));
         }

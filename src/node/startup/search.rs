@@ -149,7 +149,8 @@ impl Search {
             return Err(waiting_to_bootstrap(&format!("{}, which is starting", discovery::describe(&starting))));
         }
         let may_ignore = self.context.search.ignores_silent_peers.load(Ordering::Relaxed);
-        if let Some(silent) = discovery::missing_responses(neighbours, members).filter(|_| !may_ignore) {
+        let callers = self.context.search.callers();
+        if let Some(silent) = discovery::missing_responses(neighbours, members, &callers).filter(|_| !may_ignore) {
             // The command repeats its request, and then reports the refusal.
             self.context.local.withdraw_bootstrap(members);
             return Err(waiting_to_bootstrap(&format!("all peers to respond: {silent}")));

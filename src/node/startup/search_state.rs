@@ -40,7 +40,7 @@ impl SearchState {
         Self { settings, ..Self::default() }
     }
 
-    /// Records the peer address of a node that has called with a certificate of this cluster.
+    /// Records the peer address of a node that has called as a member, or to announce the bootstrap of a minority.
     pub(in crate::node) fn note_caller(&self, address: &str) {
         if address.parse::<HostPort>().is_err() {
             return;

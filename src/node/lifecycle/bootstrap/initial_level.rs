@@ -5,7 +5,7 @@
 
 use futures::future::try_join_all;
 
-use super::{CALL_TIMEOUT, Request, Response, describe_decode_error};
+use super::{CALL_TIMEOUT, FirstMembers, Request, Response, describe_decode_error};
 use crate::clock;
 use crate::node::datadir::directory::Identity;
 use crate::node::peer_call::{MessageType, PeerRequest};
@@ -30,15 +30,16 @@ async fn supported_level(transport: &dyn Transport, name: &str, address: &str) -
     Ok(MessageType::Probe.decode::<([u8; 8], Level)>(&reply).map_or(Level::FIRST, |((_, level), _)| level))
 }
 
-/// Assigns an identity and the initial level to the node at `address`.
+/// Assigns an identity and the initial level to the node at `address`, as one of the `members`.
 pub(super) async fn assign(
     transport: &dyn Transport,
     address: &str,
     identity: Identity,
     level: Level,
+    members: &FirstMembers,
 ) -> Result<Response, String> {
     let request = Request::Adopt(identity);
-    let message = if level == Level::FIRST { request.encode(()) } else { Request::TYPE.encode(&(&request, level)) };
+    let message = Request::TYPE.encode(&(&request, level, members));
     let reply = transport.ask_anybody(address, request.channel(), message, clock::now() + CALL_TIMEOUT).await;
     Request::decode_response(&reply.map_err(|error| error.to_string())?).map_err(describe_decode_error)
 }
@@ -46,4 +47,9 @@ pub(super) async fn assign(
 /// The level after a [`Request::Adopt`]. Earlier releases send none.
 pub(super) fn read(message: &[u8]) -> Level {
     Request::TYPE.decode::<(Request, Level)>(message).map_or(Level::FIRST, |((_, level), _)| level)
+}
+
+/// The initial members after that level. Neither a join nor 0.4.0 sends them.
+pub(super) fn read_members(message: &[u8]) -> Option<FirstMembers> {
+    Request::TYPE.decode::<(Request, Level, FirstMembers)>(message).ok().map(|((.., members), _)| members)
 }

@@ -205,12 +205,17 @@ impl LocalIdentity {
 
     /// Stores an identity if the node has none yet. Idempotent.
     pub(in crate::node) fn adopt(&self, offered: Identity) -> Result<(), String> {
-        self.adopt_at(offered, Level::FIRST)
+        self.adopt_at(offered, Level::FIRST, None)
     }
 
     /// As [`Self::adopt`], with the [`initial_level`]. A repeated bootstrap can lower that level, because a member may
-    /// have been replaced by an older version.
-    pub(super) fn adopt_at(&self, offered: Identity, level: Level) -> Result<(), String> {
+    /// have been replaced by an older version. The coordinator's `members` must be this node's too.
+    pub(super) fn adopt_at(
+        &self,
+        offered: Identity,
+        level: Level,
+        members: Option<&FirstMembers>,
+    ) -> Result<(), String> {
         let level = level.clamp(Level::FIRST, Level::NEWEST);
         let name = &self.member.name;
         if offered.name != *name {
@@ -219,6 +224,10 @@ impl LocalIdentity {
         let Some(_adopting) = self.adopting.try_lock() else {
             return Err(format!("{name} is still moving its old data, or storing another request"));
         };
+        // Two coordinators could otherwise agree on this node's id, and both take id 1 in its cluster.
+        if let Some(members) = members.filter(|members| self.first_members().as_ref() != Some(members)) {
+            return Err(format!("{name} takes no part in a bootstrap of {}", show_list(members)));
+        }
         let expected = self.rejoining.lock().flatten();
         if let Some(cluster) = expected.filter(|cluster| *cluster != offered.cluster) {
             let why = if self.has_join_request() { "must join" } else { "has the data of" };
@@ -331,10 +340,11 @@ impl LocalIdentity {
                 ),
                 Err(error) => Response::Refused(error.to_string()),
             },
-            Ok(((), Request::Adopt(identity))) => match self.adopt_at(identity, initial_level::read(request)) {
-                Ok(()) => self.probe_response(),
-                Err(reason) => Response::Refused(reason),
-            },
+            Ok(((), Request::Adopt(identity))) => {
+                let members = initial_level::read_members(request);
+                let adopted = self.adopt_at(identity, initial_level::read(request), members.as_ref());
+                adopted.map_or_else(Response::Refused, |()| self.probe_response())
+            }
             Err(reason) => Response::Refused(reason),
         };
         Some(self.profile().append_to(&Request::encode_response(&response)))

@@ -147,7 +147,7 @@ async fn a_repeated_bootstrap_with_an_older_member_lowers_the_initial_level() {
     let nodes = NAMES.map(TestMember::new);
     let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
     let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
-    locals[1].adopt_at(identity.clone(), Level::NEWEST).unwrap();
+    locals[1].adopt_at(identity.clone(), Level::NEWEST, None).unwrap();
     assert_eq!(locals[1].directory().level(), Level::NEWEST);
     // `Handler` reports no level, like the first release.
     run(&locals[0], &network).await.unwrap();
@@ -157,6 +157,19 @@ async fn a_repeated_bootstrap_with_an_older_member_lowers_the_initial_level() {
     locals[1].mark_level(Level::NEWEST).unwrap();
     locals[1].adopt(identity).unwrap();
     assert_eq!(locals[1].directory().level(), Level::NEWEST, "a late request must not lower the level of a log");
+}
+
+#[tokio::test]
+async fn a_second_coordinator_takes_no_id_in_the_cluster_of_a_shared_member() {
+    let network = Network::new();
+    let nodes = NAMES.map(TestMember::new);
+    let with_c = |name: &str| FirstMembers::from([name, "c"].map(|name| (name.to_owned(), address(name))));
+    let [a, b, c] = [(0, "a"), (1, "b"), (2, "a")].map(|(at, first)| nodes[at].start_with(&network, &with_c(first)));
+    let transport: Arc<dyn Transport> = Arc::new(network.endpoint("any:1"));
+    try_bootstrap(&a, &transport, &with_c("a")).await.unwrap();
+    let refusal = try_bootstrap(&b, &transport, &with_c("b")).await.err().unwrap();
+    assert!(refusal.contains("c takes no part in a bootstrap of b=b:1,c=c:1"), "{refusal}");
+    assert_eq!([a, b, c].map(|local| local.identity().map(|identity| identity.id.get())), [Some(1), None, Some(2)]);
 }
 
 #[tokio::test]

@@ -157,6 +157,7 @@ impl<'a> Safeguards<'a> {
         Box::pin(self.check_again(&data)).await?;
         let findings = self.findings(&data, true);
         let is_copy = findings.is_copy();
+        state.is_copy = is_copy;
         state.replaces_parent = findings.takes_place() && !self.has_seen_quorum;
         let witness = self.fence.last(built, data.is_earlier_point);
         let fences = self.choices.witness == WitnessChoice::Fence;

@@ -82,6 +82,7 @@ impl Neighbours {
                 current.replaced_earlier = profile.lineage.replaced_earlier;
             }
             current.replaces_parent |= profile.lineage.replaces_parent;
+            current.is_copy |= profile.lineage.is_copy;
             current.token = current.token.or(profile.lineage.token);
             if profile.lineage.phase == Phase::Established {
                 current.phase = Phase::Established;

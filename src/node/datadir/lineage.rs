@@ -28,6 +28,9 @@ pub(in crate::node) struct Lineage {
     /// When this node bootstrapped the cluster as its only member.
     #[serde(skip)]
     pub(in crate::node) bootstrapped_at: Option<WallTime>,
+    /// Whether the cluster began as a rehearsal, or as another copy beside its parent.
+    #[serde(skip)]
+    pub(in crate::node) is_copy: bool,
 }
 
 /// An earlier cluster, and how much of its history this one has. Both parts are `None` if that is unknown.
@@ -44,7 +47,7 @@ pub(crate) struct Ancestor {
 type Ancestors = [Option<Ancestor>; 4];
 
 /// The fields that 0.4.0 lacks. They are encoded at the end of a file or a message, where that release ignores them.
-pub(in crate::node) type LineageTail = (bool, Option<Revision>, Option<WallTime>, Ancestors);
+pub(in crate::node) type LineageTail = (bool, Option<Revision>, Option<WallTime>, Ancestors, bool);
 
 impl Lineage {
     /// The lineage of a cluster that was just built from the data of `parent`.
@@ -53,12 +56,12 @@ impl Lineage {
     }
 
     pub(in crate::node) const fn tail(&self) -> LineageTail {
-        (self.replaces_parent, self.parent_revision, self.bootstrapped_at, self.replaced_earlier)
+        (self.replaces_parent, self.parent_revision, self.bootstrapped_at, self.replaced_earlier, self.is_copy)
     }
 
     pub(in crate::node) const fn with_tail(self, tail: LineageTail) -> Self {
-        let (replaces_parent, parent_revision, bootstrapped_at, replaced_earlier) = tail;
-        Self { replaces_parent, parent_revision, bootstrapped_at, replaced_earlier, ..self }
+        let (replaces_parent, parent_revision, bootstrapped_at, replaced_earlier, is_copy) = tail;
+        Self { replaces_parent, parent_revision, bootstrapped_at, replaced_earlier, is_copy, ..self }
     }
 
     /// The parent, and the clusters that were replaced before it.
@@ -73,12 +76,20 @@ impl Lineage {
         self.ancestors().skip(usize::from(self.parent.is_some() && !self.replaces_parent))
     }
 
-    /// Takes over what the directory's `previous` cluster, whose lineage is given, has replaced.
+    /// Takes over what the directory's `previous` cluster, whose lineage is given, has replaced. If that cluster was
+    /// an earlier attempt at this recovery, it is replaced too. A copy replaces nothing.
     pub(in crate::node) fn after(mut self, previous: ClusterId, lineage: &Self) -> Self {
+        if self.is_copy {
+            return self;
+        }
+        let is_attempt =
+            self.replaces_parent && lineage.ancestors().any(|ancestor| Some(ancestor.cluster) == self.parent);
+        let attempt = is_attempt.then_some(Ancestor { cluster: previous, end: None, revision: None });
         self.replaces_parent |= lineage.replaced().any(|ancestor| Some(ancestor.cluster) == self.parent);
         let continues = self.parent == Some(previous);
         let known = |ancestor| if continues { ancestor } else { Ancestor { end: None, revision: None, ..ancestor } };
-        let mut earlier = lineage.replaced().filter(|ancestor| Some(ancestor.cluster) != self.parent).map(known);
+        let inherited = lineage.replaced().filter(|ancestor| Some(ancestor.cluster) != self.parent).map(known);
+        let mut earlier = attempt.into_iter().chain(inherited);
         Self { replaced_earlier: std::array::from_fn(|_| earlier.next()), ..self }
     }
 
@@ -130,6 +141,18 @@ mod tests {
     }
 
     #[test]
+    fn a_second_attempt_replaces_the_first_unless_it_is_a_copy() {
+        let [original, attempt] = [1, 2].map(ClusterId::new);
+        let recovered = Lineage { replaces_parent: true, ..Lineage::restored(original, None) };
+        let replaced =
+            |next: Lineage| Vec::from_iter(next.after(attempt, &recovered).replaced().map(|one| one.cluster));
+        assert_eq!(replaced(recovered), [original, attempt]);
+        for parent in [original, attempt] {
+            assert_eq!(replaced(Lineage { is_copy: true, ..Lineage::restored(parent, None) }), []);
+        }
+    }
+
+    #[test]
     fn the_stored_bytes_are_stable() {
         let lineage = Lineage {
             parent: Some(ClusterId::new(7)),
@@ -140,7 +163,7 @@ mod tests {
             parent_revision: Some(Revision::new(5)),
             ..Lineage::default()
         };
-        assert_eq!(postcard::to_stdvec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00\x00\x00\x00\x00");
+        assert_eq!(postcard::to_stdvec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00\x00\x00\x00\x00\x00");
         assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x00\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
     }
 }

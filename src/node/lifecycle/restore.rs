@@ -179,17 +179,18 @@ impl RestoreDirectory {
             Ok((state.finish(Term::default(), &founder, raise, &member_dir, LogConfig::default()).await?, reached))
         };
         let made = made.await;
-        self.conclude(preparation, &request, founder, made, false)
+        self.conclude(preparation, &request, founder, made, Lineage::default())
     }
 
-    /// Adds the identity to the new data and swaps it in, or removes the data if building it failed.
+    /// Adds the identity to the new data and swaps it in, or removes the data if building it failed. `purpose` says
+    /// whether the new cluster replaces the old one, or is a copy.
     fn conclude(
         &self,
         preparation: Preparation,
         request: &Request,
         founder: InitialMember,
         made: Result<(Recovered, ReplaySummary), RestoreError>,
-        replaces_parent: bool,
+        purpose: Lineage,
     ) -> Result<RestoredCluster, RestoreError> {
         let member_dir = preparation.path();
         let made = made.inspect_err(|_| {
@@ -199,7 +200,8 @@ impl RestoreDirectory {
         let (made, reached) = made?;
         let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
         let lineage = Lineage {
-            replaces_parent,
+            replaces_parent: purpose.replaces_parent,
+            is_copy: purpose.is_copy,
             parent_revision: Some(reached.revision),
             ..Lineage::restored(ClusterId::new(request.cluster), Some(reached.position))
         };

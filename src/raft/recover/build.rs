@@ -79,6 +79,8 @@ pub(crate) struct RecoveredState {
     pub(crate) record: RecoveryRecord,
     /// Whether the old members must not resume.
     pub(crate) replaces_parent: bool,
+    /// Whether the old cluster stays in use.
+    pub(crate) is_copy: bool,
     draft: Draft,
 }
 
@@ -91,6 +93,7 @@ impl RecoveredState {
             placeholders: Placeholders::default(),
             record: RecoveryRecord::default(),
             replaces_parent: false,
+            is_copy: false,
             draft,
         }
     }

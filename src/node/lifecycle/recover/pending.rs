@@ -127,6 +127,7 @@ impl<'a> PendingRecovery<'a> {
         let applied = state.machine.applied();
         let lineage = Lineage {
             replaces_parent: state.replaces_parent,
+            is_copy: state.is_copy,
             parent_revision: Some(applied.revision).filter(|_| !has_uncommitted),
             ..Lineage::restored(parent, applied.position)
         };

@@ -15,6 +15,7 @@ use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
 use crate::node::datadir::files;
+use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation};
 use crate::node::lifecycle::recover::{FIRST_ID, another_cluster};
 use crate::raft::{self, InitialMember, LogConfig, RecoveredState, RevisionBump};
@@ -103,10 +104,10 @@ impl BuiltRestore {
         let Self { state, reached, cluster, target, preparation, directory, .. } = self;
         let request = Request::new(cluster, target, &member.name);
         let founder = InitialMember { cluster: another_cluster(cluster), id: FIRST_ID, member };
-        let replaces_parent = state.replaces_parent;
+        let purpose = Lineage { replaces_parent: state.replaces_parent, is_copy: state.is_copy, ..Lineage::default() };
         let made = state.finish(Term::default(), &founder, raise, &preparation.path(), LogConfig::default()).await;
         let made = made.map(|made| (made, reached)).map_err(RestoreError::from);
-        directory.conclude(preparation, &request, founder, made, replaces_parent)
+        directory.conclude(preparation, &request, founder, made, purpose)
     }
 
     /// Removes the state. Downloads that are kept serve the next attempt, and keep a node from starting here.

@@ -200,13 +200,14 @@ impl AccessPlan {
         let name = format!("cluster {} in archive {}", cluster_name(archive.cluster), archive.name);
         let known = || self.newest.iter().chain(at_point);
         let began = source.catalogue.objects().filter_map(|object| Some(WallTime::new(object.times?.0))).min();
-        // A rehearsal that was started with the node's backup target looks like a successor too.
-        let ran_beside = began.is_some_and(|began| began < old_written);
+        // A rehearsal that was started with the node's backup target looks like a successor too. The manifests of 0.4.0
+        // do not mark a copy.
+        let ran_beside = source.catalogue.is_copy || began.is_some_and(|began| began < old_written);
         if !ran_beside && known().any(|known| known.is_related_to(&access)) {
             self.reached_revision = revision;
             self.take(access, archive.cluster, name);
         } else if known().next().is_none_or(|known| !access.changes_since(known).is_empty()) {
-            let doubt = if ran_beside { "ran beside" } else { "has no credential in common with" };
+            let doubt = if ran_beside { "is a copy of, or ran beside," } else { "has no credential in common with" };
             self.add_unread(format!("{name} is newer, but {doubt} this one"));
         }
         Ok(())

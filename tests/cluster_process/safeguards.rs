@@ -252,13 +252,13 @@ async fn a_rehearsal_in_the_same_repository_supplies_no_access_and_a_changed_tar
     let elsewhere = site.cluster.later("n1", &[]);
     let mut rehearsal = elsewhere.beside("rehearsal");
     with_warnings(&site.cluster, &format!("{} --rehearse", restore("share", &rehearsal, "rehearsal")));
-    rehearsal.settings = Settings::default();
-    start(&mut rehearsal).await;
-    run(&rehearsal, &site.root, "backup set main").await;
-    run(&rehearsal, &site.root, "put first yes --offsite").await;
     for command in ["auth user remove eve", "backup set main flush_interval=2m", "put later yes --offsite"] {
         run(&site.cluster.nodes[0], &site.root, command).await;
     }
+    // It begins after the last write of the cluster, as a successor would.
+    rehearsal.settings = Settings::default();
+    start(&mut rehearsal).await;
+    run(&rehearsal, &site.root, "backup set main").await;
     run(&rehearsal, &site.root, "put last yes --offsite").await;
     rehearsal.kill();
     let cluster = site.cluster.nodes[0].status().await.unwrap().cluster_id;

@@ -275,6 +275,7 @@ impl<S: LogSource> Worker<'_, S> {
         let required: Vec<String> =
             self.full_name.iter().chain(adds.iter().map(|added| &added.name)).cloned().collect();
         self.chain.is_encrypted_at_rest = self.context.source.is_encrypted_at_rest();
+        self.chain.is_copy |= self.context.source.is_copy();
         self.chain.keep = self.context.settings.care.keep.as_ref().map(Into::into);
         Ok(self.chain.append_beside(repository, author, adds, drops, &required).await?)
     }

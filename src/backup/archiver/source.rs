@@ -94,6 +94,11 @@ pub trait LogSource: Send + Sync + 'static {
         false
     }
 
+    /// Whether the cluster began as a copy beside the one that it came from.
+    fn is_copy(&self) -> bool {
+        false
+    }
+
     /// The cluster from which this one was recovered or restored.
     fn parent_cluster(&self) -> Option<ClusterId> {
         None

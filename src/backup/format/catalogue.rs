@@ -68,6 +68,8 @@ pub struct Catalogue {
     begin: u64,
     /// [`Manifest::encrypted_at_rest`] of the newest manifest, and of the next one that is appended.
     pub(crate) is_encrypted_at_rest: bool,
+    /// [`Manifest::copy`], in the same way.
+    pub(crate) is_copy: bool,
     /// [`Manifest::keep`], in the same way.
     pub(crate) keep: Option<ManifestRetention>,
 }
@@ -163,6 +165,7 @@ impl Catalogue {
             began: None,
             begin: 0,
             is_encrypted_at_rest: false,
+            is_copy: false,
             keep: None,
         }
     }
@@ -435,6 +438,7 @@ impl Catalogue {
             written_at: clock::wall().get(),
             written_by: author.to_owned(),
             encrypted_at_rest: self.is_encrypted_at_rest,
+            copy: self.is_copy,
             keep: self.keep,
             began: began.map(WallTime::get),
             adds,
@@ -477,6 +481,7 @@ impl Catalogue {
         }
         self.began = manifest.began.map(WallTime::new).or(self.began);
         self.is_encrypted_at_rest = manifest.encrypted_at_rest;
+        self.is_copy = manifest.copy;
         self.keep = manifest.keep;
         self.head = Some(Head { seq, sha256, written_at: manifest.written_at });
         Ok(())

@@ -157,6 +157,9 @@ pub struct Manifest {
     /// Whether the node that last archived encrypts its data directory, so that a restore does not omit that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted_at_rest: bool,
+    /// Whether the cluster began as a rehearsal or another copy, so that no recovery takes it for a successor.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub copy: bool,
     /// The retention of the node that last archived, so that `backup prune` applies the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<ManifestRetention>,
@@ -269,6 +272,7 @@ mod tests {
             written_at: 1_700_000_000_000,
             written_by: "n1".into(),
             encrypted_at_rest: false,
+            copy: false,
             keep: None,
             began: None,
             adds: vec![object("a")],

@@ -260,6 +260,7 @@ async fn append(
             |piece: &&Object| piece.kind == Kind::Log && !in_source.contains(&ContentId::of(piece)) && within(piece);
         let drops = target.objects().filter(replaced).map(|piece| piece.name.clone()).collect();
         target.is_encrypted_at_rest = source.is_encrypted_at_rest;
+        target.is_copy = source.is_copy;
         match target.append(to, by, adds.clone(), drops).await {
             Ok(()) => return Ok(()),
             Err(CatalogueError::Overtaken) => {}

@@ -33,11 +33,17 @@ pub(in crate::node) struct DataProfile {
     pub(super) is_encrypted: bool,
     /// The cluster from which this one was recovered or restored.
     pub(super) parent: Option<ClusterId>,
+    is_copy: bool,
 }
 
 impl DataProfile {
     pub(in crate::node) fn of(directory: &Directory) -> Self {
-        Self { is_encrypted: encryption::keyring_of(directory.path()).is_some(), parent: directory.lineage().parent }
+        let lineage = directory.lineage();
+        Self {
+            is_encrypted: encryption::keyring_of(directory.path()).is_some(),
+            parent: lineage.parent,
+            is_copy: lineage.is_copy,
+        }
     }
 }
 
@@ -97,6 +103,10 @@ impl LogSource for RaftSource {
 
     fn is_encrypted_at_rest(&self) -> bool {
         self.data.is_encrypted
+    }
+
+    fn is_copy(&self) -> bool {
+        self.data.is_copy
     }
 
     fn parent_cluster(&self) -> Option<ClusterId> {

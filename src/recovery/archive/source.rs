@@ -122,6 +122,7 @@ struct Rank {
     revision: Revision,
     written: WallTime,
     has_point: bool,
+    is_copy: bool,
 }
 
 /// Plans the restore from the target that reaches furthest.
@@ -193,6 +194,7 @@ fn rank((cluster, read): &ClusterArchive, point: RestorePoint) -> Option<Rank> {
         revision: plan::revision_max_of(catalogue),
         written: written.or(catalogue.head().map(|head| WallTime::new(head.written_at)))?,
         has_point: point == RestorePoint::Latest || plan::plan(catalogue, point).is_ok(),
+        is_copy: catalogue.is_copy,
     })
 }
 
@@ -201,12 +203,14 @@ fn rank((cluster, read): &ClusterArchive, point: RestorePoint) -> Option<Rank> {
 fn choose(ranks: &[Rank], stored: Option<&StoredMember>) -> Option<ClusterId> {
     let is_restorable = ranks.iter().any(|rank| rank.has_point);
     let candidates = || ranks.iter().filter(|rank| rank.has_point || !is_restorable);
-    let highest = candidates().max_by_key(|rank| (rank.revision, rank.written))?.cluster;
+    let Rank { cluster: highest, is_copy, .. } = *candidates().max_by_key(|rank| (rank.revision, rank.written))?;
     let is_certain = match stored {
         _ if !is_restorable => true,
         Some(stored) if stored.cluster == highest => true,
         // The point lies before this node's cluster began.
         Some(stored) => stored.parent == Some(highest) && candidates().all(|rank| rank.cluster != stored.cluster),
+        // A rehearsal has the highest revision, and may have written last.
+        None if is_copy && candidates().any(|rank| rank.cluster != highest) => false,
         None => candidates().max_by_key(|rank| (rank.written, rank.revision))?.cluster == highest,
     };
     is_certain.then_some(highest)
@@ -294,6 +298,7 @@ mod tests {
             revision: Revision::new(revision),
             written: WallTime::new(written),
             has_point,
+            is_copy: false,
         };
         let old = rank(1, 50, 10, true);
         let recovered = rank(2, 9_000, 20, true);
@@ -301,6 +306,7 @@ mod tests {
         let without_point = |rank| Rank { has_point: false, ..rank };
         for (ranks, stored, chosen, why) in [
             (vec![old, recovered], None, Some(2), "the successor"),
+            (vec![old, Rank { is_copy: true, ..recovered }], None, None, "a rehearsal"),
             (vec![old, empty], None, None, "an empty cluster was bootstrapped by mistake"),
             (vec![old, empty], Some((1, None)), Some(1), "the node knows its cluster"),
             (vec![old, recovered], Some((1, None)), None, "the node's data is outdated"),

@@ -15,8 +15,8 @@ use super::source::LogSource;
 use crate::backup::format::catalogue::Catalogue;
 use crate::backup::format::manifest::Object;
 use crate::backup::restore::point_in_time;
-use crate::host;
-use crate::types::{LogPosition, Revision};
+use crate::types::{LogPosition, Revision, WallTime};
+use crate::{clock, host};
 
 /// How the error of a rolled-back cluster begins. A file without these words is corrupt.
 const ROLLED_BACK: &str = "the cluster's data was rolled back to an earlier copy";
@@ -33,7 +33,7 @@ const READ_BYTES: u64 = 1 << 20;
 pub(super) struct RollbackCheck {
     /// The name of that object, a line feed, and the error message.
     finding: Mutex<Option<String>>,
-    /// Whether the cluster has agreed with the archive since this process started.
+    /// Whether the cluster has agreed with the archive since the target was opened.
     has_passed: AtomicBool,
     /// The folder and the name of the file that keeps the finding across restarts.
     pub(super) file: Option<(PathBuf, String)>,
@@ -65,7 +65,9 @@ impl RollbackCheck {
         };
         if !message.ends_with(OR_CLONE) && !message.ends_with(SKIPPED) {
             let archived = chain.objects().filter_map(|object| object.state).map(|state| state.revision).max();
-            if source.skip_lost_revisions(Revision::new(archived.unwrap_or_default())).await {
+            let written = chain.objects().filter_map(|object| Some(object.times?.1)).max();
+            let written = written.map(WallTime::new).filter(|at| !clock::is_future(*at)).unwrap_or_else(clock::wall);
+            if source.skip_lost_revisions(Revision::new(archived.unwrap_or_default()), written).await {
                 message += SKIPPED;
                 self.save(format!("{heading}{message}")).await;
             }

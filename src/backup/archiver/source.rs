@@ -7,7 +7,7 @@ use crate::backup::format::segment::StateMark;
 use crate::backup::store::transfer::ContentOpener;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
-use crate::types::{ClusterId, LogIndex, LogPosition, Revision};
+use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
 /// The last entry that the node has applied, and its state at that moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +81,8 @@ pub trait LogSource: Send + Sync + 'static {
     }
 
     /// Moves a rolled-back cluster past all revisions that it may have issued before. `archived` is the highest one in
-    /// the archive. Returns whether that is complete.
-    fn skip_lost_revisions(&self, _archived: Revision) -> impl Future<Output = bool> + Send {
+    /// the archive, and `written` the time of its last write. Returns whether that is complete.
+    fn skip_lost_revisions(&self, _archived: Revision, _written: WallTime) -> impl Future<Output = bool> + Send {
         std::future::ready(false)
     }
 

@@ -10,8 +10,8 @@ use futures::future::join_all;
 use crate::clock;
 use crate::raft::RaftNode;
 use crate::state::command::Command;
-use crate::types::Revision;
 use crate::types::fencing::UNSEEN_REVISIONS;
+use crate::types::{Revision, WallTime};
 
 /// How far one command skips. `apply` ignores a skip of [`UNSEEN_REVISIONS`] or more.
 const STEP: u64 = UNSEEN_REVISIONS - 1;
@@ -21,9 +21,13 @@ const STEPS_AT_ONCE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the
-/// archive. Returns whether the skip is complete.
-pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision) -> bool {
+/// archive, and `written` the time of its last write. Returns whether the skip is complete.
+pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision, written: WallTime) -> bool {
     let applied = raft.reader().applied();
+    // Another member or target has caused the skip. A second one would give feeds another gap.
+    if applied.mirrors.fault_revision() >= archived.above_unseen(written) {
+        return true;
+    }
     // An interrupted skip has only raised the floor of the next revision.
     let from = applied.revision.max(applied.mirrors.fault_revision());
     let target = archived.max(from).above_unseen(raft.clocks().stamp()).get();

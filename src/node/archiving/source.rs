@@ -18,7 +18,7 @@ use crate::node::datadir::directory::Directory;
 use crate::node::verify::{Confirmation, Verifier};
 use crate::raft::{CommittedError, RaftNode};
 use crate::state::LogEntry;
-use crate::types::{ClusterId, LogIndex, LogPosition, Revision};
+use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
 /// The timeout for creating a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(1);
@@ -147,8 +147,8 @@ impl LogSource for RaftSource {
         AbortOnDropHandle::new(self.runtime.spawn(wait)).await.is_ok()
     }
 
-    async fn skip_lost_revisions(&self, archived: Revision) -> bool {
-        let skip = rollback::skip_lost_revisions(self.raft.clone(), archived);
+    async fn skip_lost_revisions(&self, archived: Revision, written: WallTime) -> bool {
+        let skip = rollback::skip_lost_revisions(self.raft.clone(), archived, written);
         AbortOnDropHandle::new(self.runtime.spawn(skip)).await.unwrap_or(false)
     }
 

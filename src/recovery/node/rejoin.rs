@@ -134,8 +134,8 @@ fn none_serves(nodes: &Nodes, via: Option<&str>) -> Error {
     }
     let place = via.map_or_else(|| "the addresses that this node knows".to_owned(), str::to_owned);
     Error::unavailable(format!(
-        "no cluster serves at {place}; nothing was changed. First run 'quorate node recover' on one node. If that is \
-         done, give that node's peer address: quorate node rejoin HOST:PORT"
+        "no cluster serves at {place}; nothing was changed. If one serves elsewhere, give a member's peer address: \
+         quorate node rejoin HOST:PORT. If none does, first run 'quorate node recover' on one node"
     ))
 }
 

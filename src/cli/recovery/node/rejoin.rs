@@ -17,9 +17,6 @@ use crate::process::machine::Machine;
 use crate::recovery::{self, Rejoined, Unrecovered};
 use crate::types::escape::quoted;
 
-/// The most deleted keys that the text lists.
-const DELETED_LISTED_MAX: usize = 50;
-
 /// Make this node a member of the cluster that was recovered on another node
 ///
 /// The command finds the recovered cluster, restarts the service, and waits until the node has caught up. The node
@@ -87,10 +84,8 @@ fn add_unrecovered(report: &mut Report, unrecovered: &Unrecovered, machine: &Mac
         Some(writes) => format!("Warning:   the old data has writes that the cluster lacks: {writes}."),
         None => "Warning:   it is unknown which old writes the cluster lacks, so saved values may be outdated.".into(),
     });
-    report.lines.extend(deleted.iter().take(DELETED_LISTED_MAX).map(|key| format!("Deleted:   {key}")));
-    if deleted.len() > DELETED_LISTED_MAX {
-        report.lines.push(format!("Deleted:   {} more keys.", deleted.len() - DELETED_LISTED_MAX));
-    }
+    // All of them, because no file keeps this list.
+    report.lines.extend(deleted.iter().map(|key| format!("Deleted:   {key}")));
     if let Some((path, keys)) = saved {
         report.lines.push(format!("Saved:     the last values of {keys} keys."));
         add_import(report, path, machine);

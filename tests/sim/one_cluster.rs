@@ -255,9 +255,9 @@ fn old_members_do_not_resume_after_a_recovery() {
         site.await_writes([2]);
         for place in 0..2 {
             if is_cut(place) {
-                site.isolate(place, false)
+                site.isolate(place, false);
             } else {
-                site.boot(place)
+                site.boot(place);
             }
             site.pass_at_most(500);
         }

@@ -274,7 +274,7 @@ impl Migrate {
         let migrate = async {
             let mut live = LiveMigration::copy(connection, migration, report).await?;
             if !self.follow || self.check {
-                return Ok(live.finish(false).await?);
+                return Ok(Box::pin(live.finish(false)).await?);
             }
             let mut signals = Signals::listen()?;
             live.follow(signals.next()).await?;

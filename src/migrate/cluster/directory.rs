@@ -265,7 +265,8 @@ impl<'a> StoppedMember<'a> {
         // The first start proves that no later revision was served.
         migration.bump = Some(0);
         migration.builder.set_members(self.origin.me.id, &self.origin.members);
-        let mut migrated = snapshot::read_database(&self.directory.database(&self.file)?, migration, b"").await?;
+        let mut migrated =
+            Box::pin(snapshot::read_database(&self.directory.database(&self.file)?, migration, b"")).await?;
         self.origin.copy = migrated.cluster.founder.cluster;
         self.origin.revision = migrated.cluster.made.as_ref().map_or(0, |made| made.revision.get());
         migrated.warnings.append(&mut self.warnings);

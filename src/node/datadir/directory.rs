@@ -64,7 +64,7 @@ pub struct Directory {
     writing: Mutex<()>,
     /// The format level recorded in the identity file.
     level: Mutex<Level>,
-    lineage: Mutex<Lineage>,
+    lineage: Box<Mutex<Lineage>>,
     knows_protected_mode: AtomicBool,
     _lock: File,
 }
@@ -106,7 +106,7 @@ impl Directory {
                 path: path.to_owned(),
                 writing: Mutex::default(),
                 level: Mutex::default(),
-                lineage: Mutex::default(),
+                lineage: Box::default(),
                 knows_protected_mode: AtomicBool::new(false),
                 _lock: lock,
             }),
@@ -122,7 +122,7 @@ impl Directory {
             path: path.to_owned(),
             writing: Mutex::default(),
             level: Mutex::default(),
-            lineage: Mutex::default(),
+            lineage: Box::default(),
             knows_protected_mode: AtomicBool::new(false),
             _lock: handle,
         })

@@ -128,7 +128,7 @@ impl<'a> PendingRecovery<'a> {
         let lineage = Lineage {
             replaces_parent: state.replaces_parent,
             is_copy: state.is_copy,
-            parent_revision: Some(applied.revision).filter(|_| !has_uncommitted),
+            parent_revision: (!has_uncommitted).then_some(applied.revision),
             ..Lineage::restored(parent, applied.position)
         };
         let made = state.finish(term, &founder, raise, &folder.0, log).await?;

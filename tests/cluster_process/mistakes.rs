@@ -105,6 +105,15 @@ async fn a_node_on_an_older_copy_repeats_no_revision_and_its_mirror_keeps_the_lo
     }
     until("the mirror stops", async || on_standby("sync list").await.1.find("the source was rolled back")).await;
     assert_eq!(on_standby("get k/lost").await.0, 0);
+
+    // Like another member, the node has no record that the skip is done.
+    cluster.nodes[0].terminate().await;
+    let finding = dir.join("n1/main.rolled-back");
+    let recorded = fs::read_to_string(&finding).unwrap();
+    fs::write(&finding, recorded.strip_suffix("; later revisions skip the lost ones").unwrap()).unwrap();
+    cluster.start_all().await;
+    await_alarm_output(&cluster.nodes[0], &["backup_broken", "later revisions skip"]).await;
+    assert_eq!(write("other").await, issued + 1);
 }
 
 #[apply(concurrent_test!)]

@@ -181,7 +181,8 @@ impl AccessPlan {
         unreadable.filter_map(|archive| archive.read.as_ref().err()).for_each(|error| self.add_unread(error.masked()));
         let written = own.iter().map(|((_, written), _)| *written).max().unwrap_or_default();
         let later = others.into_iter().filter(|((revision, at), _)| *revision > self.reached_revision && *at > written);
-        later.max_by_key(|(rank, _)| *rank).map(|(_, archive)| (archive, written))
+        let is_copy = |archive: &ArchivedCluster| archive.read.as_ref().is_ok_and(|read| read.catalogue.is_copy);
+        later.max_by_key(|(rank, archive)| (!is_copy(archive), *rank)).map(|(_, archive)| (archive, written))
     }
 
     /// A repository may also hold unrelated clusters, whose users must get no access to this data.
@@ -202,13 +203,18 @@ impl AccessPlan {
         let began = source.catalogue.objects().filter_map(|object| Some(WallTime::new(object.times?.0))).min();
         // A rehearsal that was started with the node's backup target looks like a successor too. The manifests of 0.4.0
         // do not mark a copy.
-        let ran_beside = source.catalogue.is_copy || began.is_some_and(|began| began < old_written);
-        if !ran_beside && known().any(|known| known.is_related_to(&access)) {
+        let ran_beside = began.is_some_and(|began| began < old_written);
+        let is_copy = source.catalogue.is_copy;
+        if !is_copy && !ran_beside && known().any(|known| known.is_related_to(&access)) {
             self.reached_revision = revision;
             self.take(access, archive.cluster, name);
         } else if known().next().is_none_or(|known| !access.changes_since(known).is_empty()) {
-            let doubt = if ran_beside { "is a copy of, or ran beside," } else { "has no credential in common with" };
-            self.add_unread(format!("{name} is newer, but {doubt} this one"));
+            let doubt = match (is_copy, ran_beside) {
+                (true, _) => "began as a copy",
+                (false, true) => "ran beside this one",
+                (false, false) => "has no credential in common with this one",
+            };
+            self.add_unread(format!("{name} is newer, but {doubt}"));
         }
         Ok(())
     }

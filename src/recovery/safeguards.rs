@@ -167,8 +167,7 @@ impl<'a> Safeguards<'a> {
         } else if !is_copy {
             witness.iter().for_each(|witness| warn_unfenced(witness, self.surroundings.observer));
         }
-        // A copy must never fence or adopt the witness, which the serving cluster still needs.
-        state.record.witness = witness.clone().filter(|_| !is_copy);
+        state.record.witness.clone_from(&witness);
         Ok(Conclusion {
             witness,
             has_fenced,

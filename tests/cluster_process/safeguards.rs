@@ -264,6 +264,8 @@ async fn a_rehearsal_in_the_same_repository_supplies_no_access_and_a_changed_tar
     let cluster = site.cluster.nodes[0].status().await.unwrap().cluster_id;
     site.cluster.nodes[0].kill();
 
+    let (report, warnings) = with_warnings(&site.cluster, "recover --data-dir n1");
+    assert!(warnings.contains("began as a rehearsal or another copy"), "{report} {warnings}");
     let line = format!("{} --to-time {} --cluster {cluster}", node_recover(&site.cluster.nodes[0]), site.time);
     let (done, _) = with_warnings(&site.cluster, &line);
     assert!(done["access_changes"].to_string().contains("the backup target main was changed"), "{done}");

@@ -165,7 +165,8 @@ impl RecoveredState {
     ) -> Result<Recovered, RecoverError> {
         self.remove_lost_values(raise, false)?;
         let record = RecoveryRecord {
-            witness: self.record.witness.take().or_else(|| self.witness()),
+            // A copy must never fence or adopt the witness, which the serving cluster still needs.
+            witness: self.record.witness.take().or_else(|| self.witness()).filter(|_| !self.is_copy),
             point: self.record.point.take(),
         };
         let Self { mut machine, membership, draft, .. } = self;

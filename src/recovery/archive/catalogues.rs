@@ -126,7 +126,8 @@ pub(in crate::recovery) fn describe((cluster, read): &ClusterArchive) -> String 
     let Ok(ReadableArchive { catalogue, .. }) = read else { return format!("{name} (can't be read)") };
     let written = catalogue.head().map_or("?".to_owned(), |head| rfc3339(WallTime::new(head.written_at)));
     let revision = catalogue.objects().filter_map(|object| Some(object.state?.revision)).max().unwrap_or(0);
-    format!("{name} (last written {written}, revision {revision} or later)")
+    let origin = if catalogue.is_copy { "began as a copy, " } else { "" };
+    format!("{name} ({origin}last written {written}, revision {revision} or later)")
 }
 
 /// The highest archived revision of each cluster in the repository except `own`. They are usually its successors, so

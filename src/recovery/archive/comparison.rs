@@ -188,9 +188,10 @@ impl<'a> Archives<'a> {
         let catalogue = read_catalogue(&repository, survey.cluster).await?;
         let others = clusters.into_iter().filter(|cluster| *cluster != survey.cluster);
         let inspect = async |cluster| (inspect_other(&repository, cluster, &catalogue, self.observer).await, cluster);
-        let highest_other = join_all(others.map(inspect)).await.into_iter().max();
+        let others = join_all(others.map(inspect)).await;
         let revision_max = revision_max_of(&catalogue);
         let own_revision_max = revision_max.max(survey.revision_max());
+        let successors = others.iter().filter(|((revision, is_copy), _)| !is_copy && *revision > own_revision_max);
         let committed = survey.snapshot.iter().map(|file| file.position).chain(survey.committed);
         Ok(Comparison {
             repository,
@@ -198,8 +199,8 @@ impl<'a> Archives<'a> {
             last: catalogue.objects().map(|object| object.last.into()).max(),
             plan: CatchUpPlan::new(&catalogue, committed, |entry| self.outline.contains(entry)),
             revision_max,
-            others_revision_max: highest_other.map(|(revision, _)| revision).unwrap_or_default(),
-            successor: highest_other.filter(|(revision, _)| *revision > own_revision_max).map(|(_, cluster)| cluster),
+            others_revision_max: others.iter().map(|((revision, _), _)| *revision).max().unwrap_or_default(),
+            successor: successors.max().map(|(_, cluster)| *cluster),
         })
     }
 
@@ -334,31 +335,33 @@ impl NewestArchive<'_> {
     }
 }
 
-/// The highest revision of another cluster in the repository. Warns if that cluster may have replaced `own`.
+/// The highest revision of another cluster in the repository, and whether it began as a copy. Warns if that cluster may
+/// have replaced `own`.
 async fn inspect_other(
     repository: &Repository,
     cluster: ClusterId,
     own: &Catalogue,
     observer: &dyn Observer,
-) -> Revision {
+) -> (Revision, bool) {
     let name = cluster_name(cluster);
     let catalogue = match read_catalogue(repository, cluster).await {
         Ok(catalogue) => catalogue,
         Err(error) => {
             observer.note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
-            return Revision::ZERO;
+            return (Revision::ZERO, false);
         }
     };
     let last_write = |of: &Catalogue| plan(of, RestorePoint::Latest).ok().map(|plan| plan.archived_until);
     if let Some((at, own)) = last_write(&catalogue).zip(last_write(own))
         && at > own
     {
+        let origin = if catalogue.is_copy { "began as a rehearsal or another copy, and " } else { "" };
         observer.warn(&format!(
-            "{} also holds cluster {name}, which was written later, at {}. If that cluster has replaced this \
-             one, this data is outdated: join that cluster, or run 'quorate restore --cluster {name}'",
+            "{} also holds cluster {name}, which {origin}was written later, at {}. If that cluster has \
+             replaced this one, this data is outdated: join that cluster, or run 'quorate restore --cluster {name}'",
             repository.url(),
             rfc3339(at)
         ));
     }
-    revision_max_of(&catalogue)
+    (revision_max_of(&catalogue), catalogue.is_copy)
 }

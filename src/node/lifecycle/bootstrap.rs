@@ -379,7 +379,7 @@ pub(in crate::node) async fn ask_with_profile(
     send(transport, address, request, message).await
 }
 
-/// Probes a node, and lets it know that the node at `own_addr` bootstraps with a minority of its peers.
+/// Probes a node, and reports that the node at `own_addr` bootstraps with a minority of its peers.
 pub(in crate::node) async fn announce(
     transport: &dyn Transport,
     address: &str,

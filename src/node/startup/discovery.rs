@@ -115,8 +115,8 @@ pub(super) fn other_bootstrap<'a>(neighbours: &'a Neighbourhood, members: &First
 }
 
 /// Why the silent nodes did not respond, unless `members` may bootstrap without them. A majority may, because two
-/// majorities share a node, which takes only one id. That fails if a silent node is among the `callers`: behind a
-/// firewall that is open one way, a minority hears from all its peers, and bootstraps too.
+/// majorities share a node, which takes only one id. A majority must wait too if a silent node is among the `callers`.
+/// Behind a firewall that is open one way, a minority hears from all its peers, and bootstraps.
 pub(super) fn missing_responses(
     neighbours: &Neighbourhood,
     members: &FirstMembers,
@@ -126,7 +126,7 @@ pub(super) fn missing_responses(
     let has_called = |address| callers.contains(address) && !members.values().any(|member| member == address);
     let silent = neighbours.iter().filter_map(|(address, neighbour)| match neighbour {
         Neighbour::Silent(why) if has_called(address) => {
-            Some(format!("{address} has called, but can't be reached ({why})"))
+            Some(format!("{address} has contacted this node, but can't be reached ({why})"))
         }
         Neighbour::Silent(why) if is_minority => Some(why.clone()),
         _ => None,
@@ -217,7 +217,7 @@ mod tests {
         let missing = |caller: &str| missing_responses(&neighbours, &members, &[caller.to_owned()]);
         assert_eq!(
             ["h:1", "h:3"].map(missing),
-            [Some("h:1 has called, but can't be reached (refused)".to_owned()), None]
+            [Some("h:1 has contacted this node, but can't be reached (refused)".to_owned()), None]
         );
     }
 

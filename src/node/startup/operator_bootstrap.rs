@@ -23,7 +23,7 @@ pub(crate) struct NewBootstrap {
     pub(crate) members: FirstMembers,
     /// Whether to bootstrap although an archive holds a cluster, or can't be read.
     pub(crate) ignores_archive: bool,
-    /// Whether to bootstrap although a known address is silent, and the members are no majority.
+    /// Whether to bootstrap although a silent node may bootstrap another cluster.
     pub(crate) ignores_silent_peers: bool,
 }
 
@@ -86,8 +86,8 @@ impl OperatorBootstrap {
         let silent = discovery::missing_responses(&neighbours, &members, &self.context.search.callers());
         if let Some(silent) = silent.filter(|_| !ignores_silent_peers) {
             return Err(MemberError::NotReady(format!(
-                "a peer of {} does not respond, and may bootstrap another cluster: {silent}. Make it reachable, or \
-                 give the endpoints of a majority. If that node is gone, add --ignore-silent-peers",
+                "a peer of {} does not respond, and may bootstrap another cluster: {silent}. Make it reachable. If \
+                 that node is gone, add --ignore-silent-peers",
                 me.name
             )));
         }

@@ -225,9 +225,7 @@ impl LocalIdentity {
             return Err(format!("{name} is still moving its old data, or storing another request"));
         };
         // Two coordinators could otherwise agree on this node's id, and both take id 1 in its cluster.
-        if let Some(members) = members.filter(|members| self.first_members().as_ref() != Some(members)) {
-            return Err(format!("{name} takes no part in a bootstrap of {}", show_list(members)));
-        }
+        members.map_or(Ok(()), |members| self.check_first_members(members))?;
         let expected = self.rejoining.lock().flatten();
         if let Some(cluster) = expected.filter(|cluster| *cluster != offered.cluster) {
             let why = if self.has_join_request() { "must join" } else { "has the data of" };
@@ -369,6 +367,17 @@ impl LocalIdentity {
     /// From `--initial-cluster`, or from the operator.
     pub(in crate::node) fn first_members(&self) -> Option<FirstMembers> {
         self.first_members.clone().or_else(|| self.requested_members())
+    }
+
+    fn check_first_members(&self, offered: &FirstMembers) -> Result<(), String> {
+        let name = &self.member.name;
+        match self.first_members() {
+            Some(own) if own == *offered => Ok(()),
+            Some(own) => Err(format!("{name} has the initial members {}; give all nodes the same", show_list(&own))),
+            // It has restarted without its list during the bootstrap, as after a discovery.
+            None if self.identity_cluster().is_some() && *self.initialized.borrow() == Some(false) => Ok(()),
+            None => Err(format!("{name} is not waiting for a bootstrap")),
+        }
     }
 
     pub(in crate::node) fn requested_members(&self) -> Option<FirstMembers> {

@@ -168,8 +168,23 @@ async fn a_second_coordinator_takes_no_id_in_the_cluster_of_a_shared_member() {
     let transport: Arc<dyn Transport> = Arc::new(network.endpoint("any:1"));
     try_bootstrap(&a, &transport, &with_c("a")).await.unwrap();
     let refusal = try_bootstrap(&b, &transport, &with_c("b")).await.err().unwrap();
-    assert!(refusal.contains("c takes no part in a bootstrap of b=b:1,c=c:1"), "{refusal}");
+    assert!(refusal.contains("c has the initial members a=a:1,c=c:1"), "{refusal}");
     assert_eq!([a, b, c].map(|local| local.identity().map(|identity| identity.id.get())), [Some(1), None, Some(2)]);
+}
+
+#[test]
+fn a_member_that_has_restarted_without_its_list_confirms_its_id_until_it_has_an_entry() {
+    let node = TestMember::new("b");
+    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
+    let member = Member { name: "b".into(), ..Member::default() };
+    let directory = Arc::new(Directory::open(node.dir.path()).unwrap());
+    let local = LocalIdentity::new(member, None, directory, None);
+    let adopt = || local.adopt_at(identity.clone(), Level::FIRST, Some(&first_members()));
+    assert_eq!(adopt(), Err("b is not waiting for a bootstrap".into()));
+    local.adopt(identity.clone()).unwrap();
+    assert_eq!(adopt(), Ok(()));
+    local.set_initialized(true);
+    assert!(adopt().is_err());
 }
 
 #[tokio::test]

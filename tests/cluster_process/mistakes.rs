@@ -108,9 +108,7 @@ async fn a_node_on_an_older_copy_repeats_no_revision_and_its_mirror_keeps_the_lo
 
     // Like another member, the node has no record that the skip is done.
     cluster.nodes[0].terminate().await;
-    let finding = dir.join("n1/main.rolled-back");
-    let recorded = fs::read_to_string(&finding).unwrap();
-    fs::write(&finding, recorded.strip_suffix("; later revisions skip the lost ones").unwrap()).unwrap();
+    fs::remove_file(dir.join("n1/main.rolled-back")).unwrap();
     cluster.start_all().await;
     await_alarm_output(&cluster.nodes[0], &["backup_broken", "later revisions skip"]).await;
     assert_eq!(write("other").await, issued + 1);

@@ -52,7 +52,8 @@ impl RollbackCheck {
             Ok(recorded) => recorded,
             Err(message) => return Some(message),
         };
-        let mut message = match recorded.as_deref().and_then(|finding| finding.strip_prefix(&heading)) {
+        let recorded = recorded.as_deref().and_then(|finding| finding.strip_prefix(&heading));
+        let mut message = match recorded {
             Some(message) => message.to_owned(),
             None => {
                 let found = detect(source, chain, last.last.index).await;
@@ -65,7 +66,9 @@ impl RollbackCheck {
         };
         if !message.ends_with(OR_CLONE) && !message.ends_with(SKIPPED) {
             let archived = chain.objects().filter_map(|object| object.state).map(|state| state.revision).max();
-            let written = chain.objects().filter_map(|object| Some(object.times?.1)).max();
+            // A skip that this node has begun may have been interrupted, so it goes on to the present.
+            let written =
+                chain.objects().filter_map(|object| Some(object.times?.1)).max().filter(|_| recorded.is_none());
             let written = written.map(WallTime::new).filter(|at| !clock::is_future(*at)).unwrap_or_else(clock::wall);
             if source.skip_lost_revisions(Revision::new(archived.unwrap_or_default()), written).await {
                 message += SKIPPED;

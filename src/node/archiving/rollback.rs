@@ -21,8 +21,9 @@ const STEPS_AT_ONCE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the
-/// archive, and `written` the time of its last write. Returns whether the skip is complete.
+/// archive. An earlier skip is enough if it has reached the time `written`. Returns whether the skip is complete.
 pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision, written: WallTime) -> bool {
+    let _ = raft.read_barrier(clock::now() + TIMEOUT).await;
     let applied = raft.reader().applied();
     // Another member or target has caused the skip. A second one would give feeds another gap.
     if applied.mirrors.fault_revision() >= archived.above_unseen(written) {

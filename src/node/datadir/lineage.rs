@@ -76,7 +76,7 @@ impl Lineage {
         self.ancestors().skip(usize::from(self.parent.is_some() && !self.replaces_parent))
     }
 
-    /// Takes over what the directory's `previous` cluster, whose lineage is given, has replaced. If that cluster was
+    /// Inherits the clusters that the directory's `previous` cluster, whose lineage is given, has replaced. If it was
     /// an earlier attempt at this recovery, it is replaced too. A copy replaces nothing.
     pub(in crate::node) fn after(mut self, previous: ClusterId, lineage: &Self) -> Self {
         if self.is_copy {
@@ -89,8 +89,12 @@ impl Lineage {
         let continues = self.parent == Some(previous);
         let known = |ancestor| if continues { ancestor } else { Ancestor { end: None, revision: None, ..ancestor } };
         let inherited = lineage.replaced().filter(|ancestor| Some(ancestor.cluster) != self.parent).map(known);
-        let mut earlier = attempt.into_iter().chain(inherited);
-        Self { replaced_earlier: std::array::from_fn(|_| earlier.next()), ..self }
+        let mut earlier: Vec<_> = attempt.into_iter().chain(inherited).collect();
+        // The oldest stays, because it was the production cluster.
+        while earlier.len() > self.replaced_earlier.len() {
+            earlier.remove(earlier.len() - 2);
+        }
+        Self { replaced_earlier: std::array::from_fn(|at| earlier.get(at).copied()), ..self }
     }
 
     /// Whether both clusters were built from the data of the same one.
@@ -150,6 +154,13 @@ mod tests {
         for parent in [original, attempt] {
             assert_eq!(replaced(Lineage { is_copy: true, ..Lineage::restored(parent, None) }), []);
         }
+    }
+
+    #[test]
+    fn many_recoveries_do_not_push_out_the_first_cluster() {
+        let of = |parent| Lineage { replaces_parent: true, ..Lineage::restored(ClusterId::new(parent), None) };
+        let last = (2..9).fold(of(1), |lineage, parent| of(parent).after(ClusterId::new(parent), &lineage));
+        assert_eq!(Vec::from_iter(last.replaced().map(|ancestor| ancestor.cluster.get())), [8, 7, 6, 5, 1]);
     }
 
     #[test]

@@ -155,7 +155,7 @@ impl Search {
             self.context.local.withdraw_bootstrap(members);
             return Err(waiting_to_bootstrap(&format!("all peers to respond: {silent}")));
         }
-        // This round began after the request was stored. So one of two connected bootstraps finds the other.
+        // This round began after the request was stored, so two bootstraps can't both miss the other.
         if let Some(OtherBootstrap { name, address, has_precedence }) = discovery::other_bootstrap(neighbours, members)
         {
             if has_precedence {

@@ -84,7 +84,7 @@ fn add_unrecovered(report: &mut Report, unrecovered: &Unrecovered, machine: &Mac
         Some(writes) => format!("Warning:   the old data has writes that the cluster lacks: {writes}."),
         None => "Warning:   it is unknown which old writes the cluster lacks, so saved values may be outdated.".into(),
     });
-    // All of them, because no file keeps this list.
+    // Every key is listed, because no file keeps this list.
     report.lines.extend(deleted.iter().map(|key| format!("Deleted:   {key}")));
     if let Some((path, keys)) = saved {
         report.lines.push(format!("Saved:     the last values of {keys} keys."));

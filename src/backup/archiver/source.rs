@@ -81,7 +81,8 @@ pub trait LogSource: Send + Sync + 'static {
     }
 
     /// Moves a rolled-back cluster past all revisions that it may have issued before. `archived` is the highest one in
-    /// the archive. An earlier skip is enough if it has reached the time `written`. Returns whether the skip is complete.
+    /// the archive. An earlier skip is enough if it has reached the time `written`. Returns whether the skip is
+    /// complete.
     fn skip_lost_revisions(&self, _archived: Revision, _written: WallTime) -> impl Future<Output = bool> + Send {
         std::future::ready(false)
     }

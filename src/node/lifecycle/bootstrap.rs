@@ -38,6 +38,7 @@ use crate::node::datadir::error::DirectoryError;
 use crate::node::peer_call::{DecodeError, MessageType, PeerRequest};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
+use crate::types::limits::FIRST_IDS;
 use crate::types::{ClusterId, Member, NodeId};
 
 /// The timeout of one request.
@@ -224,6 +225,11 @@ async fn attempt_once(
             Ok(Response::Pristine { member, first_members: theirs }) => {
                 check_list(name, &theirs, first_members)?;
                 member
+            }
+            // Its cluster exists, so no initial member may get an id in it.
+            Ok(Response::Identified { identity, .. }) if identity.id.get() > FIRST_IDS => {
+                waiting.push(format!("{name} at {address}: it is joining cluster {}", identity.cluster));
+                continue;
             }
             Ok(Response::Identified { member, identity, .. }) => {
                 cluster = cluster.or(Some(identity.cluster));

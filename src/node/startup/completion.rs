@@ -75,11 +75,13 @@ impl Startup<'_> {
     /// Whether the bootstrap is past the point at which it can be repeated. The data of a migration would be lost then,
     /// so there a vote is enough.
     pub(in crate::node) async fn is_initialized(&self, raft: &RaftNode) -> Result<bool, StartError> {
+        // Raft's metrics, and so its term and members, are empty until it has answered a call.
+        let has_vote_or_entry = raft.is_initialized().await?;
         if raft.last_entry().is_some() {
             return Ok(true);
         }
         self.context.local.raise_bootstrap_term(raft.term());
-        Ok(EtcdOrigin::read(&self.config.data_dir)?.is_some() && raft.is_initialized().await?)
+        Ok(EtcdOrigin::read(&self.config.data_dir)?.is_some() && has_vote_or_entry)
     }
 
     /// The coordinator's last step: the first membership. Repeated after a crash, with the same members.

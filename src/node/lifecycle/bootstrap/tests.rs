@@ -188,6 +188,19 @@ fn a_member_that_has_restarted_without_its_list_confirms_its_id_until_it_has_an_
 }
 
 #[tokio::test]
+async fn no_initial_member_gets_an_id_in_the_cluster_that_one_of_them_is_joining() {
+    let network = Network::new();
+    let nodes = NAMES.map(TestMember::new);
+    let [a, b, c] = nodes.each_ref().map(|node| node.start(&network));
+    let id = NodeId::new(FIRST_IDS + 1);
+    c.adopt(Identity { cluster: ClusterId::new(7), id, name: "c".into(), has_log: false }).unwrap();
+    let transport: Arc<dyn Transport> = Arc::new(network.endpoint("a:1"));
+    let waiting = try_bootstrap(&a, &transport, &first_members()).await.err().unwrap();
+    assert_eq!(waiting, "c at c:1: it is joining cluster 7");
+    assert!(a.identity().is_none() && b.identity().is_none());
+}
+
+#[tokio::test]
 async fn a_coordinator_that_crashes_half_way_resumes_with_the_same_cluster() {
     let network = Network::new();
     let nodes = NAMES.map(TestMember::new);

@@ -130,12 +130,7 @@ async fn assert_old_members_are_rejected(cluster: &mut Cluster, term: u64) {
     cluster.nodes[1].start();
     await_log(&cluster.nodes[1], "a member rejects this node's messages").await;
     await_log(&cluster.nodes[2], "rejected a message from a node of another cluster").await;
-    let old = cluster.nodes[1].status().await.unwrap();
-    let reason = old.not_ready_reason.unwrap();
-    assert!(reason.contains("member 3 rejects this node: the message is from cluster"), "{reason}");
-    let readyz = http().get(cluster.nodes[1].url("/readyz")).send().await.unwrap();
-    assert_eq!(readyz.status(), 503);
-    assert!(readyz.text().await.unwrap().contains("member 3 rejects this node"));
+    super::second_cluster::assert_holds_back(&cluster.nodes[1], "a recovery has replaced its cluster").await;
 
     let (code, refused) = cluster.nodes[0].refusal().await;
     assert!(code == Some(2) && refused.contains("its directory is empty"), "{refused}");

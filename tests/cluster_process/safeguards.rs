@@ -261,12 +261,11 @@ async fn a_rehearsal_in_the_same_repository_supplies_no_access_and_a_changed_tar
     run(&rehearsal, &site.root, "backup set main").await;
     run(&rehearsal, &site.root, "put last yes --offsite").await;
     rehearsal.kill();
-    let cluster = site.cluster.nodes[0].status().await.unwrap().cluster_id;
     site.cluster.nodes[0].kill();
 
     let (report, warnings) = with_warnings(&site.cluster, "recover --data-dir n1");
     assert!(warnings.contains("began as a rehearsal or another copy"), "{report} {warnings}");
-    let line = format!("{} --to-time {} --cluster {cluster}", node_recover(&site.cluster.nodes[0]), site.time);
+    let line = format!("{} --to-time {}", node_recover(&site.cluster.nodes[0]), site.time);
     let (done, _) = with_warnings(&site.cluster, &line);
     assert!(done["access_changes"].to_string().contains("the backup target main was changed"), "{done}");
     assert!(!site.admits_eve("n1").await);
@@ -281,7 +280,8 @@ async fn a_prefix_is_replaced_although_a_client_keeps_writing_one_of_its_keys() 
     cluster.start_all().await;
     let node = &cluster.nodes[0];
     run(node, "", "put app/busy 0").await;
-    run(node, "", "snapshot save saved").await;
+    let share = archive(&cluster, "", "").await;
+    let point = format!("--from {} --to-revision 2", share.display());
     let url = node.url("/v1/kv/app/busy");
     let writing = AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
@@ -290,7 +290,7 @@ async fn a_prefix_is_replaced_although_a_client_keeps_writing_one_of_its_keys() 
     }));
     until(node, "get app/busy", "later").await;
     for _ in 0..3 {
-        run(node, "", &format!("restore --yes --from saved --prefix app/ --replace --into {}", node.url(""))).await;
+        run(node, "", &format!("restore --yes {point} --prefix app/ --replace --into {}", node.url(""))).await;
     }
     assert!(!writing.is_finished());
 }

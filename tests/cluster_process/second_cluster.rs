@@ -59,9 +59,9 @@ async fn restored_on_each_member() -> Cluster {
     let mut cluster = Cluster::start(&Settings::default()).await;
     run(&cluster.nodes[0], "put a 1");
     run(&cluster.nodes[0], "snapshot save saved.snapshot");
-    for node in &mut cluster.nodes {
-        wipe(node);
-        let Member { name, peer_addr, .. } = &*node;
+    cluster.nodes.iter_mut().for_each(wipe);
+    for node in &cluster.nodes {
+        let Member { name, peer_addr, .. } = node;
         run(
             node,
             &format!("restore --from saved.snapshot --data-dir {name} --name {name} --peer-addr {peer_addr} --yes"),

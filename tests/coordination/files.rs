@@ -209,7 +209,8 @@ async fn an_empty_or_partial_export_replaces_a_file_only_on_request() {
     http.put("app/A", "1").await;
     http.put("app/no variable", "2").await;
     let read = || std::fs::read_to_string(folder.join("app.env")).unwrap();
-    for (prefix, reason, code, content) in [("typo/", "no keys", 0, ""), ("app/", "can't hold", 1, "A=1\n")] {
+    for (prefix, reason, code, content) in [("typo/", "no key was exported", 0, ""), ("app/", "can't hold", 1, "A=1\n")]
+    {
         std::fs::write(folder.join("app.env"), "OLD=1\n").unwrap();
         let export = ["export", "app.env", "--prefix", prefix];
         let (refused, _, stderr) = run_cli(&node.url, folder, &export).await;

@@ -53,7 +53,8 @@ starts_from() {
     ready
     says 'n6 .* dc6 .*n6.invalid' quorate member list --token-file prod/operator/root.token
 }
-starts_from restore --yes --plaintext --from "file://$SITE/bucket" --cluster "$cluster" --identity prod/operator/backup.key
+starts_from restore --yes --plaintext --rehearse --from "file://$SITE/bucket" --cluster "$cluster" \
+    --identity prod/operator/backup.key
 starts_from restore --yes --from n5.snapshot
 starts_from recover --yes --as-new-cluster --from n5.snapshot --data-dir /var/lib/quorate --name n6 --peer-addr 10.0.0.5:7481
 starts_from migrate --from etcd.db --data-dir /var/lib/quorate --name n6 --peer-addr 10.0.0.5:7481

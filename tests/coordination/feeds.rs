@@ -181,10 +181,10 @@ async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacte
     let before = http.put("k/0", "before the feed").await.mod_revision;
     let declared = json!({ "sink": receiver.url, "data": [{ "from": "k/" }], "changes_only": true });
     add(&http, "/v1/syncs/hook", declared).await;
+    let mut newest = before;
     for value in 0..5 {
-        http.put("k/1", value.to_string()).await;
+        newest = http.put("k/1", value.to_string()).await.mod_revision;
     }
-    let newest = http.revision().await;
     let body = |revision: u64| json!({ "revision": revision }).to_string();
     let compact = async |revision| http.send("POST", "/v1/compact", &[], body(revision)).await;
     let etcd = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();

@@ -413,10 +413,13 @@ mod tests {
             let profile = Profile { cluster: Some(auth.cluster), ..Profile::default() };
             let answer =
                 echo(&Bytes::from_static(PROBE_REQUEST), disk, auth, &profile, Some(NodeId::new(2)), 12).unwrap();
-            assert_eq!(&answer[PROFILE_OFFSET..], [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+            assert_eq!(
+                &answer[PROFILE_OFFSET..],
+                [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
+            );
             assert_eq!([2, 3].map(|id| is_from_other_member(&answer, NodeId::new(id))), [false, true]);
-            assert_eq!(read_profile(&answer[..answer.len() - 9]), profile, "0.4.0 sends no tail");
-            assert!(!is_from_other_member(&answer[..answer.len() - 13], NodeId::new(3)), "0.3.0 sends no id");
+            assert_eq!(read_profile(&answer[..answer.len() - 10]), profile, "0.4.0 sends no tail");
+            assert!(!is_from_other_member(&answer[..answer.len() - 14], NodeId::new(3)), "0.3.0 sends no id");
             let reported = ProbeReply::read(&answer, 12);
             assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));

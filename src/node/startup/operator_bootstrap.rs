@@ -134,7 +134,7 @@ fn check_neighbours(me: &str, neighbours: &Neighbourhood, members: &FirstMembers
     discovery::other_bootstrap(neighbours, members).map_or(Ok(()), |OtherBootstrap { name, address, .. }| {
         Err(conflict(&format!(
             "{name} at {address} takes part in another bootstrap, and this node joins that cluster once it runs. If \
-             that bootstrap was given up, add {name} to the endpoints"
+             that bootstrap was cancelled, add {name} to the endpoints"
         )))
     })
 }

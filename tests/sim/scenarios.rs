@@ -10,6 +10,7 @@ mod elections;
 mod large_txns;
 mod liveness;
 mod local_reads;
+mod membership;
 mod outcomes;
 mod restarts;
 mod stale_reads;

@@ -60,8 +60,8 @@ fn log_missing(file: &Path) -> (String, Cause) {
         since: None,
         detail: format!("{} was deleted, moved or replaced, so this node loses data when it stops", file.display()),
         action: "if it was renamed, rename it back; a copy does not help. Otherwise run 'quorate export' now, and then \
-                 'quorate snapshot save --allow-stale'. Then let the node rejoin with an empty directory, or restore a \
-                 single node",
+                 'quorate snapshot save FILE --allow-stale'. Then let the node rejoin with an empty directory, or \
+                 restore a single node",
     };
     ("log".to_owned(), cause)
 }

@@ -125,7 +125,8 @@ impl Node {
         }
         if config.origin == Origin::Directory && peers.is_empty() && !belongs && !has_joined_later {
             tracing::warn!(
-                "this node has an identity but no log entry yet; if no cluster adds it, start it with --join"
+                "this node has an identity but no log entry yet; if that lasts, start it with the options of its \
+                 bootstrap, or with --join if the cluster exists"
             );
         }
         self.spawn_tasks(config, &identity, raft, &running, metrics);

@@ -107,9 +107,9 @@ impl Findings<'_> {
         if let Some(successor) = self.data.successor.filter(|_| !is_copy && !is_chosen) {
             let cluster = self.data.cluster;
             return Err(Error::refused(format!(
-                "the archive also holds cluster {successor}, which seems to have replaced this node's cluster \
-                 {cluster}; nothing was changed. If that cluster runs, let this node rejoin it. If not, restore it. To \
-                 recover this node's cluster anyway, give --cluster {cluster}"
+                "the archive also holds cluster {successor}, which may have replaced this node's cluster {cluster}; \
+                 nothing was changed. If it has, let this node rejoin it, or restore it if it is lost. If it has not, \
+                 as after a rehearsal, give --cluster {cluster}"
             )));
         }
         // An earlier point needs no later writes, and a copy loses none.

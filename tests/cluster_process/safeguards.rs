@@ -275,6 +275,29 @@ async fn a_rehearsal_in_the_same_repository_supplies_no_access_and_a_changed_tar
 }
 
 #[apply(concurrent_test!)]
+async fn a_copy_in_the_same_repository_stops_a_recovery_only_if_it_was_written_last() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    archive(&cluster, "", "").await;
+    let elsewhere = cluster.later("n1", &[]);
+    let mut copy = elsewhere.beside("copy");
+    with_warnings(&cluster, &restore("share", &copy, "copy"));
+    copy.settings = Settings::default();
+    start(&mut copy).await;
+    for command in ["backup set main", "put moved yes --offsite"] {
+        run(&copy, "", command).await;
+    }
+    copy.kill();
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    let line = format!("{RECOVER} n1");
+    assert_refused(&cluster.nodes[0], &line, ["began as a rehearsal or another copy", "give --cluster"]);
+
+    cluster.start_all().await;
+    run(&cluster.nodes[0], "", "put stayed yes --offsite").await;
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    with_warnings(&cluster, &line);
+}
+
+#[apply(concurrent_test!)]
 async fn a_prefix_is_replaced_although_a_client_keeps_writing_one_of_its_keys() {
     let mut cluster = alone(&[]).await;
     cluster.start_all().await;

@@ -191,7 +191,8 @@ impl<'a> Archives<'a> {
         let others = join_all(others.map(inspect)).await;
         let revision_max = revision_max_of(&catalogue);
         let own_revision_max = revision_max.max(survey.revision_max());
-        let successors = others.iter().filter(|((revision, is_copy), _)| !is_copy && *revision > own_revision_max);
+        let successors =
+            others.iter().filter(|((revision, is_outlived), _)| !is_outlived && *revision > own_revision_max);
         let committed = survey.snapshot.iter().map(|file| file.position).chain(survey.committed);
         Ok(Comparison {
             repository,
@@ -335,8 +336,8 @@ impl NewestArchive<'_> {
     }
 }
 
-/// The highest revision of another cluster in the repository, and whether it began as a copy. Warns if that cluster may
-/// have replaced `own`.
+/// The highest revision of another cluster in the repository, and whether it is a copy that `own` has outlived. A copy
+/// that was written later may have become production. Warns if that cluster may have replaced `own`.
 async fn inspect_other(
     repository: &Repository,
     cluster: ClusterId,
@@ -352,9 +353,8 @@ async fn inspect_other(
         }
     };
     let last_write = |of: &Catalogue| plan(of, RestorePoint::Latest).ok().map(|plan| plan.archived_until);
-    if let Some((at, own)) = last_write(&catalogue).zip(last_write(own))
-        && at > own
-    {
+    let later = last_write(&catalogue).zip(last_write(own)).filter(|(at, own)| at > own);
+    if let Some((at, _)) = later {
         let origin = if catalogue.is_copy { "began as a rehearsal or another copy, and " } else { "" };
         observer.warn(&format!(
             "{} also holds cluster {name}, which {origin}was written later, at {}. If that cluster has \
@@ -363,5 +363,5 @@ async fn inspect_other(
             rfc3339(at)
         ));
     }
-    (revision_max_of(&catalogue), catalogue.is_copy)
+    (revision_max_of(&catalogue), catalogue.is_copy && later.is_none())
 }

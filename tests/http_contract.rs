@@ -1,7 +1,7 @@
 //! The HTTP contract, against running nodes: every endpoint, and every status and error code that can be provoked.
 //!
-//! Not covered here: `revision_compacted` (`cluster_process/compaction.rs`), `internal` (unit tests, since a healthy
-//! node never returns it), and the limits of the accept loop (`src/listener/accept/tests.rs`).
+//! Not covered here: `revision_compacted` (`cluster_process/compaction.rs`), and the limits of the accept loop
+//! (`src/listener/accept/tests.rs`).
 
 use std::collections::BTreeSet;
 
@@ -10,9 +10,12 @@ use quorate::api::model::{
     ClusterReply, Code, DeleteReply, LeaderReply, MemberChangeReply, NodeRole, OutcomeKind, Problem, PutReply, Record,
     StatusReply, TxnOpReply, ViewSource,
 };
+use quorate::api::{ApiMetrics, router};
+use quorate::server::{EtcdConfig, simulated_api};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tower::ServiceExt as _;
 
 use crate::support;
 
@@ -1223,4 +1226,21 @@ async fn bad_quotas_get_the_matching_problem_document_and_change_nothing() {
     let problem = http.refused(&low).await;
     assert!(problem.detail.starts_with("100 bytes are stored for 't/'"), "{}", problem.detail);
     http.refused(&refused("GET", "/v1/quotas/t/", 404, "quota_not_found")).await;
+}
+
+#[apply(current_thread_test!)]
+async fn a_panic_in_a_handler_fails_only_its_request() {
+    let node = support::single_node().await;
+    let metrics = ApiMetrics::register(&mut Default::default());
+    let router = router(simulated_api(node.node.clone(), EtcdConfig::default(), metrics));
+    let put = async |body| {
+        let request = axum::http::Request::put("/v1/kv/a").header("host", "localhost").body(body).unwrap();
+        let Ok(response) = router.clone().oneshot(request).await;
+        (response.status(), axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap())
+    };
+    let chunks = futures::stream::repeat_with(|| -> std::io::Result<Vec<u8>> { panic!("for the test") });
+    let (status, body) = put(axum::body::Body::from_stream(chunks)).await;
+    let problem: Problem = serde_json::from_slice(&body).unwrap();
+    assert_eq!((status.as_u16(), problem.code, problem.outcome), (500, Code::Internal, OutcomeKind::Unknown));
+    assert_eq!(put("value".into()).await.0, 201);
 }

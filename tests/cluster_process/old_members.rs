@@ -25,18 +25,23 @@ async fn recovered_last(settings: &Settings, flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// Stops the node, runs `node rejoin` with a configuration file that has these further lines, and starts the node.
-pub(crate) async fn rejoin(node: &mut Member, lines: &str) -> Value {
-    node.kill();
-    let Member { name, dir, client_addr, peer_addr, .. } = &*node;
+/// Runs `node rejoin` with a configuration file that has these further lines.
+fn run_rejoin(node: &Member, lines: &str) -> Value {
+    let Member { name, dir, client_addr, peer_addr, .. } = node;
     let config = format!(
         "name = '{name}'\ndata_dir = '{}'\nclient_addr = '{client_addr}'\npeer_addr = '{peer_addr}'\n{lines}",
         dir.display()
     );
     fs::write(dir.with_extension("toml"), config).unwrap();
-    let report = run(node, &format!("node rejoin --config {name}.toml --output json"));
+    serde_json::from_str(&run(node, &format!("node rejoin --config {name}.toml --output json"))).unwrap()
+}
+
+/// As [`run_rejoin`], between a stop and a start of the node.
+pub(crate) async fn rejoin(node: &mut Member, lines: &str) -> Value {
+    node.kill();
+    let report = run_rejoin(node, lines);
     start(node).await;
-    serde_json::from_str(&report).unwrap()
+    report
 }
 
 #[apply(concurrent_test!)]
@@ -76,6 +81,11 @@ async fn assert_rejoin_saves_writes(key: Option<&str>) {
     run(&cluster.nodes[0], "put c 1");
 
     let lines = key.map(|key| format!("encryption_key_from = '{key}'")).unwrap_or_default();
+    // The exit code tells only whether the command's own node is a member.
+    let peers = Vec::from_iter(cluster.nodes.iter().map(|node| &node.peer_addr));
+    let report = run_rejoin(&cluster.nodes[2], &format!("peers = {peers:?}\n{lines}"));
+    assert_eq!(report["old_cluster_serves"], true, "{report}");
+
     let report = rejoin(&mut cluster.nodes[0], &lines).await;
     assert_eq!(report["unrecovered_writes"], 6, "{report}");
     assert_eq!(report["unrecovered_deletions"], json!(["gone"]));

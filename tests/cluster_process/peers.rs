@@ -230,6 +230,17 @@ async fn nodes_that_are_each_told_to_bootstrap_alone_make_one_cluster() {
 }
 
 #[apply(concurrent_test!)]
+async fn the_command_bootstraps_a_minority_only_if_told_to_ignore_the_silent_peers() {
+    let mut cluster = prepare().await;
+    let _never_started = cluster.nodes.split_off(1);
+    cluster.nodes[0].start();
+    await_reason(&cluster.nodes[0], NO_CLUSTER).await;
+    assert_enable(&cluster, "--setup-secret-file setup.secret --timeout 5s", 3, "add --ignore-silent-peers");
+    let flags = "--setup-secret-file setup.secret --timeout 60s --ignore-silent-peers";
+    assert_enable(&cluster, flags, 0, "bootstrapping a new cluster of n1");
+}
+
+#[apply(concurrent_test!)]
 async fn a_node_that_finds_two_clusters_names_both_and_neither_joins_nor_bootstraps() {
     let (mut first, mut second) = (alone(&[]).await, alone(&[]).await);
     tokio::join!(first.start_all(), second.start_all());

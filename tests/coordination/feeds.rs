@@ -6,8 +6,8 @@ mod nats;
 mod webhooks;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -126,7 +126,7 @@ fn in_order(events: &[Value]) -> BTreeMap<String, u64> {
 #[apply(concurrent_test!)]
 async fn changes_arrive_in_order_per_key_despite_failures_and_a_failover() {
     let mut cluster = support::cluster(3).await;
-    let taken = std::sync::Arc::new(Mutex::new(Vec::new()));
+    let taken = Arc::new(Mutex::new(Vec::new()));
     let kept = taken.clone();
     // Every third request is rejected, dropped, or accepted without a response.
     let receiver = Server::start(move |count, request| {
@@ -163,11 +163,10 @@ async fn changes_arrive_in_order_per_key_despite_failures_and_a_failover() {
     until("all arrive", async || (in_order(&taken.lock().unwrap()) == expected).then_some(())).await;
 }
 
-#[apply(concurrent_test!)]
-async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacted_after_their_delivery() {
-    let mut cluster = support::cluster(3).await;
-    let is_away = std::sync::Arc::new(AtomicBool::new(true));
-    let delivered = std::sync::Arc::new(Mutex::new(Vec::new()));
+/// A receiver that fails while the flag is set, and the events that it has accepted.
+fn absent_receiver() -> (Server, Arc<AtomicBool>, Arc<Mutex<Vec<Value>>>) {
+    let is_away = Arc::new(AtomicBool::new(true));
+    let delivered = Arc::new(Mutex::new(Vec::new()));
     let (away, taken) = (is_away.clone(), delivered.clone());
     let receiver = Server::start(move |_, request| {
         if away.load(Ordering::Relaxed) {
@@ -176,6 +175,34 @@ async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacte
         taken.lock().unwrap().extend(events(request));
         answer(200)
     });
+    (receiver, is_away, delivered)
+}
+
+#[apply(concurrent_test!)]
+async fn undelivered_changes_survive_a_compaction_and_a_restart() {
+    let (receiver, is_away, delivered) = absent_receiver();
+    let _node = support::single_node_restarted_after(async |node| {
+        let http = Http::new(&node.url);
+        let declared = json!({ "sink": receiver.url, "data": [{ "from": "k/" }], "changes_only": true });
+        add(&http, "/v1/syncs/hook", declared).await;
+        for value in 0..5 {
+            http.put("k/1", value.to_string()).await;
+        }
+        let body = json!({ "revision": http.revision().await }).to_string();
+        assert_eq!(http.send("POST", "/v1/compact", &[], body).await.status(), 200);
+    })
+    .await;
+    is_away.store(false, Ordering::Relaxed);
+    let has_all = || in_order(&delivered.lock().unwrap()).get("k/1") == Some(&4);
+    until("all changes arrive", async || has_all().then_some(())).await;
+    let shown = shown(&delivered.lock().unwrap());
+    assert!((0..5).all(|value| shown.contains(&format!("put k/1 {value}"))), "{shown:?}");
+}
+
+#[apply(concurrent_test!)]
+async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacted_after_their_delivery() {
+    let mut cluster = support::cluster(3).await;
+    let (receiver, is_away, delivered) = absent_receiver();
     let leader = cluster.leader().await;
     let http = Http::new(&cluster.nodes[(leader + 1) % 3].url);
     let before = http.put("k/0", "before the feed").await.mod_revision;
@@ -207,7 +234,7 @@ async fn undelivered_changes_survive_compactions_and_a_failover_and_are_compacte
 async fn a_feed_without_a_hold_that_lags_behind_compaction_sends_a_gap_event_and_a_new_snapshot() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
-    let is_away = std::sync::Arc::new(AtomicBool::new(false));
+    let is_away = Arc::new(AtomicBool::new(false));
     let away = is_away.clone();
     let receiver = Server::start(move |_, _| answer(if away.load(Ordering::Relaxed) { 500 } else { 200 }));
     http.put("k/1", "a").await;

@@ -148,6 +148,23 @@ impl Site {
         assert_eq!(clusters.len(), 1, "seed {}: only one cluster acknowledges writes: {acknowledged:?}", self.seed);
     }
 
+    /// The operator's command, with the endpoints of all nodes. It repeats a request that fails.
+    fn request_bootstrap_of_all(&self, ignores_silent_peers: bool) {
+        let members: BTreeMap<_, _> = (0..NODES).map(|at| (format!("n{}", at + 1), address(at))).collect();
+        for machine in &self.machines {
+            machine.within(|node, runtime| {
+                let (node, members) = (node.clone(), members.clone());
+                let request =
+                    move || quorate::server::simulated_bootstrap(node.clone(), members.clone(), ignores_silent_peers);
+                runtime.spawn(async move {
+                    while !request().await {
+                        tokio::time::sleep(Duration::from_millis(500)).await;
+                    }
+                });
+            });
+        }
+    }
+
     /// Makes the stopped last machine the only member of a cluster that replaces its own.
     fn recover_last(&mut self) {
         SurvivorCopy::of(&self.machines[NODES - 1]).replace_cluster(&mut self.machines[NODES - 1]);
@@ -183,12 +200,7 @@ fn concurrent_bootstraps_make_one_cluster() {
         site.pass(10_000);
         // Overlapping lists can block each other. The operator then runs the command with all endpoints.
         if site.acknowledged.lock().is_empty() && seed % 3 == 2 {
-            let members: BTreeMap<_, _> = (0..NODES).map(|at| (format!("n{}", at + 1), address(at))).collect();
-            for machine in &site.machines {
-                machine.within(|node, runtime| {
-                    runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members.clone(), true));
-                });
-            }
+            site.request_bootstrap_of_all(true);
         }
         site.until("all nodes join the cluster", |site| site.acknowledged.lock().len() >= NODES);
         site.assert_one_cluster();
@@ -223,9 +235,18 @@ fn nodes_that_can_not_reach_each_other_do_not_both_bootstrap() {
 
 #[apply(concurrent_test!)]
 fn a_coordinator_that_loses_its_disk_after_its_election_begins_again_in_a_later_term() {
-    for seed in seeds() {
+    for (seed, has_peers) in seeds().flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut site = Site::new(seed);
+        if has_peers {
+            site.machines.iter_mut().for_each(|machine| machine.peers = (0..NODES).map(address).collect());
+        }
+        let request = |site: &Site| {
+            if has_peers {
+                site.request_bootstrap_of_all(false);
+            }
+        };
         (0..NODES).for_each(|place| site.boot(place));
+        request(&site);
         site.until("a member votes", |site| site.machines[1..NODES].iter().any(|one| one.log.durable_vote().is_some()));
         site.crash(0, Crash::PowerCut(0));
         site.machines[0].wipe(site.now);
@@ -234,6 +255,7 @@ fn a_coordinator_that_loses_its_disk_after_its_election_begins_again_in_a_later_
         let term_of = |machine: &Machine| machine.within(|node, _| node.status().term);
         let voted_in = site.machines.iter().filter_map(term_of).max();
         site.boot(0);
+        request(&site);
         site.await_writes(0..NODES);
         site.assert_one_cluster();
         assert!(term_of(&site.machines[0]) > voted_in, "seed {seed}: a term has one leader");

@@ -55,7 +55,11 @@ impl Verify {
         let before = client.verify_status().await?.value;
         let (reply, before) = match self.status {
             true => (before, None),
-            false => (follow(&client, client.start_verify(self.throttled).await?.value).await?, Some(before)),
+            false => {
+                let started = client.start_verify(self.throttled).await?.value;
+                let before = baseline(before, &started);
+                (follow(&client, started).await?, Some(before))
+            }
         };
         let mut out = global.out();
         match out.format {
@@ -65,6 +69,16 @@ impl Verify {
         out.finish()?;
         conclude(&reply, before.as_ref())
     }
+}
+
+/// The status before the scrub. A member that has just restarted may have answered only the request that started it.
+fn baseline(mut before: VerifyReply, started: &VerifyReply) -> VerifyReply {
+    for member in before.members.iter_mut().filter(|member| member.state == ReplicaState::Unknown) {
+        if let Some(scrubbing) = started.members.iter().find(|one| one.id == member.id && one.pending) {
+            member.clone_from(scrubbing);
+        }
+    }
+    before
 }
 
 /// Shows the progress until no member works on the request any more.
@@ -229,6 +243,19 @@ mod tests {
         assert_eq!(exit(&status(ReplicaState::Ok, None, None), Some(&before)), Some(Exit::Unavailable), "it restarted");
         assert_eq!(exit(&status(ReplicaState::Unknown, None, None), None), Some(Exit::Unavailable));
         assert_eq!(exit(&status(ReplicaState::Ok, None, None), None), None);
+    }
+
+    #[test]
+    fn verify_counts_the_scrub_of_a_member_that_missed_only_the_first_call() {
+        let silent = status(ReplicaState::Unknown, None, None);
+        let mut started = status(ReplicaState::Ok, Some((1, ScrubResult::Ok)), None);
+        started.members[0].pending = true;
+        let ended = |result| status(ReplicaState::Ok, Some((2, result)), None);
+        let before = baseline(silent.clone(), &started);
+        assert_eq!(exit(&ended(ScrubResult::Ok), Some(&before)), None);
+        assert_eq!(exit(&ended(ScrubResult::Corrupt), Some(&before)), Some(Exit::Integrity));
+        let never_asked = baseline(silent.clone(), &silent);
+        assert_eq!(exit(&ended(ScrubResult::Ok), Some(&never_asked)), Some(Exit::Unavailable));
     }
 
     #[test]

@@ -386,6 +386,9 @@ impl Node {
             return Err("it can't reach a quorum and is no longer the leader".into());
         }
         if status.leader.is_none() {
+            if let Some((why, _)) = self.0.context.local.refusal() {
+                return Err(why);
+            }
             return Err(self.0.context.explain_not_ready("there is no leader at present".into()));
         }
         Ok(())

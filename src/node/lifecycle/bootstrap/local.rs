@@ -96,10 +96,11 @@ impl LocalIdentity {
         &self.access
     }
 
-    /// Why the cluster has not admitted this node, with the command that does, and since when.
+    /// Why the cluster has not admitted this node, with the command that does, and since when. A node can have an id
+    /// and still wait, because the leader may fail before the change is committed.
     pub(in crate::node) fn refusal(&self) -> Option<(String, Instant)> {
         let refusal = self.refusal.lock().clone();
-        refusal.filter(|_| self.identity_cluster().is_none())
+        refusal.filter(|_| self.identity_cluster().is_none() || *self.initialized.borrow() == Some(false))
     }
 
     /// Returns whether the reason is new.
@@ -272,6 +273,7 @@ impl LocalIdentity {
         if is_rejoining && let Err(error) = markers::remove_outdated(dir, Replacement::Rejoin) {
             tracing::warn!(%error, "can't remove a file that belongs to the previous data of this node");
         }
+        *self.refusal.lock() = None;
         let mut mine = self.identity.lock();
         *self.rejoining.lock() = None;
         *self.join_request.lock() = None;

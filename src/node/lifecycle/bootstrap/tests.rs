@@ -187,6 +187,21 @@ fn a_member_that_has_restarted_without_its_list_confirms_its_id_until_it_has_an_
     assert!(adopt().is_err());
 }
 
+#[test]
+fn a_node_with_an_id_reports_a_refusal_until_it_is_a_member() {
+    let node = TestMember::new("b");
+    let local = node.start(&Network::new());
+    let refusal = || local.refusal().map(|(why, _)| why);
+    local.note_refusal(Some("before"));
+    let id = NodeId::new(FIRST_IDS + 1);
+    local.adopt(Identity { cluster: ClusterId::new(7), id, name: "b".into(), has_log: false }).unwrap();
+    assert_eq!(refusal(), None);
+    local.note_refusal(Some("after"));
+    assert_eq!(refusal(), Some("after".into()));
+    local.set_initialized(true);
+    assert_eq!(refusal(), None);
+}
+
 #[tokio::test]
 async fn no_initial_member_gets_an_id_in_the_cluster_that_one_of_them_is_joining() {
     let network = Network::new();

@@ -81,7 +81,7 @@ async fn assert_rejoin_saves_writes(key: Option<&str>) {
     run(&cluster.nodes[0], "put c 1");
 
     let lines = key.map(|key| format!("encryption_key_from = '{key}'")).unwrap_or_default();
-    // The exit code tells only whether the command's own node is a member.
+    // The exit code depends only on whether this node is a member.
     let peers = Vec::from_iter(cluster.nodes.iter().map(|node| &node.peer_addr));
     let report = run_rejoin(&cluster.nodes[2], &format!("peers = {peers:?}\n{lines}"));
     assert_eq!(report["old_cluster_serves"], true, "{report}");
